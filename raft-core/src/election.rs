@@ -102,7 +102,18 @@ impl Node {
         // `since` includes the latest configuration too. That one is checked first, because it
         // usually gives the answer.
         (votes(self.configuration()) || self.configurations.since(self.commit).any(votes))
-            && self.term.next() < Term(u64::MAX)
+            && self.can_campaign()
+    }
+
+    /// Whether there is a next term, and the log has all entries that this node has acknowledged.
+    fn can_campaign(&self) -> bool {
+        self.term.next() < Term(u64::MAX) && self.lost().is_none()
+    }
+
+    /// Whether a log that ends with `last` is at least as up-to-date as this node's log (§5.4.1).
+    /// Entries that this node's disk has lost count too.
+    fn is_up_to_date(&self, last: EntryId) -> bool {
+        last >= self.log.last().max(self.last_before_damage)
     }
 
     /// Whether this node may have to lead for a short time although it is a learner.
@@ -115,7 +126,7 @@ impl Node {
         let learners = self.configuration().learners();
         self.log.last().index > self.commit
             && learners.iter().any(|learner| self.configurations.is_own(learner))
-            && self.term.next() < Term(u64::MAX)
+            && self.can_campaign()
     }
 
     /// A learner that may have to lead ignores most of its election timeouts. On average, only one
@@ -153,9 +164,10 @@ impl Node {
     }
 
     /// Whether this node is the only voter, and the configuration that says so is committed. Before
-    /// it is committed, the leader that proposed the configuration may still lead.
+    /// it is committed, the leader that proposed the configuration may still lead. Lost entries
+    /// may have added other voters.
     fn has_no_other_leader(&self) -> bool {
-        self.is_sole_voter() && self.configuration_is_committed()
+        self.is_sole_voter() && self.configuration_is_committed() && self.lost().is_none()
     }
 
     /// Restarts the election timer with a random timeout of one to two times
@@ -295,7 +307,7 @@ impl Node {
     pub(crate) fn receive_pre_vote(&mut self, from: NodeId, campaign: Term, last: EntryId) {
         let own = (self.log.last(), self.options.id);
         let mut granted = campaign > self.term
-            && last >= self.log.last()
+            && self.is_up_to_date(last)
             && !self.hears_a_leader()
             && self.has_joined();
         // If this node is asking for pre-votes too, the two nodes are rivals: if both started an
@@ -384,7 +396,7 @@ impl Node {
             Some(vote) => vote == asked,
             None => self.leader.is_none(),
         };
-        let granted = free && last >= self.log.last() && self.has_joined();
+        let granted = free && self.is_up_to_date(last) && self.has_joined();
         if granted {
             self.vote = Some(asked);
             // `drain_vote` sends the vote once the vote is durable.
@@ -410,6 +422,12 @@ impl Node {
     /// forgotten nothing, and the cluster needs its vote if the new incarnation never becomes a
     /// voter.
     fn has_joined(&self) -> bool {
+        if self.lost().is_some() && !self.configurations.is_known() {
+            // The configuration that admitted this node may be among the lost entries. The vote is
+            // sent without `is_meant`, so it counts only if the candidate's configuration names
+            // this incarnation.
+            return true;
+        }
         let configuration = self.configuration();
         !configuration.voters().is_empty()
             && (!configuration.contains(self.options.id)

@@ -12,6 +12,7 @@
 //! | set the election timeout, the heartbeat interval and the limits | [`Options`], [`Limits`] |
 //! | start a node for the first time | [`Node::new`] with [`Restored::first_start`] |
 //! | restart a node from its disk | [`Node::new`] with [`Restored`] |
+//! | restart a node whose disk has lost entries | [`Node::set_lost`] |
 //! | drive a node | [`Node::step`] with an [`Input`], then [`Node::drain`] into [`Effects`] |
 //! | start the election timer | the first [`Input::Tick`] starts it; [`Node::next_tick`] returns when the next tick is due |
 //! | append a command to the log | [`Node::propose`] |

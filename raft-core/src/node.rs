@@ -70,6 +70,9 @@ pub struct Node {
     pub(crate) term: Term,
     pub(crate) vote: Option<Vote>,
     pub(crate) log: Log,
+    /// The last entry that the log had before it was damaged, or [`EntryId::ZERO`]: see
+    /// [`Node::set_lost`].
+    pub(crate) last_before_damage: EntryId,
     pub(crate) commit: LogIndex,
     /// The last entry that the newest durable snapshot covers.
     pub(crate) snapshot: EntryId,
@@ -158,6 +161,7 @@ impl Node {
             term: hard_state.term,
             vote: hard_state.vote,
             log: Log::new(terms),
+            last_before_damage: EntryId::ZERO,
             commit: hard_state.commit.max(snapshot_id.index),
             snapshot: snapshot_id,
             disk: Disk::new(hard_state, last.index),
@@ -219,6 +223,28 @@ impl Node {
     /// `std::time::Instant` shows, does not.
     pub fn set_clock_counts_suspension(&mut self, counts: bool) {
         self.clock_counts_suspension = counts;
+    }
+
+    /// Tells a restarted node that its disk has lost entries, and that its log ended with `last`
+    /// before. Call this before the first input, at each start until the log on the disk ends with
+    /// `last` or a greater id.
+    ///
+    /// The node may have acknowledged the lost entries. So it starts no election, and votes only
+    /// for candidates that would have got its vote with the whole log (§5.4.1). A leader sends the
+    /// entries again (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage").
+    ///
+    /// The node must restart without a vote, in a term greater than each term that its disk has
+    /// held. Then it cannot vote twice in a term, and it follows no leader that assumes that it
+    /// still has the entries. If that term or `last` is not known, the node must get a new
+    /// [`Incarnation`] instead.
+    pub fn set_lost(&mut self, last: EntryId) {
+        self.last_before_damage = last;
+    }
+
+    /// Returns the entry of [`Node::set_lost`], as long as the log is less up-to-date than it was.
+    #[must_use]
+    pub fn lost(&self) -> Option<EntryId> {
+        Some(self.last_before_damage).filter(|last| *last > self.log.last())
     }
 
     /// Returns this node's id.

@@ -5,6 +5,7 @@
 
 mod elections;
 mod incarnations;
+mod lost_entries;
 mod membership;
 mod reads;
 mod replication;
