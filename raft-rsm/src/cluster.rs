@@ -4,10 +4,12 @@
 //! |---|---|
 //! | `serve.rs` | `serve`, `ServeOptions` and `connect`; `Begin` opens or creates the data directory |
 //! | `join.rs` | how a new node learns the id of its cluster from the other nodes |
+//! | `repair.rs` | whether other nodes can replace the damaged data of a node |
 //! | `identity.rs` | the identity of a node, and the addresses of a cluster |
 //! | `membership.rs` | requests to change the members |
 
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod membership;
+mod repair;
 pub(crate) mod serve;

@@ -80,6 +80,10 @@ pub struct Status {
     /// They have an earlier version, or do not answer.
     #[serde(with = "crate::Since::<2>")]
     pub version_waits_for: Vec<NodeId>,
+    /// If the node has removed damaged data: the last entry that its log had before. The node
+    /// cannot lead until a leader has replaced the data. The value is then `None` again.
+    #[serde(with = "crate::Since::<2>")]
+    pub lost: Option<EntryId>,
 }
 
 impl Status {
@@ -94,6 +98,7 @@ impl Status {
         let has_voters = !self.configuration.voters().is_empty();
         has_voters
             && self.leader.is_none()
+            && self.lost.is_none()
             && !has_member(&self.configuration, self.id, self.incarnation)
     }
 }

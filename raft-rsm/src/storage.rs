@@ -9,6 +9,9 @@
 //! | `wal.rs` | the write-ahead log |
 //! | `snapshots.rs` | the snapshot files |
 //! | `data_dir.rs` | the identity and the lock of the data directory |
+//! | `survey.rs` | finds the intact part of a data directory |
+//! | `inspection.rs` | [`Inspection`] checks and copies the directory of a running node |
+//! | `repair.rs` | removes damaged data that other nodes can replace |
 //! | `recovery.rs` | a new cluster from the data of a surviving node |
 //! | `log_state.rs` | the effect of a [`Write`] on the state of a log |
 //! | `fs.rs` | the interface to the file system |
@@ -17,21 +20,25 @@
 mod data_dir;
 mod file;
 pub mod fs;
+mod inspection;
 mod log_state;
 mod memory;
 mod recovery;
+pub(crate) mod repair;
 mod snapshots;
+mod survey;
 mod wal;
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use raft_core::{Entry, LogIndex, Restored, SnapshotMeta, Write};
+use raft_core::{Entry, EntryId, LogIndex, Restored, SnapshotMeta, Write};
 
 pub(crate) use data_dir::IDENTITY;
 pub use data_dir::is_unused;
 pub use file::{FileStorage, FileStorageOptions};
+pub use inspection::{DataFile, Inspection};
 pub use memory::MemoryStorage;
 pub use recovery::{Recovered, Recovery};
 
@@ -44,8 +51,19 @@ pub use recovery::{Recovered, Recovery};
 /// contents of the disk are unknown (ATC '20, "Can applications recover from fsync failures?").
 #[async_trait]
 pub trait Storage: Send + Sync + 'static {
-    /// Returns the stored state. The node calls this method once, before all others.
+    /// Returns the stored state. The node calls this method or [`Storage::load_partial`] once,
+    /// before all others.
     async fn load(&self) -> Result<Restored, StorageError>;
+
+    /// Like [`Storage::load`], but also succeeds if the storage has removed damaged entries. It
+    /// then returns the last entry that the log had before, and must follow the rules of
+    /// [`raft_core::Node::set_lost`]. `load` must fail in this state.
+    ///
+    /// The node loads its state through this method. The default implementation calls `load`. A
+    /// storage that wraps a [`FileStorage`] must forward the call, or it cannot be repaired.
+    async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
+        Ok((self.load().await?, None))
+    }
 
     /// Carries out one change atomically, and returns when the change is durable. The node calls
     /// this method with one write at a time. A write that does not follow from the stored state,
@@ -166,6 +184,14 @@ impl StorageError {
 
     fn damaged(path: &Path, offset: u64, problem: &str) -> StorageError {
         StorageError::Damaged { path: path.to_owned(), offset, problem: problem.to_owned() }
+    }
+
+    /// Adds to the description of a damage what the operator can do.
+    pub(crate) fn with_advice(mut self, advice: &str) -> StorageError {
+        if let StorageError::Damaged { problem, .. } = &mut self {
+            *problem = format!("{problem}; {advice}");
+        }
+        self
     }
 
     fn refused(path: &Path, problem: String) -> StorageError {

@@ -4,18 +4,20 @@
 //! - `start.rs`: how a node starts on its disk.
 //! - `operator.rs`: wipes the disk of a node, and records whether the operator requested a
 //!   leadership transfer.
+//! - `rot.rs`: flips bits on the disks of nodes that start again.
 //! - `upgrades.rs`: chooses the version of the program at each start of a node.
 //! - `own_process.rs`: proposals and reads without the network, made by a service that runs in the
 //!   same process as the node.
 
 mod operator;
 mod own_process;
+mod rot;
 mod start;
 mod upgrades;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -27,6 +29,7 @@ use raft_rsm::raft_core::{
 use raft_rsm::{Client, ClientOptions, Options, Raft, Runtime, StateMachine, Status, StopReason};
 
 use self::operator::Lost;
+use self::rot::Rot;
 use self::start::Start;
 use self::upgrades::Versions;
 use crate::disk::Disk;
@@ -89,6 +92,7 @@ struct Shared<M: StateMachine> {
     ledger: Arc<Ledger>,
     /// The greatest version of the state machine that a node has reported as being in force.
     in_force: AtomicU32,
+    bits_rot: AtomicBool,
     nodes: Mutex<BTreeMap<NodeId, Node<M>>>,
 }
 
@@ -104,6 +108,7 @@ struct Node<M: StateMachine> {
     /// opened that directory.
     incarnation: Option<Incarnation>,
     lives: u64,
+    rot: Rot,
     versions: Versions,
     life: Option<Life<M>>,
 }
@@ -166,6 +171,7 @@ impl<M: StateMachine> Cluster<M> {
                 lost: None,
                 incarnation: None,
                 lives: 0,
+                rot: Rot::default(),
                 versions: Versions::default(),
                 life: None,
             };
@@ -173,9 +179,18 @@ impl<M: StateMachine> Cluster<M> {
         });
         let nodes = Mutex::new(nodes.collect());
         let ledger = Arc::default();
-        let in_force = AtomicU32::new(0);
-        let shared =
-            Shared { executor, network, listener, machine, random, ledger, in_force, nodes };
+        let (in_force, bits_rot) = (AtomicU32::new(0), AtomicBool::new(false));
+        let shared = Shared {
+            executor,
+            network,
+            listener,
+            machine,
+            random,
+            ledger,
+            in_force,
+            bits_rot,
+            nodes,
+        };
         Cluster { shared: Arc::new(shared) }
     }
 
@@ -536,10 +551,9 @@ impl<M: StateMachine> Cluster<M> {
         let mut nodes = self.nodes();
         let Some(node) = nodes.get_mut(&id) else { return false };
         let Some(life) = node.life.take() else { return false };
-        let disk = node.disk.clone();
+        node.rot.end_life(&node.disk, crash);
         drop(nodes);
         self.shared.network.end_life(id, crash);
-        disk.end_life(crash);
         self.shared.executor.kill(life.process);
         true
     }

@@ -196,7 +196,21 @@ impl Disk {
     /// Flips a random bit in a file without unsynced changes, and describes the position of the
     /// bit. Returns `None` if there is no such file, or if all such files are empty.
     pub fn rot(&self) -> Option<String> {
+        self.flip().map(|flip| flip.to_string())
+    }
+
+    /// Like [`Disk::rot`], for a flip that can be undone.
+    pub(crate) fn flip(&self) -> Option<Flip> {
         self.lock().rot()
+    }
+
+    /// Restores a flipped bit, unless its file has changed since.
+    pub(crate) fn undo(&self, flip: &Flip) {
+        let mut state = self.lock();
+        let inode = state.inodes.get_mut(&flip.inode).filter(|inode| inode.bytes() == flip.content);
+        if let Some(inode) = inode {
+            inode.flip(flip.byte, flip.bit);
+        }
     }
 
     /// Deletes everything, and kills the process that uses the disk.
@@ -329,7 +343,7 @@ impl State {
         files
     }
 
-    fn rot(&mut self) -> Option<String> {
+    fn rot(&mut self) -> Option<Flip> {
         let at_rest: Vec<(PathBuf, u64)> = self
             .named_files()
             .into_iter()
@@ -350,7 +364,23 @@ impl State {
         let (byte, bit) = (self.random.index(end), self.random.index(8));
         inode.flip(byte, bit);
         self.counters.rotten_bits += 1;
-        Some(format!("bit {bit} of byte {byte} of {}", path.display()))
+        Some(Flip { path: path.clone(), inode: *id, byte, bit, content: inode.bytes().to_vec() })
+    }
+}
+
+/// A flipped bit.
+pub(crate) struct Flip {
+    path: PathBuf,
+    inode: u64,
+    byte: usize,
+    bit: usize,
+    /// The content of the file after the flip.
+    content: Vec<u8>,
+}
+
+impl fmt::Display for Flip {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "bit {} of byte {} of {}", self.bit, self.byte, self.path.display())
     }
 }
 

@@ -377,6 +377,17 @@ pub enum Event {
     },
     /// All faults have ended. The cluster now has to recover.
     Healed,
+    /// A node is about to start with a log from which it has removed damaged data.
+    Repairing {
+        /// The node.
+        node: NodeId,
+        /// The last entry that the log had before, as the node has found out.
+        lost: EntryId,
+        /// The entry after which the remaining log starts.
+        start: EntryId,
+        /// The remaining entries.
+        entries: Vec<EntrySummary>,
+    },
 }
 
 /// Receives all events of a run, in order. A listener is not allowed to call the executor, the

@@ -39,8 +39,9 @@ pub struct Faults {
     pub failing_disks: bool,
     /// Clocks run faster or slower than true time, by at most this many millionths.
     pub clock_drift_ppm: u32,
-    /// Bits flip on disks. A node detects the damage and does not start. Damaged disks cannot be
-    /// repaired, so a plan with this fault is refused.
+    /// A bit flips on the disk of a node before the node starts again, so this fault needs another
+    /// one that stops nodes. The node repairs its data, one node at a time. If it refuses to start
+    /// instead, the simulator restores the bit.
     pub bit_rot: bool,
     /// Nodes lose their disks, one node at a time. Each such node starts with a new, empty data
     /// directory and is added as a member again.
@@ -52,7 +53,8 @@ pub struct Faults {
     pub transfers: bool,
 }
 
-/// The names of the kinds of faults, as users type them on the command line.
+/// The names of the kinds of faults, as users type them on the command line. `bit-rot` is a further
+/// name: it is not in this array, because programs may depend on its length.
 pub const KINDS: [&str; 12] = [
     "kills",
     "power-losses",
@@ -68,21 +70,20 @@ pub const KINDS: [&str; 12] = [
     "transfers",
 ];
 
+pub(crate) const BIT_ROT: &str = "bit-rot";
+
 /// Why a choice of faults is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FaultsError {
     /// There is no kind of fault with this name.
-    #[error("there is no kind of fault named {name:?}; choose from: {}, all, none", KINDS.join(", "))]
+    #[error("there is no kind of fault named {name:?}; choose from: {}, {BIT_ROT}, all, none", KINDS.join(", "))]
     Unknown {
         /// The unknown name.
         name: String,
     },
-    /// The chosen faults include flipped bits. A damaged disk cannot be repaired, so no run with
-    /// this fault can succeed.
-    #[error(
-        "bit_rot: a node with a damaged disk never starts again, so the cluster would lose its majority"
-    )]
+    /// Not returned any more: nodes repair flipped bits.
+    #[error("bit_rot is not supported")]
     BitRot,
     /// The clocks would drift more than [`CLOCK_DRIFT_PPM_MAX`].
     #[error("clocks that drift by {ppm} millionths: the maximum is {CLOCK_DRIFT_PPM_MAX}")]
@@ -126,15 +127,15 @@ impl Faults {
             slow_disks: true,
             failing_disks: true,
             clock_drift_ppm: 1000,
-            bit_rot: false,
+            bit_rot: true,
             wiped_disks: true,
             membership: true,
             transfers: true,
         }
     }
 
-    /// Parses a comma-separated list of kinds. It may contain the names in [`KINDS`], `all` and
-    /// `none`.
+    /// Parses a comma-separated list of kinds. It may contain the names in [`KINDS`], `bit-rot`,
+    /// `all` and `none`.
     ///
     /// # Errors
     /// The list contains an unknown name.
@@ -155,6 +156,7 @@ impl Faults {
                 "wiped-disks" => faults.wiped_disks = true,
                 "membership" => faults.membership = true,
                 "transfers" => faults.transfers = true,
+                BIT_ROT => faults.bit_rot = true,
                 "clock-drift" => faults.clock_drift_ppm = Faults::all().clock_drift_ppm,
                 unknown => return Err(FaultsError::Unknown { name: unknown.to_owned() }),
             }
@@ -179,20 +181,22 @@ impl Faults {
             self.membership,
             self.transfers,
         ];
-        let names: Vec<&str> =
-            KINDS.into_iter().zip(on).filter(|(_, on)| *on).map(|(name, _)| name).collect();
+        let names: Vec<&str> = KINDS
+            .into_iter()
+            .zip(on)
+            .chain([(BIT_ROT, self.bit_rot)])
+            .filter(|(_, on)| *on)
+            .map(|(name, _)| name)
+            .collect();
         if names.is_empty() { vec!["none"] } else { names }
     }
 
-    /// Checks that the project claims to tolerate these faults. It tolerates neither flipped bits
-    /// nor clocks that drift by more than [`CLOCK_DRIFT_PPM_MAX`].
+    /// Checks that the project claims to tolerate these faults. It does not tolerate
+    /// clocks that drift by more than [`CLOCK_DRIFT_PPM_MAX`].
     ///
     /// # Errors
     /// The project does not claim to tolerate one of the faults.
     pub fn check(&self) -> Result<(), FaultsError> {
-        if self.bit_rot {
-            return Err(FaultsError::BitRot);
-        }
         if self.clock_drift_ppm > CLOCK_DRIFT_PPM_MAX {
             return Err(FaultsError::ClockDrift { ppm: self.clock_drift_ppm });
         }
@@ -510,6 +514,7 @@ mod tests {
         let faults = Faults::parse("kills, partitions").unwrap();
         assert!(faults.kills && faults.partitions && !faults.pauses);
         assert_eq!(Faults::parse("all"), Ok(Faults::all()));
+        assert_eq!(Faults::parse(&Faults::all().names().join(",")), Ok(Faults::all()));
         for kind in KINDS {
             assert_ne!(Faults::parse(kind), Ok(Faults::none()));
         }
@@ -520,8 +525,6 @@ mod tests {
     #[test]
     fn faults_check_rejects_intolerable_faults() {
         assert_eq!(Faults::all().check(), Ok(()));
-        let rotten = Faults { bit_rot: true, ..Faults::none() };
-        assert_eq!(rotten.check(), Err(FaultsError::BitRot));
         let drift = Faults { clock_drift_ppm: 500_000, ..Faults::none() };
         assert_eq!(drift.check(), Err(FaultsError::ClockDrift { ppm: 500_000 }));
     }

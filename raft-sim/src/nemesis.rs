@@ -105,6 +105,7 @@ impl<M: StateMachine> Nemesis<M> {
             cluster.disk(id).heal();
             cluster.resume(id);
         }
+        cluster.end_rot();
         cluster.install_newest();
         cluster.start_all();
         self.tell(Event::Healed);

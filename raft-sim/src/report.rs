@@ -201,6 +201,7 @@ impl Counts {
             }
             Event::HandingOver { why: HandOver::Asked, .. }
             | Event::Configured { .. }
+            | Event::Repairing { .. }
             | Event::Resumed { .. }
             | Event::Role { .. }
             | Event::Progress { .. }

@@ -210,7 +210,8 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         self.carry_out(&plan, plant)
     }
 
-    /// Runs an existing plan and checks the result.
+    /// Runs an existing plan and checks the result. Flipped bits are no part of a plan: they depend
+    /// on [`Faults::bit_rot`] of this simulation.
     ///
     /// # Errors
     /// A checker found a violation, or [`Simulation::watched_by`] named an unknown checker.
@@ -234,6 +235,9 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
             executor: run.executor.clone(),
             listener: Arc::clone(&run.recorder) as _,
         });
+        if self.bounds.faults.bit_rot {
+            run.cluster.begin_rot();
+        }
         let story = story(
             plan.clone(),
             run.cluster.clone(),

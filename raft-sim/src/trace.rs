@@ -124,6 +124,9 @@ pub fn line(event: &Event) -> String {
             };
             format!("node {node}: transfers leadership to node {to}, {why}")
         }
+        Event::Repairing { node, lost, .. } => {
+            format!("node {node}: has cut its damaged log, which ended with {lost}")
+        }
         Event::Wiped { node } => format!("node {node}: lost its disk"),
         Event::Readmitted { node } => {
             format!("node {node}: has recovered from the loss of its disk")

@@ -10,6 +10,7 @@ use std::time::Duration;
 use raft_core::{Configuration, NodeId};
 
 use crate::cluster::join::known_already;
+use crate::cluster::repair;
 use crate::runtime::ThreadRuntime;
 #[cfg(feature = "tokio")]
 use crate::runtime::TokioRuntime;
@@ -64,6 +65,12 @@ impl Begin {
     /// cluster. If `options.cluster` is `None`, the joining node asks the nodes in `cluster` for
     /// the id through `connector`, for up to ten seconds.
     ///
+    /// [`Begin::Again`] verifies the log and the snapshot. If they are damaged, the node asks the
+    /// nodes of `connector`, for up to ten seconds, whether a voter has its entries. If so, it
+    /// removes the damaged data, and gets the entries from the leader once it runs
+    /// ([`crate::Status::lost`]). This usually causes an election. Without such a voter, the start
+    /// fails with [`StorageError::Damaged`], and the directory is unchanged.
+    ///
     /// # Errors
     /// For [`Begin::Anew`] and [`Begin::Join`], an unfinished data directory may remain. A second
     /// call with the same arguments accepts this directory and starts over. Files that existed
@@ -80,7 +87,7 @@ impl Begin {
             FileStorage::check_new(&options, &fs, &*runtime).await?;
         }
         let (members, id) = match (self, options.cluster) {
-            (Begin::Again, _) => return Ok(FileStorage::open(options, fs, runtime).await?),
+            (Begin::Again, _) => return Ok(repair::open(options, connector, fs, runtime).await?),
             (Begin::Anew, told) => {
                 let (id, own) = (told.unwrap_or(cluster.default_id()), options.node);
                 let known = known_already(connector, cluster, id, own, RAN_BEFORE_WAIT).await;

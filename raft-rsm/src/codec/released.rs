@@ -237,6 +237,7 @@ fn status() -> Bytes {
         version: 0,
         version_known: 0,
         version_waits_for: Vec::new(),
+        lost: None,
     };
     encode_response(Ok(&status))
 }

@@ -368,6 +368,7 @@ impl Driver {
             status.commit = node.commit();
             status.applied = self.applied;
             status.last = node.last();
+            status.lost = node.lost();
             status.durable = node.durable();
             status.log_bytes = log_bytes;
             status.tail_bytes = node.tail_bytes() as u64;

@@ -76,13 +76,16 @@ impl<M: StateMachine> Raft<M> {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Raft<M>, StartError> {
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
-        let restored = storage.load().await?;
+        let (restored, lost) = storage.load_partial().await?;
         let snapshot = restored.snapshot.clone();
         let mut core = options.core.clone();
         // The random number makes replicas draw different election timeouts even if they were
         // started with the same options.
         core.seed ^= runtime.random();
         let mut node = Node::new(core, restored)?;
+        if let Some(last) = lost {
+            node.set_lost(last);
+        }
         node.set_clock_counts_suspension(runtime.counts_suspension());
 
         let own_version = M::version().min(options.version_max);
@@ -386,5 +389,6 @@ pub(crate) fn first_status(
         version: versions::UNKNOWN,
         version_known: versions::UNKNOWN,
         version_waits_for: Vec::new(),
+        lost: node.lost(),
     }
 }

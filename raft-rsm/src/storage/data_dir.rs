@@ -4,18 +4,20 @@
 //!
 //! ```text
 //! identity     names the cluster, the node and the incarnation; written last, and changed only by
-//! a recovery
+//!              a recovery or a repair
 //! identity.tmp there while the identity is being written
 //! lock         held by the process that uses it
 //! log/         the write-ahead log
+//! synced       names the last synced record of the log
 //! snapshots/
+//! damaged/     during a repair: the log files as they were before it
 //! ```
 
 use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use raft_core::NodeId;
+use raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use super::StorageError;
 use super::fs::{FileSystem, Lock, StdFileSystem};
@@ -23,18 +25,27 @@ use crate::cluster::identity::{ClusterId, Identity, Incarnation};
 
 pub(super) const LOG: &str = "log";
 pub(super) const SNAPSHOTS: &str = "snapshots";
+pub(super) const MARK: &str = "synced";
+pub(super) const DAMAGED: &str = "damaged";
 
 /// The file that holds the identity. A directory with this file is the data directory of a node.
 pub(crate) const IDENTITY: &str = "identity";
+pub(super) const NO_IDENTITY: &str =
+    "this is not a data directory, there is no file 'identity' in it; check the path";
 const IDENTITY_TEMPORARY: &str = "identity.tmp";
 const LOCK: &str = "lock";
 const FORMER: &str = "before";
 const UNFINISHED: &str = "recovery unfinished";
+const LOST: &str = "lost";
+const REPAIR_TERM: &str = "repair in term";
 /// The format version of a directory that never went through a disaster recovery (see
 /// `recovery.rs`). It is still written, because older programs can read only this version.
 const FORMAT_VERSION_PLAIN: u32 = 1;
 /// The format version of a directory that went through at least one disaster recovery.
-const FORMAT_VERSION: u32 = 2;
+const FORMAT_VERSION_RECOVERED: u32 = 2;
+/// The format version of a directory while it lacks entries (see `repair.rs`). Older programs must
+/// refuse such a directory, because they would vote as if the node never had these entries.
+const FORMAT_VERSION: u32 = 3;
 /// The maximum number of disaster recoveries of one directory. Each recovery adds a line to the
 /// identity, which must fit into `IDENTITY_BYTES_MAX`.
 const FORMER_MAX: usize = 32;
@@ -70,14 +81,19 @@ pub(super) struct Owner {
     /// The identities that the directory had before its recoveries. Log files from before a
     /// recovery still name them.
     former: Vec<Identity>,
-    /// Whether a recovery has started and is not complete. A node cannot start from such a
-    /// directory.
-    is_unfinished: bool,
+    /// Whether a recovery has started and is not complete, or the directory is a backup. A node
+    /// cannot start from such a directory.
+    pub(super) is_unfinished: bool,
+    /// The last entry that the log had before it was damaged, until the log is repaired.
+    pub(super) lost: Option<EntryId>,
+    /// The term in which the node starts after a repair. It is set until the damaged data is
+    /// removed and the log holds this term.
+    pub(super) repair_term: Option<Term>,
 }
 
 impl Owner {
-    fn of(identity: Identity) -> Owner {
-        Owner { identity, former: Vec::new(), is_unfinished: false }
+    pub(super) fn of(identity: Identity) -> Owner {
+        Owner { identity, former: Vec::new(), is_unfinished: false, lost: None, repair_term: None }
     }
 
     /// Whether `identity` is the present or a former identity of the directory.
@@ -93,7 +109,7 @@ impl DataDir {
     pub(super) fn create(
         fs: &dyn FileSystem,
         path: &Path,
-        identity: Identity,
+        owner: Owner,
         fill: impl FnOnce(&Path) -> Result<(), StorageError>,
     ) -> Result<DataDir, StorageError> {
         create_dirs(fs, path)?;
@@ -104,7 +120,7 @@ impl DataDir {
         // The file `identity.tmp` marks the directory as unfinished. A complete directory does not
         // have this file. So if a complete directory loses its file `identity`, this function
         // refuses the directory, and does not delete its log.
-        write_temporary(fs, path, &Owner::of(identity))?;
+        write_temporary(fs, path, &owner)?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         for name in [LOG, SNAPSHOTS] {
             empty_dir(fs, &path.join(name))?;
@@ -112,7 +128,7 @@ impl DataDir {
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         fill(path)?;
         name_temporary(fs, path)?;
-        Ok(DataDir { path: path.to_owned(), owner: Owner::of(identity), _lock: lock })
+        Ok(DataDir { path: path.to_owned(), owner, _lock: lock })
     }
 
     /// Opens the data directory of this node. Without a `cluster`, the directory may belong to any
@@ -142,7 +158,10 @@ impl DataDir {
             return Err(StorageError::refused(path, problem));
         }
         if dir.owner.is_unfinished {
-            let problem = "its recovery was interrupted; run the recovery once more".to_owned();
+            let problem =
+                "it is a backup, or its recovery was interrupted; restore the backup as a new \
+                cluster, or run the recovery once more"
+                    .to_owned();
             return Err(StorageError::refused(path, problem));
         }
         Ok(dir)
@@ -164,7 +183,7 @@ impl DataDir {
                  A node that ran before has lost its votes with its data and must not start \
                  again under the same identity"
             } else {
-                "this is not a data directory, there is no file 'identity' in it; check the path"
+                NO_IDENTITY
             };
             return Err(StorageError::refused(path, problem.to_owned()));
         }
@@ -189,17 +208,32 @@ impl DataDir {
             let problem = format!("it was recovered {FORMER_MAX} times, which is the maximum");
             return Err(StorageError::refused(&self.path, problem));
         }
-        self.give_to(fs, Owner { identity, former, is_unfinished: true })
+        self.change_owner(fs, |owner| {
+            *owner = Owner { former, is_unfinished: true, ..Owner::of(identity) }
+        })
     }
 
     /// Ends a recovery, so that a node can start from the directory again. Before this call, the
     /// log must hold the configuration of the new cluster.
     pub(super) fn finish_recovery(&mut self, fs: &dyn FileSystem) -> Result<(), StorageError> {
-        self.give_to(fs, Owner { is_unfinished: false, ..self.owner.clone() })
+        self.change_owner(fs, |owner| owner.is_unfinished = false)
     }
 
-    /// Replaces the owner atomically. A crash leaves the old owner or the new one.
-    fn give_to(&mut self, fs: &dyn FileSystem, owner: Owner) -> Result<(), StorageError> {
+    /// Records that the log has all its entries again.
+    pub(super) fn finish_repair(&self, fs: &dyn FileSystem) -> Result<(), StorageError> {
+        empty_dir(fs, &self.path.join(DAMAGED))?;
+        write_temporary(fs, &self.path, &Owner { lost: None, ..self.owner.clone() })?;
+        name_temporary(fs, &self.path)
+    }
+
+    /// Changes the owner atomically. A crash leaves the old owner or the new one.
+    pub(super) fn change_owner(
+        &mut self,
+        fs: &dyn FileSystem,
+        change: impl FnOnce(&mut Owner),
+    ) -> Result<(), StorageError> {
+        let mut owner = self.owner.clone();
+        change(&mut owner);
         write_temporary(fs, &self.path, &owner)?;
         name_temporary(fs, &self.path)?;
         self.owner = owner;
@@ -236,7 +270,7 @@ pub(super) fn refuse_foreign(fs: &dyn FileSystem, path: &Path) -> Result<(), Sto
     let ours = |name: &String| {
         is_clutter(name)
             || (has(IDENTITY_TEMPORARY)
-                && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS].contains(&name.as_str()))
+                && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS, MARK].contains(&name.as_str()))
     };
     if let Some(foreign) = names.iter().find(|name| !ours(name)) {
         let problem = format!(
@@ -254,7 +288,7 @@ fn take_lock(fs: &dyn FileSystem, path: &Path) -> Result<Box<dyn Lock>, StorageE
 }
 
 /// Creates a directory and its missing parents, and makes them durable.
-fn create_dirs(fs: &dyn FileSystem, path: &Path) -> Result<(), StorageError> {
+pub(super) fn create_dirs(fs: &dyn FileSystem, path: &Path) -> Result<(), StorageError> {
     let parent = match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
         Some(parent) => parent,
@@ -287,7 +321,7 @@ fn sync_parent(fs: &dyn FileSystem, parent: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Creates a directory. If an interrupted creation left the directory, removes all files in it.
+/// Creates a directory. If it exists already, removes all files in it.
 fn empty_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     match fs.create_dir(dir) {
         Ok(()) => return Ok(()),
@@ -331,11 +365,12 @@ fn name_temporary(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
 
 /// The identity is text, so a person can read to which node the directory belongs.
 fn render(owner: &Owner) -> String {
-    let Owner { identity, former, is_unfinished } = owner;
+    let Owner { identity, former, is_unfinished, lost, repair_term } = owner;
     let Identity { cluster, node, incarnation } = identity;
-    let version = match former.is_empty() {
-        true => FORMAT_VERSION_PLAIN,
-        false => FORMAT_VERSION,
+    let version = match lost {
+        Some(_) => FORMAT_VERSION,
+        None if former.is_empty() => FORMAT_VERSION_PLAIN,
+        None => FORMAT_VERSION_RECOVERED,
     };
     let mut text = format!(
         "data directory of a raft-rsm node\nformat {version}\ncluster {cluster}\n\
@@ -348,12 +383,18 @@ fn render(owner: &Owner) -> String {
     if *is_unfinished {
         let _ = writeln!(text, "{UNFINISHED}");
     }
+    if let Some(EntryId { term, index }) = lost {
+        let _ = writeln!(text, "{LOST} {index} {term}");
+    }
+    if let Some(term) = repair_term {
+        let _ = writeln!(text, "{REPAIR_TERM} {term}");
+    }
     let checksum = crc32fast::hash(text.as_bytes());
     let _ = writeln!(text, "checksum {checksum:08x}");
     text
 }
 
-fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Owner, StorageError> {
+pub(super) fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Owner, StorageError> {
     let file = fs.open(path).map_err(StorageError::io("open", path))?;
     let mut bytes = vec![0; IDENTITY_BYTES_MAX];
     let read = super::wal::read_up_to(file.as_ref(), &mut bytes, 0)
@@ -383,6 +424,11 @@ fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Owner, StorageError
         identity: identity(field("cluster")?, field("incarnation")?)?,
         former: former.collect::<Result<_, StorageError>>()?,
         is_unfinished: text.lines().any(|line| line == UNFINISHED),
+        lost: field(LOST).ok().and_then(|line| {
+            let (index, term) = line.split_once(' ')?;
+            Some(EntryId::new(Term(term.parse().ok()?), LogIndex(index.parse().ok()?)))
+        }),
+        repair_term: field(REPAIR_TERM).ok().and_then(|term| term.parse().ok()).map(Term),
     };
     if render(&owner) == text { Ok(owner) } else { Err(damaged()) }
 }

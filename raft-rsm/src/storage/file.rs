@@ -3,17 +3,17 @@
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use raft_core::{Configuration, Entry, LogIndex, NodeId, Restored, SnapshotMeta, Write};
+use raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, Restored, SnapshotMeta, Write};
 
-use super::data_dir::{self, DataDir};
+use super::data_dir::{self, DataDir, Owner};
 use super::fs::FileSystem;
 use super::log_state::LogState;
 use super::snapshots::Snapshots;
-use super::wal::{Wal, WalOptions};
-use super::{SnapshotReader, SnapshotWriter, Storage, StorageError};
+use super::wal::{Replay, Wal, WalOptions};
+use super::{SnapshotReader, SnapshotWriter, Storage, StorageError, repair};
 use crate::cluster::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking};
 
@@ -62,8 +62,9 @@ impl FileStorageOptions {
 ///
 /// Each write is one record with checksums, and is synced before it is acknowledged. If a crash has
 /// left a torn (incomplete) record at the end of the log, opening the directory removes it. Damage
-/// anywhere else is an error that names the file and the offset. After the first failed write or
-/// sync, every later write is refused.
+/// anywhere else is an error that names the file and the offset. [`crate::Begin::storage`] repairs
+/// such damage with the data of other nodes. After the first failed write or sync, every later write
+/// is refused.
 pub struct FileStorage {
     inner: Arc<Inner>,
     runtime: Arc<dyn Runtime>,
@@ -72,9 +73,42 @@ pub struct FileStorage {
 struct Inner {
     wal: Wal,
     snapshots: Arc<Snapshots>,
+    fs: Arc<dyn FileSystem>,
+    /// The last entry that the log had before it was damaged, until the log is repaired.
+    lost: Mutex<Option<EntryId>>,
     /// The locked data directory. This must stay the last field: Rust drops fields in order, so the
     /// lock is released after all files are closed.
     dir: Arc<DataDir>,
+}
+
+impl Inner {
+    /// Ends a repair if the durable log, which ends with `last`, lacks no entries any more.
+    fn finish_repair(&self, last: EntryId) -> Result<(), StorageError> {
+        if self.lost().take_if(|lost| *lost <= last).is_some() {
+            self.dir.finish_repair(self.fs.as_ref())?;
+            tracing::info!(node = %self.dir.owner.identity.node, %last, "the log is repaired");
+        }
+        Ok(())
+    }
+
+    fn lost(&self) -> MutexGuard<'_, Option<EntryId>> {
+        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Opens the log of a data directory. `replay` is the log, if the caller has read it already.
+pub(super) fn open_log(
+    dir: &DataDir,
+    replay: Option<Replay>,
+    options: &FileStorageOptions,
+    fs: &Arc<dyn FileSystem>,
+    runtime: &Arc<dyn Runtime>,
+) -> Result<Wal, StorageError> {
+    let FileStorageOptions { segment_bytes, preallocate_bytes, .. } = *options;
+    let options = WalOptions { segment_bytes, preallocate_bytes };
+    let path = dir.path.join(data_dir::LOG);
+    let replay = replay.map_or_else(|| Replay::read(fs.as_ref(), &path, &dir.owner), Ok)?;
+    Wal::open(Arc::clone(fs), Arc::clone(runtime), path, dir.owner.clone(), options, replay)
 }
 
 impl FileStorage {
@@ -103,7 +137,7 @@ impl FileStorage {
                 node: options.node,
                 incarnation: Incarnation(runtime.random()),
             };
-            DataDir::create(fs, &options.dir, identity, |dir| {
+            DataDir::create(fs, &options.dir, Owner::of(identity), |dir| {
                 let state = LogState::first_start(configuration);
                 Wal::create(fs, runtime, &dir.join(data_dir::LOG), &identity, &state)
             })
@@ -163,20 +197,26 @@ impl FileStorage {
     ) -> Result<FileStorage, StorageError> {
         let beside = runtime.clone();
         let work = move || {
-            let dir = Arc::new(dir(&options, fs.as_ref(), beside.as_ref())?);
-            let wal_options = WalOptions {
-                segment_bytes: options.segment_bytes,
-                preallocate_bytes: options.preallocate_bytes,
-            };
-            let log = dir.path.join(data_dir::LOG);
-            let wal = Wal::open(fs.clone(), beside, log, dir.owner.clone(), wal_options)?;
-            let snapshots = Snapshots::open(fs, dir.clone())?;
-            Ok(Arc::new(Inner { wal, snapshots: Arc::new(snapshots), dir }))
+            let mut dir = dir(&options, fs.as_ref(), beside.as_ref())?;
+            repair::resume(&mut dir, &options, &fs, &beside)?;
+            FileStorage::of(dir, None, &options, &fs, &beside)
         };
-        let inner = blocking(runtime.as_ref(), "open storage", work)
-            .await
-            .map_err(|_| StorageError::Stopped)??;
-        Ok(FileStorage { inner, runtime })
+        blocking(runtime.as_ref(), "open storage", work).await.map_err(|_| StorageError::Stopped)?
+    }
+
+    /// Opens the log and the snapshots. The arguments are those of [`open_log`].
+    pub(super) fn of(
+        dir: DataDir,
+        replay: Option<Replay>,
+        options: &FileStorageOptions,
+        fs: &Arc<dyn FileSystem>,
+        runtime: &Arc<dyn Runtime>,
+    ) -> Result<FileStorage, StorageError> {
+        let wal = open_log(&dir, replay, options, fs, runtime)?;
+        let (lost, dir) = (Mutex::new(dir.owner.lost), Arc::new(dir));
+        let snapshots = Arc::new(Snapshots::open(Arc::clone(fs), Arc::clone(&dir))?);
+        let inner = Arc::new(Inner { wal, snapshots, fs: Arc::clone(fs), lost, dir });
+        Ok(FileStorage { inner, runtime: Arc::clone(runtime) })
     }
 
     /// The cluster, the node and the incarnation to which the data belongs.
@@ -206,15 +246,29 @@ impl fmt::Debug for FileStorage {
 #[async_trait]
 impl Storage for FileStorage {
     async fn load(&self) -> Result<Restored, StorageError> {
+        let (restored, lost) = self.load_partial().await?;
+        let Some(EntryId { term, index }) = lost else { return Ok(restored) };
+        let problem = format!(
+            "its log was damaged and lacks entries up to {index} of term {term}; a storage that \
+             wraps this one must forward `Storage::load_partial`"
+        );
+        Err(StorageError::refused(&self.inner.dir.path, problem))
+    }
+
+    async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
         self.blocking("load", |inner| {
-            let snapshot = inner.snapshots.newest();
-            Ok(inner.wal.state()?.restored(inner.dir.owner.identity.incarnation, snapshot))
+            let (incarnation, snapshot) =
+                (inner.dir.owner.identity.incarnation, inner.snapshots.newest());
+            Ok((inner.wal.state()?.restored(incarnation, snapshot), *inner.lost()))
         })
         .await
     }
 
     async fn write(&self, write: Write) -> Result<(), StorageError> {
-        self.blocking("write", move |inner| inner.wal.write(&write)).await
+        self.blocking("write", move |inner| {
+            inner.wal.write_then(&write, |last| inner.finish_repair(last))
+        })
+        .await
     }
 
     async fn read(
@@ -223,7 +277,7 @@ impl Storage for FileStorage {
         last: LogIndex,
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
-        self.blocking("read", move |inner| inner.wal.read(first, last, bytes_max)).await
+        self.blocking("read", move |inner| inner.wal.reader.read(first, last, bytes_max)).await
     }
 
     fn log_bytes(&self) -> u64 {

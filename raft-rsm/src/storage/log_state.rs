@@ -3,7 +3,7 @@
 
 use raft_core::{
     Configuration, EntryId, HardState, Incarnation, LogIndex, Payload, Restored, SnapshotMeta,
-    TermRuns, Write,
+    Term, TermRuns, Write,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,7 +16,25 @@ pub(super) struct LogState {
     pub(super) configurations: Vec<(LogIndex, Configuration)>,
 }
 
+/// Limits of the promises that a node can have made to other nodes.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Promises {
+    /// The node has not voted or acknowledged entries in a later term.
+    pub(super) term: Term,
+    /// The last entry of the log.
+    pub(super) last: EntryId,
+}
+
 impl LogState {
+    /// Returns the latest configuration.
+    pub(super) fn configuration(&self) -> &Configuration {
+        self.configurations.last().map_or(&self.start.configuration, |(_, latest)| latest)
+    }
+
+    pub(super) fn promises(&self) -> Promises {
+        Promises { term: self.hard_state.term, last: self.terms.last() }
+    }
+
     pub(super) fn first_start(configuration: Configuration) -> LogState {
         let Restored { incarnation: _, hard_state, start, terms, configurations, snapshot: _ } =
             Restored::first_start(configuration);

@@ -16,11 +16,11 @@ use raft_core::{
     WriteId,
 };
 
-use super::data_dir::{self, DataDir};
+use super::data_dir::DataDir;
+use super::file::open_log;
 use super::fs::FileSystem;
 use super::log_state::LogState;
-use super::snapshots::Snapshots;
-use super::wal::{Wal, WalOptions};
+use super::survey::Survey;
 use super::{FileStorageOptions, StorageError};
 use crate::cluster::identity::{Cluster, ClusterId, Identity, Incarnation};
 use crate::codec::payload::Draft;
@@ -30,7 +30,7 @@ use crate::runtime::{Runtime, blocking};
 pub struct Recovery {
     dir: DataDir,
     state: LogState,
-    snapshot: Option<SnapshotMeta>,
+    survey: Survey,
     fs: Arc<dyn FileSystem>,
     runtime: Arc<dyn Runtime>,
 }
@@ -64,6 +64,21 @@ impl Recovery {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
+        let mut recovery = Recovery::open_accepting_loss(dir, fs, runtime).await?;
+        recovery.survey.damage.take().map_or(Ok(recovery), Err)
+    }
+
+    /// Like [`Recovery::open`], but also accepts a damaged directory. The new cluster starts with
+    /// the newest intact snapshot, and with the log up to its first damage. All entries after
+    /// [`Recovery::last`] are lost, and [`Recovery::begin_cluster`] deletes them.
+    ///
+    /// # Errors
+    /// Those of [`Recovery::open`]. [`StorageError::Damaged`] means that no usable data is left.
+    pub async fn open_accepting_loss(
+        dir: impl Into<PathBuf>,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<Recovery, StorageError> {
         let (dir, beside) = (dir.into(), Arc::clone(&runtime));
         let work = move || Recovery::open_blocking(dir, fs, beside);
         blocking(runtime.as_ref(), "look at storage", work)
@@ -76,13 +91,25 @@ impl Recovery {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
-        let dir = Arc::new(DataDir::open_any(fs.as_ref(), &path)?);
-        let state = open_log(&dir, &fs, &runtime)?.state()?;
-        let snapshot = Snapshots::open(Arc::clone(&fs), Arc::clone(&dir))?.newest();
-        let nobody = || StorageError::Stopped;
-        let dir = Arc::into_inner(dir).ok_or_else(nobody)?;
-        let recovery = Recovery { dir, state, snapshot, fs, runtime };
+        let dir = DataDir::open_any(fs.as_ref(), &path)?;
+        let survey = Survey::of(fs.as_ref(), &path, &dir.owner)?;
+        let empty = || LogState::first_start(Configuration::default());
+        let state = survey.log.state.clone().unwrap_or_else(empty);
+        let mut recovery = Recovery { dir, state, survey, fs, runtime };
+        if let Some(EntryId { term, index }) =
+            recovery.dir.owner.lost.filter(|lost| *lost > recovery.last())
+        {
+            let problem = format!(
+                "its repair is not complete: the log ended with entry {index} of term {term}"
+            );
+            recovery.survey.damage.get_or_insert(StorageError::damaged(&path, 0, &problem));
+        }
         if recovery.configuration().members().is_empty() {
+            if let Some(damage) = recovery.survey.damage {
+                return Err(
+                    damage.with_advice("no usable data is left; use another node or a backup")
+                );
+            }
             let problem =
                 "its node has never been a member of a cluster, so there is no data to recover";
             return Err(StorageError::refused(&path, problem.to_owned()));
@@ -109,7 +136,7 @@ impl Recovery {
     /// The last index that the survivor knew to be committed.
     #[must_use]
     pub fn commit(&self) -> LogIndex {
-        let snapshot = self.snapshot.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index);
+        let snapshot = self.survey.snapshot.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index);
         self.state.hard_state.commit.max(snapshot)
     }
 
@@ -119,14 +146,13 @@ impl Recovery {
         if let Some(snapshot) = self.received().filter(|s| !s.configuration.voters().is_empty()) {
             return &snapshot.configuration;
         }
-        let latest = self.state.configurations.last();
-        latest.map_or(&self.state.start.configuration, |(_, configuration)| configuration)
+        self.state.configuration()
     }
 
     /// Returns the newest snapshot if its last entry is not in the log. Then the node has received
     /// the snapshot from a leader (§7), and has not yet replaced its log with the snapshot.
     fn received(&self) -> Option<&SnapshotMeta> {
-        self.snapshot.as_ref().filter(|meta| !self.state.terms.contains(meta.last))
+        self.survey.snapshot.as_ref().filter(|meta| !self.state.terms.contains(meta.last))
     }
 
     /// Starts a new cluster with a random id. This node becomes the only voter, with a new
@@ -169,7 +195,9 @@ impl Recovery {
         // steps would leave a node that still belongs to the old cluster, but has an entry that the
         // old cluster never created.
         self.dir.begin_recovery(self.fs.as_ref(), identity)?;
-        open_log(&self.dir, &self.fs, &self.runtime)?.write(&write)?;
+        self.survey.remove_damage(self.fs.as_ref(), self.runtime.as_ref(), &self.dir)?;
+        let options = FileStorageOptions::new(&self.dir.path, None, identity.node);
+        open_log(&self.dir, None, &options, &self.fs, &self.runtime)?.write(&write)?;
         self.dir.finish_recovery(self.fs.as_ref())?;
         Ok(Recovered { identity, last, commit })
     }
@@ -205,18 +233,6 @@ impl Recovery {
             hard_state: Some(HardState { term, vote: None, commit: second.index }),
         }
     }
-}
-
-fn open_log(
-    dir: &DataDir,
-    fs: &Arc<dyn FileSystem>,
-    runtime: &Arc<dyn Runtime>,
-) -> Result<Wal, StorageError> {
-    let defaults = FileStorageOptions::new(&dir.path, None, dir.owner.identity.node);
-    let FileStorageOptions { segment_bytes, preallocate_bytes, .. } = defaults;
-    let options = WalOptions { segment_bytes, preallocate_bytes };
-    let path = dir.path.join(data_dir::LOG);
-    Wal::open(Arc::clone(fs), Arc::clone(runtime), path, dir.owner.clone(), options)
 }
 
 impl fmt::Debug for Recovery {

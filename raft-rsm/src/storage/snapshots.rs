@@ -7,7 +7,7 @@
 mod image;
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -121,8 +121,35 @@ impl Snapshots {
     }
 }
 
+/// The newest intact snapshot of a data directory, and the damaged ones that are newer.
+#[derive(Default)]
+pub(super) struct Verified {
+    pub(super) intact: Option<SnapshotMeta>,
+    /// The files, each with its damage.
+    pub(super) damaged: Vec<(PathBuf, StorageError)>,
+}
+
+/// Reads the snapshots in `dir` completely, from the newest one on, until one is intact.
+pub(super) fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<Verified, StorageError> {
+    let mut verified = Verified::default();
+    let names = match fs.list(dir) {
+        // A backup loses its empty directories in an object store.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        listed => listed.map_err(StorageError::io("list", dir))?,
+    };
+    for last in names.iter().rev().filter_map(|name| id(name)) {
+        let path = dir.join(name(last));
+        let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
+        match ImageReader::open(file, path.clone(), last).and_then(ImageReader::verify) {
+            Err(damage @ StorageError::Damaged { .. }) => verified.damaged.push((path, damage)),
+            read => return Ok(Verified { intact: Some(read?), ..verified }),
+        }
+    }
+    Ok(verified)
+}
+
 /// Returns the file name of the snapshot that ends with entry `last`.
-fn name(last: EntryId) -> String {
+pub(super) fn name(last: EntryId) -> String {
     format!("{:020}-{:020}{SUFFIX}", last.index.0, last.term.0)
 }
 

@@ -5,24 +5,30 @@
 //! - `record.rs`: the binary form of a record
 //! - `segment.rs`: the binary form of a segment, and its creation
 //! - `positions.rs`: the position of each entry on the disk
-//! - `recovery.rs`: reads the log when a node starts, and removes a torn record
+//! - `reader.rs`: reads entries
+//! - `mark.rs`: the file that names the last synced record
+//! - `recovery.rs`: reads the log when a node starts, and tells a torn record from damage
+//! - `salvage.rs`: cuts a damaged log
+//! - `window.rs`: reads a segment in pieces
 
+mod mark;
 mod positions;
+mod reader;
 mod record;
 mod recovery;
+mod salvage;
 mod segment;
+mod window;
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
-use raft_core::{Entry, LogIndex, Write};
+use raft_core::{EntryId, LogIndex, Write};
 
-use self::positions::{Extent, Positions};
-use self::record::{
-    ENTRY_CHECKSUM_BYTES, HEADER_BYTES, Header, TooLong, check_entry, encode_write,
-};
+pub(super) use self::mark::{Mark, MarkFile};
+pub(super) use self::reader::LogReader;
+use self::record::{TooLong, encode_write};
+pub(super) use self::recovery::Replay;
 use self::segment::NewSegment;
 pub(super) use self::segment::read_up_to;
 use super::StorageError;
@@ -30,7 +36,6 @@ use super::data_dir::Owner;
 use super::fs::{File, FileSystem};
 use super::log_state::LogState;
 use crate::cluster::identity::Identity;
-use crate::codec::entry_codec::decode_entry;
 use crate::runtime::Runtime;
 
 /// A buffer that has grown beyond this many bytes is freed after the write.
@@ -51,16 +56,11 @@ pub(super) struct WalOptions {
 }
 
 pub(super) struct Wal {
-    dir: PathBuf,
-    owner: Owner,
-    fs: Arc<dyn FileSystem>,
+    pub(super) reader: LogReader,
     runtime: Arc<dyn Runtime>,
     options: WalOptions,
     /// The data that writes need. It is locked during a whole write, including the sync.
     writer: Mutex<Writer>,
-    /// The data that reads need. It has its own lock, which is never held during a sync, so reads
-    /// do not wait for a sync.
-    view: Mutex<View>,
 }
 
 struct Writer {
@@ -75,19 +75,13 @@ struct Writer {
     /// The length of the file, in bytes. The bytes after `end` are zeroes.
     allocated: u64,
     next_sequence: u64,
+    mark: MarkFile,
     /// Set while a write runs. If the write fails or panics, this stays set, and every later write
     /// is refused.
     failed: bool,
     buffer: Vec<u8>,
     offsets: Vec<u32>,
     zeroes: Vec<u8>,
-}
-
-/// The durable part of the log, as reads see it.
-struct View {
-    start: LogIndex,
-    last: LogIndex,
-    positions: Positions,
 }
 
 impl Wal {
@@ -108,30 +102,35 @@ impl Wal {
         dir: PathBuf,
         owner: Owner,
         options: WalOptions,
+        mut replay: Replay,
     ) -> Result<Wal, StorageError> {
-        let recovered = recovery::recover(fs.as_ref(), &dir, &owner)?;
-        let view = View {
-            start: recovered.state.start.last.index,
-            last: recovered.state.terms.last().index,
-            positions: recovered.positions,
+        let reader = LogReader::new(Arc::clone(&fs), dir.clone(), owner.clone(), &mut replay);
+        let mark = replay.last_mark();
+        let Replay { numbers, state, tail, damage, .. } = replay;
+        let (None, Some(state), Some(tail), Some(mark)) = (&damage, state, tail, mark) else {
+            let overflow = || StorageError::damaged(&dir, 0, "it has too many records");
+            return Err(damage.unwrap_or_else(overflow));
         };
+        segment::remove_unfinished(fs.as_ref(), &dir)?;
+        let allocated = tail.settle()?;
         let writer = Writer {
-            state: recovered.state,
-            file: recovered.file,
-            path: recovered.path,
-            segment: recovered.segment.number,
-            oldest_segment: recovered.oldest_segment,
-            salt: recovered.segment.salt,
-            end: recovered.end,
-            allocated: recovered.allocated,
-            next_sequence: recovered.next_sequence,
+            state,
+            file: tail.file,
+            path: tail.path,
+            segment: tail.segment.number,
+            oldest_segment: numbers.first().copied().unwrap_or(tail.segment.number),
+            salt: tail.segment.salt,
+            end: tail.end,
+            allocated,
+            next_sequence: mark.sequence + 1,
+            mark: MarkFile::open(fs.as_ref(), &dir, owner.identity.incarnation, mark)?
+                .with_syncs(&runtime),
             failed: false,
             buffer: Vec::new(),
             offsets: Vec::new(),
             zeroes: vec![0; usize::try_from(options.preallocate_bytes).unwrap_or(0)],
         };
-        let (writer, view) = (Mutex::new(writer), Mutex::new(view));
-        Ok(Wal { dir, owner, fs, runtime, options, writer, view })
+        Ok(Wal { reader, runtime, options, writer: Mutex::new(writer) })
     }
 
     pub(super) fn state(&self) -> Result<LogState, StorageError> {
@@ -141,11 +140,21 @@ impl Wal {
 
     /// The size of the entries that are not compacted, in bytes.
     pub(super) fn live_bytes(&self) -> u64 {
-        lock(&self.view).positions.bytes()
+        lock(&self.reader.view).positions.bytes()
     }
 
     /// Appends `write`, and returns when it is durable. The sync is in [`Writer::append`].
     pub(super) fn write(&self, write: &Write) -> Result<(), StorageError> {
+        self.write_then(write, |_| Ok(()))
+    }
+
+    /// Like [`Wal::write`], and then calls `then` with the last entry. An error of `then` counts as
+    /// a failed write.
+    pub(super) fn write_then(
+        &self,
+        write: &Write,
+        then: impl FnOnce(EntryId) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
         let mut guard = lock(&self.writer);
         let writer = &mut *guard;
         if writer.failed {
@@ -159,13 +168,19 @@ impl Wal {
             self.roll(writer)?;
         }
         let before = writer.state.terms.last().index;
+        let vote = |state: &LogState| (state.hard_state.term, state.hard_state.vote);
+        let vote_before = vote(&writer.state);
         writer.state.apply(write).map_err(|problem| StorageError::Inconsistent { problem })?;
         let offset = writer.end;
         let bytes = writer.append(write, self.options.segment_bytes)?;
+        if vote(&writer.state) != vote_before {
+            writer.mark.sync()?;
+        }
         self.publish(writer, write, before, offset, bytes);
         if write.reset.is_some() || write.compact.is_some() {
             self.remove_dead_segments(writer)?;
         }
+        then(writer.state.terms.last())?;
         writer.failed = false;
         Ok(())
     }
@@ -173,10 +188,10 @@ impl Wal {
     fn roll(&self, writer: &mut Writer) -> Result<(), StorageError> {
         let number = writer.segment + 1;
         let NewSegment { file, path, salt, end } = segment::create(
-            self.fs.as_ref(),
+            self.reader.fs.as_ref(),
             self.runtime.as_ref(),
-            &self.dir,
-            &self.owner.identity,
+            &self.reader.dir,
+            &self.reader.owner.identity,
             (number, writer.next_sequence),
             &writer.state,
         )?;
@@ -192,7 +207,7 @@ impl Wal {
 
     /// Makes a durable write visible to reads.
     fn publish(&self, writer: &Writer, write: &Write, before: LogIndex, offset: u64, bytes: u64) {
-        let mut view = lock(&self.view);
+        let mut view = lock(&self.reader.view);
         let mut last = before;
         if let Some(snapshot) = &write.reset {
             view.positions.clear();
@@ -215,108 +230,13 @@ impl Wal {
     /// everything else that the earlier segments held, except the entries. The oldest segment is
     /// removed first, and each removal is synced, so a crash leaves no gap between the segments.
     fn remove_dead_segments(&self, writer: &mut Writer) -> Result<(), StorageError> {
-        let first = lock(&self.view).positions.first().map_or(writer.segment, |e| e.segment);
+        let first = lock(&self.reader.view).positions.first().map_or(writer.segment, |e| e.segment);
         while writer.oldest_segment < first {
-            let path = segment::path(&self.dir, writer.oldest_segment);
-            self.fs.remove(&path).map_err(StorageError::io("remove", &path))?;
-            self.fs.sync_dir(&self.dir).map_err(StorageError::io("sync", &self.dir))?;
+            segment::remove(self.reader.fs.as_ref(), &self.reader.dir, writer.oldest_segment)?;
             writer.oldest_segment += 1;
         }
         Ok(())
     }
-
-    /// See [`super::Storage::read`].
-    pub(super) fn read(
-        &self,
-        first: LogIndex,
-        last: LogIndex,
-        bytes_max: usize,
-    ) -> Result<Option<Vec<Entry>>, StorageError> {
-        // All extents (ranges of entries in a file) are looked up under one lock. If the log were
-        // truncated between two look-ups, the result could mix entries from before and after the
-        // truncation.
-        let Some((extents, end)) = self.extents(first, last, bytes_max) else { return Ok(None) };
-        let mut reader = Reader { next: first, bytes: 0, bytes_max, read: Vec::new() };
-        let mut open: Option<OpenSegment> = None;
-        for (extent, extent_end) in extents {
-            let segment = match open.take() {
-                Some(same) if same.number == extent.segment => open.insert(same),
-                _ => match self.open_segment(extent.segment)? {
-                    Some(segment) => open.insert(segment),
-                    // A compaction has removed the segment since the look-up. The entries that were
-                    // read so far are valid.
-                    None => break,
-                },
-            };
-            let end = extent_end.map_or(end, |extent_end| extent_end.min(end));
-            if !reader.extent(segment, &extent, end)? {
-                break;
-            }
-        }
-        Ok((!reader.read.is_empty()).then_some(reader.read))
-    }
-
-    /// Finds the extents (ranges of entries in a file) that hold the entries from `first` to
-    /// `last`. Stops early when the extents hold enough entries for `bytes_max`. Each extent comes
-    /// with the index after its last entry, or with `None` if it is the last extent of the log.
-    /// Also returns the index after the last entry to read. Returns `None` if the log does not hold
-    /// `first`.
-    #[expect(clippy::type_complexity, reason = "used once, above")]
-    fn extents(
-        &self,
-        first: LogIndex,
-        last: LogIndex,
-        bytes_max: usize,
-    ) -> Option<(Vec<(Extent, Option<LogIndex>)>, LogIndex)> {
-        let view = lock(&self.view);
-        if first <= view.start || first > last.min(view.last) {
-            return None;
-        }
-        let end = last.min(view.last).next();
-        let mut extents = Vec::new();
-        let mut bytes = 0_u64;
-        for (extent, extent_end) in view.positions.from(first) {
-            // `bytes_max` limits the sum of [`Entry::cost_bytes`]. On the disk, an entry takes less
-            // than twice its cost, including the headers. So extents of twice `bytes_max` always
-            // hold enough entries. The first extent is not counted, because the read may need only
-            // a part of it.
-            if extent.first >= end || bytes / 2 > bytes_max as u64 {
-                break;
-            }
-            if !extents.is_empty() {
-                bytes += extent.bytes;
-            }
-            extents.push((extent, extent_end));
-        }
-        Some((extents, end))
-    }
-
-    /// Opens a segment. Returns `None` if the segment was removed because all of its entries are
-    /// compacted.
-    fn open_segment(&self, number: u64) -> Result<Option<OpenSegment>, StorageError> {
-        let path = segment::path(&self.dir, number);
-        match self.fs.open(&path) {
-            Ok(file) => {
-                let header = segment::read_header(file.as_ref(), &path, &self.owner, number)?;
-                Ok(Some(OpenSegment { number, path, file, salt: header.salt }))
-            }
-            Err(error) => {
-                let live = lock(&self.view).positions.first().map(|extent| extent.segment);
-                if error.kind() == io::ErrorKind::NotFound && live.is_none_or(|live| number < live)
-                {
-                    return Ok(None);
-                }
-                Err(StorageError::io("open", &path)(error))
-            }
-        }
-    }
-}
-
-struct OpenSegment {
-    number: u64,
-    path: PathBuf,
-    file: Arc<dyn File>,
-    salt: u64,
 }
 
 impl Writer {
@@ -348,6 +268,7 @@ impl Writer {
         }
         // This sync makes the write durable.
         self.file.sync().map_err(io("sync"))?;
+        self.mark.write(Mark { sequence: self.next_sequence, promises: self.state.promises() })?;
         self.end = end;
         self.next_sequence += 1;
         if self.buffer.capacity() > BUFFER_KEPT_BYTES_MAX {
@@ -357,77 +278,6 @@ impl Writer {
             self.offsets.shrink_to(0);
         }
         Ok(bytes)
-    }
-}
-
-/// Collects the entries of consecutive extents.
-struct Reader {
-    next: LogIndex,
-    bytes: usize,
-    bytes_max: usize,
-    read: Vec<Entry>,
-}
-
-impl Reader {
-    /// Adds the entries of one extent whose indices are below `end`. Returns false if `bytes_max`
-    /// allows no more entries.
-    fn extent(
-        &mut self,
-        segment: &OpenSegment,
-        extent: &Extent,
-        end: LogIndex,
-    ) -> Result<bool, StorageError> {
-        let OpenSegment { number: _, path, file, salt } = segment;
-        let damaged = |offset: usize, problem: &str| {
-            StorageError::damaged(path, extent.offset + offset as u64, problem)
-        };
-        let len = usize::try_from(extent.bytes)
-            .map_err(|_| damaged(0, "the entry does not fit into memory"))?;
-        let mut data = vec![0; len];
-        let read = read_up_to(file.as_ref(), &mut data, extent.offset)
-            .map_err(StorageError::io("read", path))?;
-        if read < len {
-            return Err(damaged(read, "the file is shorter than it was"));
-        }
-        let data = Bytes::from(data);
-        let mut offset = 0;
-        let mut record_end = if extent.whole_records { 0 } else { len };
-        while offset < len && self.next < end {
-            if offset == record_end {
-                let front = data[offset..].get(..HEADER_BYTES).unwrap_or_default();
-                let header = Header::decode(front, *salt)
-                    .ok_or_else(|| damaged(offset, "the header of a record is damaged"))?;
-                let within = |bytes: u64| {
-                    let end = usize::try_from(bytes).ok().and_then(|n| offset.checked_add(n));
-                    end.filter(|end| *end <= len)
-                        .ok_or_else(|| damaged(offset, "a record is longer than it was"))
-                };
-                record_end = within(header.record_bytes())?;
-                offset = within(header.entries_offset())?;
-                continue;
-            }
-            let (id, bytes) = check_entry(&data[offset..record_end])
-                .map_err(|problem| damaged(offset, &problem))?;
-            if id.index >= self.next {
-                if id.index > self.next {
-                    return Err(damaged(offset, &format!("entry {} is missing", self.next)));
-                }
-                let mut input = data.slice(offset + ENTRY_CHECKSUM_BYTES..offset + bytes);
-                let entry = decode_entry(&mut input)
-                    .map_err(|error| damaged(offset, &error.to_string()))?;
-                self.bytes = self.bytes.saturating_add(entry.cost_bytes());
-                if self.bytes > self.bytes_max && !self.read.is_empty() {
-                    return Ok(false);
-                }
-                self.read.push(entry);
-                self.next = self.next.next();
-            }
-            offset += bytes;
-        }
-        if self.next < end && self.read.is_empty() {
-            return Err(damaged(0, &format!("entry {} is missing", self.next)));
-        }
-        Ok(true)
     }
 }
 

@@ -30,6 +30,7 @@ mod storage_identity;
 mod storage_memory;
 mod storage_recovery;
 mod storage_released;
+mod storage_repair;
 mod storage_stand;
 mod transport_memory;
 mod transport_tcp;

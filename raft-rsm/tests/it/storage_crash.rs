@@ -9,7 +9,7 @@ use raft_rsm::raft_core::{
     Configuration, Entry, EntryId, HardState, Incarnation, LogIndex, NodeId, Payload, Restored,
     SnapshotMeta, Term, TermRuns, Vote, Write, WriteId,
 };
-use raft_rsm::storage::{FileStorage, MemoryStorage, StorageError};
+use raft_rsm::storage::{FileStorage, FileStorageOptions, MemoryStorage, StorageError};
 
 use crate::storage_disk::TestDisk;
 use crate::storage_stand::{create, mix, open, options};
@@ -259,6 +259,32 @@ fn run(seed: u64) {
 fn storage_keeps_acknowledged_writes_after_any_crash() {
     for seed in 0..400 {
         run(seed);
+    }
+}
+
+#[test]
+fn crash_at_each_file_operation_leaves_allowed_state() {
+    let options = FileStorageOptions { segment_bytes: 8000, preallocate_bytes: 1000, ..options() };
+    for operation in 1.. {
+        let (mut chance, disk) = (Chance(1), TestDisk::new(1));
+        let first = chance.configuration();
+        let mut model = Model::new(first.clone());
+        let storage = create(&disk, &options, first).unwrap();
+        disk.die_after(operation);
+        let failed = (0..200).find_map(|_| {
+            let write = chance.write(&model);
+            step(&storage, &mut model, &write).err()
+        });
+        let Some(allowed) = failed else { return assert!(operation > 600, "{operation}") };
+        // Each seed chooses which unsynced changes are lost, kept or torn.
+        for seed in 0..16 {
+            let disk = disk.copy(mix(seed) ^ operation as u64);
+            disk.crash();
+            let storage = open(&disk, &options).unwrap();
+            let found = Model::of(&storage).unwrap();
+            assert!(allowed.contains(&found), "operation {operation}, seed {seed}");
+            check_snapshot(&storage, &found);
+        }
     }
 }
 

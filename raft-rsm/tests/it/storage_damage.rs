@@ -43,6 +43,10 @@ fn segment(number: u64) -> PathBuf {
     options().dir.join("log").join(format!("{number:020}.log"))
 }
 
+fn mark() -> PathBuf {
+    options().dir.join("synced")
+}
+
 /// Returns a disk and an open storage. Its log has `entries` entries of 100 bytes, each from a
 /// write of its own.
 fn log(options: &FileStorageOptions, entries: u64) -> (TestDisk, FileStorage) {
@@ -68,7 +72,7 @@ fn reopen(disk: &TestDisk) -> Result<FileStorage, StorageError> {
 #[test]
 fn torn_record_is_removed_and_never_reappears() {
     let (disk, storage) = log(&without_preallocation(), 3);
-    let before = disk.contents(&segment(1));
+    let (before, synced) = (disk.contents(&segment(1)), disk.contents(&mark()));
     append(&storage, entry(4, 100)).unwrap();
     drop(storage);
     let whole = disk.contents(&segment(1));
@@ -77,6 +81,7 @@ fn torn_record_is_removed_and_never_reappears() {
             let mut torn = whole[..len].to_vec();
             torn.resize(len + zeroes, 0);
             disk.put(&segment(1), &torn);
+            disk.put(&mark(), &synced);
             let storage = reopen(&disk).unwrap();
             assert_eq!(last(&storage), 3, "torn at {len}");
             // The new entry is shorter than the torn one, so the rest of the torn record stays
@@ -94,7 +99,7 @@ fn torn_record_is_removed_and_never_reappears() {
 #[test]
 fn last_record_with_a_missing_start_is_removed() {
     let (disk, storage) = log(&without_preallocation(), 3);
-    let before = disk.contents(&segment(1)).len();
+    let (before, synced) = (disk.contents(&segment(1)).len(), disk.contents(&mark()));
     append(&storage, entry(4, 300)).unwrap();
     drop(storage);
     let whole = disk.contents(&segment(1));
@@ -102,6 +107,7 @@ fn last_record_with_a_missing_start_is_removed() {
         let mut torn = whole.clone();
         torn[before..before + lost].fill(0);
         disk.put(&segment(1), &torn);
+        disk.put(&mark(), &synced);
         let storage = reopen(&disk).unwrap();
         assert_eq!(last(&storage), 3, "without the first {lost} bytes");
     }
@@ -141,13 +147,16 @@ fn flipped_bit_in_an_earlier_segment_is_damage() {
 }
 
 #[test]
-fn flipped_bit_before_the_last_record_is_damage() {
+fn flipped_bit_in_any_synced_record_is_damage() {
     let (disk, storage) = log(&options(), 4);
     drop(storage);
     let good = disk.contents(&segment(1));
     let used = good.iter().rposition(|byte| *byte != 0).unwrap() + 1;
     let last_record = used - (32 + 1 + 4 + 24 + 100);
-    for byte in 0..last_record {
+    let synced = disk.contents(&mark());
+    for byte in 0..used {
+        // Only the last record needs the mark.
+        disk.put(&mark(), if byte < last_record { &[] } else { &synced });
         let mut bad = good.clone();
         bad[byte] ^= 1 << (byte % 8);
         disk.put(&segment(1), &bad);
@@ -174,6 +183,7 @@ fn two_bad_records_at_the_end_are_damage() {
     let len = bad.len();
     bad[two + 100] ^= 1;
     bad[len - 1] ^= 1;
+    disk.put(&mark(), &[]);
     disk.put(&segment(1), &bad);
     let error = reopen(&disk).expect_err("damage");
     assert!(matches!(error, StorageError::Damaged { .. }), "{error}");
@@ -186,7 +196,7 @@ fn record_inside_a_command_is_ignored() {
         let contents = disk.contents(&segment(1));
         contents[contents.len() - 161..].to_vec()
     };
-    let before = disk.contents(&segment(1)).len();
+    let (before, synced) = (disk.contents(&segment(1)).len(), disk.contents(&mark()));
     let id = EntryId::new(Term(1), LogIndex(4));
     let command = [vec![0; 50], record].concat();
     block_on(storage.write(write(vec![Entry::command(id, command)]))).unwrap();
@@ -194,6 +204,7 @@ fn record_inside_a_command_is_ignored() {
     let mut torn = disk.contents(&segment(1));
     torn[before + 40] ^= 1;
     disk.put(&segment(1), &torn);
+    disk.put(&mark(), &synced);
     assert_eq!(last(&reopen(&disk).unwrap()), 3);
 }
 
@@ -310,7 +321,10 @@ fn write_within_a_segment_needs_one_sync() {
     disk.journal();
     append(&storage, entry(2, 100)).unwrap();
     let name = segment(1).file_name().unwrap().to_str().unwrap().to_owned();
-    assert_eq!(disk.journal(), [("write", name.clone()), ("sync", name)]);
+    assert_eq!(
+        disk.journal(),
+        [("write", name.clone()), ("sync", name), ("write", "synced".to_owned())]
+    );
 }
 
 #[test]

@@ -16,7 +16,7 @@ const SECTOR_BYTES: usize = 64;
 #[derive(Clone, Debug)]
 pub(crate) struct TestDisk(Arc<Mutex<State>>);
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct State {
     inodes: BTreeMap<u64, Inode>,
     dirs: BTreeMap<PathBuf, Dir>,
@@ -41,7 +41,7 @@ struct State {
 
 /// The contents of a file: as the system shows them (`now`), on the disk (`durable`), and the
 /// changes between the two (`pending`).
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Inode {
     now: Vec<u8>,
     durable: Vec<u8>,
@@ -54,7 +54,7 @@ enum Change {
     SetLen(u64),
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Dir {
     now: BTreeMap<String, Node>,
     durable: BTreeMap<String, Node>,
@@ -89,6 +89,11 @@ impl TestDisk {
             fails: None,
         };
         TestDisk(Arc::new(Mutex::new(state)))
+    }
+
+    /// Returns another disk with the same contents and unsynced changes.
+    pub(crate) fn copy(&self, seed: u64) -> TestDisk {
+        TestDisk(Arc::new(Mutex::new(State { seed, ..self.state().clone() })))
     }
 
     /// Lets the process begin this many more changes, and die during the last of them.

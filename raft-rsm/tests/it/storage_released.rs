@@ -108,6 +108,8 @@ fn storage_reads_and_writes_the_files_of_release_0_1_0() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/storage_released/0.1.0");
     let (written, copied) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let storage = write_all_formats(written.path());
+    // The release ignores this file.
+    fs::remove_file(written.path().join("synced")).unwrap();
     assert!(files(written.path()) == files(&released), "the formats differ");
 
     for (name, file) in files(&released) {

@@ -1,7 +1,7 @@
 //! Helpers for the tests of storage.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::executor::block_on;
@@ -12,16 +12,18 @@ use raft_rsm::{ClusterId, Runtime};
 
 use crate::storage_disk::TestDisk;
 
-/// Runs blocking work at once, on the thread of the caller. The storage starts no other tasks, and
-/// never sleeps.
+/// Runs blocking work at once, on the thread of the caller. The task that syncs the mark of the
+/// log never runs, so each power failure may lose the mark.
 #[derive(Debug, Default)]
 pub(crate) struct InlineRuntime {
     drawn: AtomicU64,
+    /// A sleep ends at once, and advances this time.
+    now: Mutex<Duration>,
 }
 
 impl Runtime for InlineRuntime {
     fn spawn(&self, name: &str, _task: BoxFuture<'static, ()>) {
-        unreachable!("storage spawns {name}");
+        assert_eq!(name, "mark");
     }
 
     fn spawn_blocking(&self, _name: &str, work: Box<dyn FnOnce() + Send>) {
@@ -29,11 +31,12 @@ impl Runtime for InlineRuntime {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        unreachable!("storage sleeps for {duration:?}");
+        *self.now.lock().unwrap() += duration;
+        Box::pin(async {})
     }
 
     fn now(&self) -> Duration {
-        Duration::ZERO
+        *self.now.lock().unwrap()
     }
 
     fn random(&self) -> u64 {

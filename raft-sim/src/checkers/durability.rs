@@ -32,6 +32,15 @@ impl Checker for Durability {
                 let problem = |problem| format!("node {node} restarted, and {problem}");
                 stored.check(found).map_err(problem)
             }
+            Event::Repairing { node, lost, start, entries } => {
+                let known = entries.last().map_or(*start, |entry| entry.id).max(*lost);
+                match before.node(*node).map(|node| node.stored.least_last()) {
+                    Some(last) if known < last => Err(format!(
+                        "the log of node {node} was durable up to {last}, but is repaired only up to {known}"
+                    )),
+                    Some(_) | None => Ok(()),
+                }
+            }
             Event::WriteBegan { node, id, .. } => {
                 let stored = before.node(*node).map(|node| &node.stored);
                 match stored.and_then(|stored| stored.writing.as_ref()) {
@@ -89,6 +98,16 @@ mod tests {
 
     fn restarts(hard_state: HardState, last: EntryId) -> [Event; 2] {
         [crashed(1), started_with(1, hard_state, last)]
+    }
+
+    #[test]
+    fn durability_rejects_repair_that_forgets_an_entry() {
+        let repairs = |lost| {
+            let start = EntryId::ZERO;
+            [crashed(1), Event::Repairing { node: node(1), lost, start, entries: Vec::new() }]
+        };
+        assert_eq!(check(&repairs(summary(1, 2).id)), Ok(()));
+        assert!(check(&repairs(summary(1, 1).id)).unwrap_err().contains("repaired only up to"));
     }
 
     #[test]

@@ -73,8 +73,24 @@ impl Stored {
                     self.durable.write(&writing);
                 }
             }
+            // The term and the vote must survive a repair.
+            Event::Repairing { start, entries, .. } => {
+                self.writing = None;
+                self.durable.hard_state.commit = LogIndex::ZERO;
+                self.durable.log.write(Some(*start), None, entries);
+            }
             _ => {}
         }
+    }
+
+    /// Returns the last entry of the acknowledged log, or that after the write in progress if it is
+    /// less up-to-date.
+    pub(super) fn least_last(&self) -> EntryId {
+        let last = |state: &State| {
+            state.log.entries.values().next_back().map_or(state.log.start, |entry| entry.id)
+        };
+        let written = self.writing.iter().map(|writing| last(&self.durable.with(writing)));
+        written.fold(last(&self.durable), EntryId::min)
     }
 
     /// Checks that the disk holds the acknowledged state, with or without the write that the crash

@@ -125,7 +125,9 @@ impl View {
                 }
                 self.learn_commits(*id);
             }
-            Event::WriteBegan { node: id, .. } | Event::WriteEnded { node: id, .. } => {
+            Event::WriteBegan { node: id, .. }
+            | Event::WriteEnded { node: id, .. }
+            | Event::Repairing { node: id, .. } => {
                 if let Some(node) = self.nodes.get_mut(id) {
                     node.stored.observe(event);
                 }

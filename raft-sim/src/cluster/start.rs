@@ -7,7 +7,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use raft_rsm::raft_core::{Configuration, Incarnation, NodeId};
 use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
-use raft_rsm::{ClusterId, Raft, Runtime, StateMachine, Storage, with_causes};
+use raft_rsm::transport::Connector;
+use raft_rsm::{Begin, ClusterId, Raft, Runtime, StateMachine, Storage, with_causes};
 
 use super::{Cluster, NodeSetup, Ready};
 use crate::disk::Disk;
@@ -15,9 +16,13 @@ use crate::executor::ProcessId;
 use crate::observed::{ObservedMachine, ObservedStorage, Observer};
 
 /// The data directory of every node. Each node has its own disk.
-const DATA: &str = "/data";
+pub(super) const DATA: &str = "/data";
 
 const CLUSTER: ClusterId = ClusterId(0x51a1);
+
+/// A node with a damaged disk asks the others for their status. In the network, it is then the client
+/// with this number plus its id.
+const FIRST_CLIENT: u64 = 1_000_000;
 
 pub(super) struct Start {
     pub(super) id: NodeId,
@@ -39,7 +44,14 @@ impl Start {
     ) -> Result<Ready<M>, String> {
         let shared = &cluster.shared;
         let id = self.id;
-        let storage = self.storage().await.map_err(|error| with_causes(&error))?;
+        let others = shared.network.connector_to(FIRST_CLIENT.saturating_add(id.0), &cluster.ids());
+        cluster.rot_before_start(id);
+        let storage = loop {
+            let opened = self.storage(&*others).await;
+            if !cluster.rot_after_start(id, opened.is_ok()) {
+                break opened?;
+            }
+        };
         if let Some(node) = cluster.nodes().get_mut(&id) {
             node.has_data = true;
             node.incarnation = Some(storage.identity().incarnation);
@@ -66,7 +78,7 @@ impl Start {
     /// Opens the data directory, or creates it at the first start. If a crash interrupted the first
     /// start, this method creates the directory again, as an operator would do. If the directory
     /// turns out to be complete, this method opens it.
-    async fn storage(&self) -> Result<FileStorage, StorageError> {
+    async fn storage(&self, others: &dyn Connector) -> Result<FileStorage, String> {
         let mut options = FileStorageOptions::new(DATA, CLUSTER, self.id);
         options.segment_bytes = self.setup.segment_bytes;
         options.preallocate_bytes = self.setup.preallocate_bytes;
@@ -80,10 +92,14 @@ impl Start {
             let fs = Arc::clone(&fs);
             let created = FileStorage::create(options.clone(), configuration, fs, runtime).await;
             if !matches!(created, Err(StorageError::Refused { .. })) {
-                return created;
+                return created.map_err(|error| with_causes(&error));
             }
         }
-        FileStorage::open(options, fs, runtime).await
+        // A restart uses only the connector, and no address.
+        let addresses =
+            "1=unused:1".parse::<raft_rsm::Cluster>().map_err(|error| error.to_string())?;
+        let opened = Begin::Again.storage(&addresses, options, others, fs, runtime).await;
+        opened.map_err(|error| with_causes(&error))
     }
 }
 

@@ -229,6 +229,7 @@ impl Event {
                     HandOver::SickDisk => 1,
                 });
             }
+            Event::Repairing { node, .. } => head(to, 40, *node),
             Event::Wiped { node } => head(to, 27, *node),
             Event::Readmitted { node } => head(to, 28, *node),
             Event::Operated { operation, outcome, what } => {

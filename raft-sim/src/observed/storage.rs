@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use raft_rsm::Storage;
-use raft_rsm::raft_core::{Entry, LogIndex, Payload, Restored, SnapshotMeta, Write};
+use raft_rsm::raft_core::{Entry, EntryId, LogIndex, Payload, Restored, SnapshotMeta, Write};
 use raft_rsm::storage::{SnapshotReader, SnapshotWriter, StorageError};
 
 use super::Observer;
@@ -28,6 +28,16 @@ impl ObservedStorage {
     #[must_use]
     pub fn new(inner: Arc<dyn Storage>, observer: Observer) -> ObservedStorage {
         ObservedStorage { inner, observer }
+    }
+
+    fn started(&self, restored: &Restored) {
+        self.observer.tell(Event::Started {
+            node: self.observer.node,
+            hard_state: restored.hard_state,
+            start: restored.start.last,
+            last: restored.terms.last(),
+            runs: restored.terms.runs().collect(),
+        });
     }
 
     fn began(&self, write: &Write) -> Event {
@@ -60,15 +70,20 @@ fn summary(entry: &Entry) -> EntrySummary {
 impl Storage for ObservedStorage {
     async fn load(&self) -> Result<Restored, StorageError> {
         let restored = self.inner.load().await?;
-        let last = restored.terms.last();
-        self.observer.tell(Event::Started {
-            node: self.observer.node,
-            hard_state: restored.hard_state,
-            start: restored.start.last,
-            last,
-            runs: restored.terms.runs().collect(),
-        });
+        self.started(&restored);
         Ok(restored)
+    }
+
+    async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
+        let (restored, lost) = self.inner.load_partial().await?;
+        if let Some(lost) = lost {
+            let (node, start) = (self.observer.node, restored.start.last);
+            let kept = self.inner.read(start.index.next(), restored.terms.last().index, usize::MAX);
+            let entries = kept.await?.iter().flatten().map(summary).collect();
+            self.observer.tell(Event::Repairing { node, lost, start, entries });
+        }
+        self.started(&restored);
+        Ok((restored, lost))
     }
 
     async fn write(&self, write: Write) -> Result<(), StorageError> {

@@ -38,8 +38,6 @@ fn simulation_refuses_faults_beyond_raft_limits() {
         change(&mut faults);
         refused(&Bounds { faults, ..Bounds::default() })
     };
-    let error = refused(|faults| faults.bit_rot = true);
-    assert_eq!(error, PlanError::Faults(FaultsError::BitRot));
     let error = refused(|faults| faults.clock_drift_ppm = 60_000);
     assert_eq!(error, PlanError::Faults(FaultsError::ClockDrift { ppm: 60_000 }));
 }
@@ -78,7 +76,7 @@ fn command_line_reports_bad_arguments_with_code_2() {
         ("--seed 1 --clients 0", "no clients"),
         ("--seeds 0..3 --operations 0", "no operations"),
         ("--seed 1 --faults rain", "no kind of fault named \"rain\""),
-        ("--seed 1 --faults kills,bit-rot", "no kind of fault named \"bit-rot\""),
+        ("--seed 1 --faults kills,floods", "no kind of fault named \"floods\""),
         ("--seed 1 --seconds 0", "more than 0"),
         ("--seed 1 --seconds -1", "more than 0"),
         ("--seed 1 --seconds NaN", "more than 0"),

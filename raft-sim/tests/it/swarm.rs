@@ -10,7 +10,10 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 20] = [
+const KINDS: [&str; 23] = [
+    "bit rot (harmless)",
+    "bit rot (refused)",
+    "bit rot (repaired)",
     "bad network",
     "bridge",
     "closed connection",

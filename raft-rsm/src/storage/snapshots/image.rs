@@ -180,6 +180,16 @@ impl ImageReader {
         Ok(ImageReader { file, path, meta, image_bytes, position: 0, block: None })
     }
 
+    /// Reads the whole image, and verifies its checksums.
+    pub(super) fn verify(mut self) -> Result<SnapshotMeta, StorageError> {
+        for number in 0..self.image_bytes.div_ceil(BLOCK_BYTES as u64) {
+            if let Err(error) = self.block(number) {
+                return Err(error.downcast().unwrap_or_else(StorageError::io("read", &self.path)));
+            }
+        }
+        Ok(self.meta)
+    }
+
     fn block(&mut self, number: u64) -> io::Result<&[u8]> {
         let mut data = match self.block.take() {
             Some((same, data)) if same == number => {

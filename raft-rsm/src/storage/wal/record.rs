@@ -61,7 +61,7 @@ impl Header {
             return None;
         }
         front.advance(MAGIC.len());
-        if front.get_u32_le() != header_checksum(rest, salt) {
+        if front.get_u32_le() != salted_checksum(rest, salt) {
             return None;
         }
         let header = Header {
@@ -81,7 +81,7 @@ impl Header {
         bytes[16..24].copy_from_slice(&self.sequence.to_le_bytes());
         bytes[24..28].copy_from_slice(&self.entries.to_le_bytes());
         bytes[28..32].copy_from_slice(&self.payload_checksum.to_le_bytes());
-        let checksum = header_checksum(&bytes[8..], salt);
+        let checksum = salted_checksum(&bytes[8..], salt);
         bytes[0..4].copy_from_slice(&MAGIC);
         bytes[4..8].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -98,7 +98,7 @@ impl Header {
     }
 }
 
-fn header_checksum(bytes: &[u8], salt: u64) -> u32 {
+pub(super) fn salted_checksum(bytes: &[u8], salt: u64) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&salt.to_le_bytes());
     hasher.update(bytes);

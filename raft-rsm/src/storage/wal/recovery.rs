@@ -1,157 +1,160 @@
-//! Reads the log when a node starts. Removes a torn record, which a crash left incomplete, but
-//! reports a damaged one as an error.
+//! Reads the log up to its end or its first damage, without changing it.
 //!
-//! Only one write runs at a time, so a crash can tear only the last record. A bad record at the
-//! very end of the last segment is torn, and is removed. If other data follows a bad record, the
-//! record was complete before that data was written. So the record is damaged, and may have been
-//! acknowledged: [`recover`] fails and does not remove it (Alagappan, FAST '18).
+//! Only one write runs at a time, so a crash can tear only the last record. A bad record is torn if
+//! no data follows it, and the mark (`mark.rs`) does not show that it was synced. Any other bad
+//! record is damaged, and may have been acknowledged (Alagappan, FAST '18).
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_core::LogIndex;
 
-use super::super::StorageError;
 use super::super::data_dir::Owner;
 use super::super::fs::{File, FileSystem};
 use super::super::log_state::LogState;
+use super::super::{DataFile, StorageError};
+use super::mark::Mark;
 use super::positions::Positions;
 use super::record::{self, Header, Meta, Record, decode_record};
-use super::segment::{self, RECORDS_OFFSET, SegmentHeader, read_up_to};
+use super::segment::{self, RECORDS_OFFSET, SegmentHeader};
+use super::window::Window;
 
-/// The log is read in pieces of this many bytes. A longer record is read as one piece.
-const WINDOW_BYTES: usize = 256 * 1024;
-
-/// The state of the log, and its last segment, to which the next record is appended.
-#[derive(Debug)]
-pub(super) struct Recovered {
-    pub(super) state: LogState,
+/// The state of the log after the records that were read so far.
+pub(in super::super) struct Replay {
+    /// The numbers of all segments in the directory.
+    pub(super) numbers: Vec<u64>,
+    /// The segments that have intact records.
+    pub(in super::super) files: Vec<DataFile>,
+    pub(super) mark: Option<Mark>,
+    /// `None` if the intact records are not a log that the node once had.
+    pub(in super::super) state: Option<LogState>,
     pub(super) positions: Positions,
-    pub(super) oldest_segment: u64,
+    pub(super) next_sequence: Option<u64>,
+    pub(super) tail: Option<Tail>,
+    /// The first damage, at which the reading has ended.
+    pub(in super::super) damage: Option<StorageError>,
+}
+
+/// The last intact record, and its segment.
+pub(super) struct Tail {
     pub(super) segment: SegmentHeader,
     pub(super) file: Arc<dyn File>,
     pub(super) path: PathBuf,
-    /// The offset of the end of the last record, in bytes.
-    pub(super) end: u64,
-    /// The length of the file, in bytes. The bytes after `end` are zeroes.
-    pub(super) allocated: u64,
-    pub(super) next_sequence: u64,
-}
-
-/// Reads the log in `dir`, removes a torn record at its end, and syncs the rest.
-pub(super) fn recover(
-    fs: &dyn FileSystem,
-    dir: &Path,
-    owner: &Owner,
-) -> Result<Recovered, StorageError> {
-    let numbers = segments(fs, dir)?;
-    // If a crash interrupted the creation of the last segment, its name might not be durable yet.
-    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
-    let mut replay = Replay { state: None, positions: Positions::new(), next_sequence: None };
-    let mut last = None;
-    for number in &numbers {
-        let path = segment::path(dir, *number);
-        let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
-        let header = segment::read_header(file.as_ref(), &path, owner, *number)?;
-        let is_last = Some(number) == numbers.last();
-        let tail = replay.segment(file.as_ref(), &path, &header, is_last)?;
-        last = Some((header, file, path, tail));
-    }
-    let first_path = segment::path(dir, numbers.first().copied().unwrap_or(1));
-    let (Some((segment, file, path, tail)), Some(&oldest_segment), Some(state)) =
-        (last, numbers.first(), replay.state)
-    else {
-        return Err(StorageError::damaged(&first_path, 0, "the log is missing"));
-    };
-    let (positions, next_sequence) = (replay.positions, replay.next_sequence.unwrap_or(0));
-    let start = state.start.last.index;
-    let complete = state.terms.last().index == start
-        || positions.first().is_some_and(|extent| extent.first <= start.next());
-    if !complete {
-        let problem = format!("the log starts after entry {start}, which must be in earlier files");
-        return Err(StorageError::damaged(&first_path, 0, &problem));
-    }
-    let end = tail.end;
-    let allocated = settle(file.as_ref(), &path, &tail)?;
-    Ok(Recovered {
-        state,
-        positions,
-        oldest_segment,
-        segment,
-        file,
-        path,
-        end,
-        allocated,
-        next_sequence,
-    })
-}
-
-/// Returns the numbers of all segments, and removes unfinished segments. Fails if a segment is
-/// missing between two others.
-fn segments(fs: &dyn FileSystem, dir: &Path) -> Result<Vec<u64>, StorageError> {
-    let mut numbers: Vec<u64> = Vec::new();
-    for name in fs.list(dir).map_err(StorageError::io("list", dir))? {
-        if segment::is_temporary(&name) {
-            let path = dir.join(name);
-            fs.remove(&path).map_err(StorageError::io("remove", &path))?;
-        } else if let Some(number) = segment::number(&name) {
-            if let Some(before) = numbers.last()
-                && before.checked_add(1) != Some(number)
-            {
-                let missing = segment::path(dir, before.saturating_add(1));
-                return Err(StorageError::damaged(&missing, 0, "the file is missing"));
-            }
-            numbers.push(number);
-        }
-    }
-    Ok(numbers)
-}
-
-/// Says where the records of a segment end, and whether a torn record follows.
-#[derive(Debug)]
-struct Tail {
-    /// The offset of the last valid record, in bytes.
+    /// The offset of the record, in bytes.
     last_record: u64,
-    /// The offset of the end of the last record, in bytes.
-    end: u64,
-    /// The length of the file, in bytes.
-    file_bytes: u64,
-    /// Whether a torn record follows the last valid one.
+    /// The offset of the end of the record, in bytes.
+    pub(super) end: u64,
+    /// Whether a torn record follows.
     torn: bool,
 }
 
-/// Makes the records that were read durable, and returns the new length of the file.
-///
-/// If a sync failed before the restart, the last record may exist only in the page cache of the
-/// operating system. The operating system may consider the cached pages clean. A new sync would
-/// then not write them. So this function writes the last record again before the sync.
-fn settle(file: &dyn File, path: &Path, tail: &Tail) -> Result<u64, StorageError> {
-    if tail.torn {
-        tracing::warn!(path = %path.display(), offset = tail.end, "removed a torn record from the end of the log");
-        file.set_len(tail.end).map_err(StorageError::io("cut", path))?;
+impl Tail {
+    /// Removes a torn record, and makes the other records durable. Returns the length of the file.
+    ///
+    /// If a sync failed before the restart, the last record may exist only in the page cache of the
+    /// operating system. The operating system may consider the cached pages clean. A new sync would
+    /// then not write them. So this function writes the last record again before the sync.
+    pub(super) fn settle(&self) -> Result<u64, StorageError> {
+        let Tail { file, path, .. } = self;
+        if self.torn {
+            tracing::warn!(path = %path.display(), offset = self.end, "removed a torn record from the end of the log");
+            file.set_len(self.end).map_err(StorageError::io("cut", path))?;
+        }
+        let mut window = Window::new(file.as_ref(), path, self.end);
+        let record = window.read(self.last_record, self.end - self.last_record)?;
+        file.write_at(record, self.last_record).map_err(StorageError::io("write", path))?;
+        file.sync().map_err(StorageError::io("sync", path))?;
+        file.len_bytes().map_err(StorageError::io("read", path))
     }
-    let mut window = Window::new(file, path, tail.end);
-    let record = window.read(tail.last_record, tail.end - tail.last_record)?;
-    file.write_at(record, tail.last_record).map_err(StorageError::io("write", path))?;
-    file.sync().map_err(StorageError::io("sync", path))?;
-    Ok(if tail.torn { tail.end } else { tail.file_bytes })
-}
-
-/// The state of the log after the records that were read so far.
-struct Replay {
-    state: Option<LogState>,
-    positions: Positions,
-    next_sequence: Option<u64>,
 }
 
 impl Replay {
-    fn segment(
+    /// Reads the log in `dir`. Damage is not returned as an error, but in [`Replay::damage`].
+    pub(in super::super) fn read(
+        fs: &dyn FileSystem,
+        dir: &Path,
+        owner: &Owner,
+    ) -> Result<Replay, StorageError> {
+        let mark = Mark::read(fs, dir, owner.identity.incarnation)?;
+        let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
+        let mut replay = Replay {
+            numbers: names.iter().filter_map(|name| segment::number(name)).collect(),
+            files: Vec::new(),
+            mark,
+            state: None,
+            positions: Positions::new(),
+            next_sequence: None,
+            tail: None,
+            damage: None,
+        };
+        match replay.segments(fs, dir, owner) {
+            Err(StorageError::Damaged { path, offset, mut problem }) => {
+                if let Some(last) = replay.state.as_ref().map(|state| state.terms.last()) {
+                    problem += &format!(" (after entry {} of term {})", last.index, last.term);
+                }
+                replay.damage = Some(StorageError::Damaged { path, offset, problem });
+            }
+            read => read?,
+        }
+        replay.check_start(dir);
+        Ok(replay)
+    }
+
+    /// Returns a mark that names the last intact record.
+    pub(in super::super) fn last_mark(&self) -> Option<Mark> {
+        let promises = self.state.as_ref()?.promises();
+        Some(Mark { sequence: self.next_sequence?.checked_sub(1)?, promises })
+    }
+
+    /// Checks that the segments hold the first entries of the log.
+    fn check_start(&mut self, dir: &Path) {
+        let problem = match &self.state {
+            None => "the log is missing".to_owned(),
+            Some(state) => {
+                let start = state.start.last.index;
+                if state.terms.last().index == start
+                    || self.positions.first().is_some_and(|extent| extent.first <= start.next())
+                {
+                    return;
+                }
+                format!("the log starts after entry {start}, which must be in earlier files")
+            }
+        };
+        let path = segment::path(dir, self.numbers.first().copied().unwrap_or(1));
+        self.damage.get_or_insert(StorageError::damaged(&path, 0, &problem));
+        self.state = None;
+    }
+
+    fn segments(
         &mut self,
-        file: &dyn File,
-        path: &Path,
-        header: &SegmentHeader,
-        is_last: bool,
-    ) -> Result<Tail, StorageError> {
+        fs: &dyn FileSystem,
+        dir: &Path,
+        owner: &Owner,
+    ) -> Result<(), StorageError> {
+        for number in self.numbers.clone() {
+            let expected = self.tail.as_ref().map_or(number, |tail| tail.segment.number + 1);
+            let path = segment::path(dir, expected);
+            if number != expected {
+                return Err(StorageError::damaged(&path, 0, "the file is missing"));
+            }
+            let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
+            let segment = segment::read_header(file.as_ref(), &path, owner, number)?;
+            let (last_record, end) = (RECORDS_OFFSET, RECORDS_OFFSET);
+            let mut tail = Tail { segment, file, path, last_record, end, torn: false };
+            let read = self.segment(&mut tail);
+            if tail.end > RECORDS_OFFSET {
+                let last = self.state.as_ref().map(|state| state.terms.last()).unwrap_or_default();
+                self.files.push(DataFile { path: tail.path.clone(), bytes: tail.end, last });
+                self.tail = Some(tail);
+            }
+            read?;
+        }
+        Ok(())
+    }
+
+    /// Reads the records of a segment, and moves `tail` to the last intact one.
+    fn segment(&mut self, tail: &mut Tail) -> Result<(), StorageError> {
+        let (header, path) = (&tail.segment, &tail.path);
         let expected = *self.next_sequence.get_or_insert(header.first_sequence);
         if header.first_sequence != expected {
             let problem = format!(
@@ -160,35 +163,38 @@ impl Replay {
             );
             return Err(StorageError::damaged(path, 48, &problem));
         }
-        let file_bytes = file.len_bytes().map_err(StorageError::io("read", path))?;
-        let mut window = Window::new(file, path, file_bytes);
-        let mut tail =
-            Tail { last_record: RECORDS_OFFSET, end: RECORDS_OFFSET, file_bytes, torn: false };
-        loop {
+        let file_bytes = tail.file.len_bytes().map_err(StorageError::io("read", path))?;
+        let mut window = Window::new(tail.file.as_ref(), path, file_bytes);
+        let bad = loop {
             let offset = tail.end;
+            let (bytes, record) = match self.next_record(&mut window, header, offset)? {
+                Ok(next) => next,
+                Err(bad) => break bad,
+            };
             let is_first = offset == RECORDS_OFFSET;
-            match self.next_record(&mut window, header, offset)? {
-                Ok((bytes, record)) => {
-                    self.apply(header.number, offset, bytes, record, is_first)
-                        .map_err(|problem| StorageError::damaged(path, offset, &problem))?;
-                    tail.last_record = offset;
-                    tail.end = offset + bytes;
-                }
-                Err(bad) => {
-                    if !is_first && window.is_zero_from(offset)? {
-                        return Ok(tail);
-                    }
-                    // Only the last segment can end with a torn record. The first record of a
-                    // segment cannot be torn: it was durable before the segment got its name.
-                    if is_first || !is_last {
-                        return Err(StorageError::damaged(path, bad.offset, &bad.problem));
-                    }
-                    self.check_torn(&mut window, header, &bad)?;
-                    tail.torn = true;
-                    return Ok(tail);
-                }
+            if let Err(problem) = self.apply(header.number, offset, bytes, record, is_first) {
+                // A part of the record may have changed the state.
+                self.state = None;
+                return Err(StorageError::damaged(path, offset, &problem));
             }
+            (tail.last_record, tail.end) = (offset, offset + bytes);
+        };
+        let damaged = |problem: &str| Err(StorageError::damaged(path, bad.offset, problem));
+        let is_last = self.numbers.last() == Some(&header.number);
+        let is_zero = window.is_zero_from(tail.end)?;
+        // Only the last segment can end with a torn record. The first record of a segment cannot be
+        // torn: it was durable before the segment got its name.
+        if tail.end == RECORDS_OFFSET || !(is_last || is_zero) {
+            return damaged(&bad.problem);
         }
+        if is_last && self.mark.is_some_and(|mark| Some(mark.sequence) >= self.next_sequence) {
+            return damaged(&format!("{}, although the record was synced", bad.problem));
+        }
+        if !is_zero {
+            self.check_torn(&mut window, header, &bad)?;
+            tail.torn = true;
+        }
+        Ok(())
     }
 
     /// Returns the record at `offset` and its length, or a description of the problem there.
@@ -238,18 +244,11 @@ impl Replay {
         }
         let expected = self.next_sequence.unwrap_or(0);
         let mut offset = bad.offset;
-        while offset + (record::HEADER_BYTES as u64) <= window.file_bytes {
-            let bytes = (window.file_bytes - offset).min(WINDOW_BYTES as u64);
-            let piece = window.read(offset, bytes)?;
-            for candidate in piece.windows(record::HEADER_BYTES) {
-                if let Some(header) = Header::decode(candidate, segment.salt)
-                    && header.sequence > expected
-                {
-                    let problem = format!("record {} after it is whole", header.sequence);
-                    return damaged(&problem);
-                }
+        while let Some((found, header)) = window.find_header(offset, segment.salt)? {
+            if header.sequence > expected {
+                return damaged(&format!("record {} after it is whole", header.sequence));
             }
-            offset += bytes - record::HEADER_BYTES as u64 + 1;
+            offset = found + 1;
         }
         Ok(())
     }
@@ -318,52 +317,4 @@ struct Bad {
     problem: String,
     /// The offset at which the record should end, in bytes. `None` if its header is invalid.
     end: Option<u64>,
-}
-
-/// Reads a file in pieces.
-struct Window<'a> {
-    file: &'a dyn File,
-    path: &'a Path,
-    file_bytes: u64,
-    offset: u64,
-    bytes: Vec<u8>,
-}
-
-impl<'a> Window<'a> {
-    fn new(file: &'a dyn File, path: &'a Path, file_bytes: u64) -> Window<'a> {
-        Window { file, path, file_bytes, offset: 0, bytes: Vec::new() }
-    }
-
-    /// Returns `len` bytes from `offset` on. The range must be within the file.
-    fn read(&mut self, offset: u64, len: u64) -> Result<&[u8], StorageError> {
-        let end = offset + len;
-        if offset < self.offset || end > self.offset + self.bytes.len() as u64 {
-            let wanted = len.max(WINDOW_BYTES as u64).min(self.file_bytes.saturating_sub(offset));
-            let wanted = usize::try_from(wanted).map_err(|_| {
-                StorageError::damaged(self.path, offset, "the record does not fit into memory")
-            })?;
-            self.bytes.resize(wanted, 0);
-            let read = read_up_to(self.file, &mut self.bytes, offset)
-                .map_err(StorageError::io("read", self.path))?;
-            self.bytes.truncate(read);
-            self.offset = offset;
-        }
-        let start = usize::try_from(offset - self.offset).unwrap_or(usize::MAX);
-        let len = usize::try_from(len).unwrap_or(usize::MAX);
-        self.bytes.get(start..start.saturating_add(len)).ok_or_else(|| {
-            StorageError::damaged(self.path, offset, "the file ended while it was read")
-        })
-    }
-
-    /// Whether all bytes from `offset` to the end of the file are zero.
-    fn is_zero_from(&mut self, mut offset: u64) -> Result<bool, StorageError> {
-        while offset < self.file_bytes {
-            let bytes = (self.file_bytes - offset).min(WINDOW_BYTES as u64);
-            if self.read(offset, bytes)?.iter().any(|byte| *byte != 0) {
-                return Ok(false);
-            }
-            offset += bytes;
-        }
-        Ok(true)
-    }
 }

@@ -72,9 +72,25 @@ pub(super) fn number(name: &str) -> Option<u64> {
 }
 
 /// Whether this is the name of an unfinished segment.
-pub(super) fn is_temporary(name: &str) -> bool {
+fn is_temporary(name: &str) -> bool {
     name.strip_suffix(TEMPORARY_SUFFIX)
         .is_some_and(|stem| number(&format!("{stem}{SUFFIX}")).is_some())
+}
+
+/// Removes unfinished segments, and makes the names of the other segments durable.
+pub(super) fn remove_unfinished(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
+    for path in names.iter().filter(|name| is_temporary(name)).map(|name| dir.join(name)) {
+        fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+    }
+    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
+}
+
+/// Removes a segment durably.
+pub(super) fn remove(fs: &dyn FileSystem, dir: &Path, number: u64) -> Result<(), StorageError> {
+    let path = path(dir, number);
+    fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
 }
 
 /// Creates a segment that begins with `state`. The segment and its name are durable when this

@@ -1,0 +1,101 @@
+//! Restarts a node, and decides whether its damaged data can be replaced.
+//!
+//! A repair deletes the log after the damage. So it begins only when another voter has shown that
+//! it has these entries. Until then, the directory stays as it is.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use raft_core::{EntryId, NodeId};
+
+use crate::client::status_of;
+use crate::runtime::blocking;
+use crate::storage::fs::FileSystem;
+use crate::storage::repair::{self, Opened};
+use crate::storage::{FileStorage, FileStorageOptions, StorageError};
+use crate::transport::Connector;
+use crate::{Identity, Runtime, Status};
+
+/// How long a node with damaged data waits for a voter that has its entries. After a power failure,
+/// the other nodes may still be starting.
+const SOURCE_WAIT: Duration = Duration::from_secs(10);
+
+/// The longest wait for the answer to one request.
+const ANSWER_WAIT: Duration = Duration::from_secs(3);
+
+/// The pause before a node is asked again.
+const ASK_AGAIN: Duration = Duration::from_millis(200);
+
+/// Opens the data directory of a node that ran before, and begins its repair if it is damaged.
+pub(super) async fn open(
+    options: FileStorageOptions,
+    connector: &dyn Connector,
+    fs: Arc<dyn FileSystem>,
+    runtime: Arc<dyn Runtime>,
+) -> Result<FileStorage, StorageError> {
+    let work = {
+        let (options, fs, runtime) = (options.clone(), Arc::clone(&fs), Arc::clone(&runtime));
+        move || repair::open(&options, &fs, &runtime)
+    };
+    let opened = blocking(&*runtime, "open storage", work).await;
+    let damage = match opened.map_err(|_| StorageError::Stopped)?? {
+        Opened::Intact(storage) => return Ok(storage),
+        Opened::Damaged(damage) => damage,
+    };
+    let (own, last) = (damage.identity(), damage.last);
+    connector.learn(&damage.members);
+    let mut others = connector.nodes();
+    others.retain(|node| *node != own.node);
+    if others.is_empty() {
+        return Err(damage.error.with_advice("no other node is known that could replace the data"));
+    }
+    tracing::warn!(node = %own.node, damage = %damage.error, "looking for a voter that can replace damaged data");
+    let Some(source) = find_source(&others, own, last, connector, &*runtime).await else {
+        return Err(damage.error.with_advice(&format!(
+            "no voter that answers has entry {} of term {} and knows this node as a member; start \
+             the other nodes, and then this one; if all of them run and elect no leader, recover the \
+             cluster from an intact node",
+            last.index, last.term
+        )));
+    };
+    tracing::warn!(node = %own.node, %source, %last, "removing damaged data, which another voter has");
+    let beside = Arc::clone(&runtime);
+    let work = move || damage.repair(&options, &fs, &beside);
+    blocking(&*runtime, "open storage", work).await.map_err(|_| StorageError::Stopped)?
+}
+
+/// Returns the first of the nodes `others` that can replace a log that ended with `last`.
+async fn find_source(
+    others: &[NodeId],
+    own: Identity,
+    last: EntryId,
+    connector: &dyn Connector,
+    runtime: &dyn Runtime,
+) -> Option<NodeId> {
+    let ends_at = runtime.now().saturating_add(SOURCE_WAIT);
+    let ask = |node: NodeId| async move {
+        while runtime.now() < ends_at {
+            let patience = ANSWER_WAIT.min(ends_at.saturating_sub(runtime.now()));
+            let status = status_of(connector, node, patience).await;
+            if status.is_ok_and(|status| is_source(&status, own, last)) {
+                return Some(node);
+            }
+            runtime.sleep(ASK_AGAIN).await;
+        }
+        None
+    };
+    let answers: FuturesUnordered<_> = others.iter().copied().map(ask).collect();
+    answers.filter_map(std::future::ready).next().await
+}
+
+/// A log that ends in a later term has all committed entries of earlier terms (§5.4.3). The
+/// incarnation is a random number, so it also shows that both nodes belong to the same cluster.
+fn is_source(status: &Status, own: Identity, last: EntryId) -> bool {
+    let Status { id, incarnation, configuration, .. } = status;
+    configuration.member(own.node).is_some_and(|member| member.incarnation == Some(own.incarnation))
+        && status.running
+        && configuration.is_voter_as(*id, *incarnation)
+        && EntryId::new(status.last.term, status.durable) >= last
+}

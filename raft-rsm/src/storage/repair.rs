@@ -1,0 +1,143 @@
+//! Repairs a damaged data directory with the entries of other nodes.
+//!
+//! 1. `Damage::of` finds out with which term and entry the log ended.
+//! 2. `cluster/repair.rs` makes sure that another voter has these entries.
+//! 3. `Damage::repair` copies the affected log files, in case that voter fails too. It records the
+//!    term and the entry in the file `identity`. From then on, each start continues the repair.
+//! 4. `resume` removes the damaged data, and writes the next term into the log.
+//! 5. The node runs with [`raft_core::Node::set_lost`], and the leader sends it the missing entries
+//!    or a snapshot. When these are durable, `FileStorage` removes the values from `identity`.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft_core::{Entries, EntryId, HardState, NodeId, Term, Write, WriteId};
+
+use super::data_dir::{DAMAGED, DataDir, LOG, create_dirs};
+use super::file::open_log;
+use super::fs::FileSystem;
+use super::survey::Survey;
+use super::{FileStorage, FileStorageOptions, StorageError};
+use crate::cluster::identity::Identity;
+use crate::runtime::Runtime;
+
+/// The result of [`open`].
+pub(crate) enum Opened {
+    Intact(FileStorage),
+    Damaged(Box<Damage>),
+}
+
+/// A locked data directory that can be repaired. Dropping this value leaves the data unchanged.
+pub(crate) struct Damage {
+    dir: DataDir,
+    pub(crate) error: StorageError,
+    /// The last entry that the log had.
+    pub(crate) last: EntryId,
+    /// The first term after all terms in which the node voted or acknowledged entries.
+    unused_term: Term,
+    /// The addresses of the members that the intact data names.
+    pub(crate) members: Vec<(NodeId, String)>,
+    files_to_cut: Vec<PathBuf>,
+}
+
+/// Opens a data directory like [`FileStorage::open`], but also verifies the whole snapshot. This
+/// function blocks.
+pub(crate) fn open(
+    options: &FileStorageOptions,
+    fs: &Arc<dyn FileSystem>,
+    runtime: &Arc<dyn Runtime>,
+) -> Result<Opened, StorageError> {
+    let mut dir = DataDir::open(fs.as_ref(), &options.dir, options.cluster, options.node)?;
+    resume(&mut dir, options, fs, runtime)?;
+    let mut survey = Survey::of(fs.as_ref(), &dir.path, &dir.owner)?;
+    match survey.damage.take() {
+        None => FileStorage::of(dir, Some(survey.log), options, fs, runtime).map(Opened::Intact),
+        Some(error) => {
+            Damage::of(dir, &survey, error, fs.as_ref()).map(Box::new).map(Opened::Damaged)
+        }
+    }
+}
+
+impl Damage {
+    fn of(
+        dir: DataDir,
+        survey: &Survey,
+        error: StorageError,
+        fs: &dyn FileSystem,
+    ) -> Result<Damage, StorageError> {
+        let log = dir.path.join(LOG);
+        let Some(promises) = survey.log.promises(fs, &log, &dir.owner)? else {
+            return Err(error.with_advice(
+                "the node may have lost a vote, so it must join the cluster again with an empty \
+                 directory",
+            ));
+        };
+        let last = promises.last.max(dir.owner.lost.unwrap_or_default());
+        let members = survey.configurations.iter().flat_map(|known| known.members());
+        let members = members.map(|member| (member.id, member.address.clone())).collect();
+        Ok(Damage {
+            dir,
+            error,
+            last,
+            members,
+            files_to_cut: survey.log.files_to_cut(&log),
+            unused_term: promises.term.max(last.term).next(),
+        })
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        self.dir.owner.identity
+    }
+
+    /// Removes the damaged data, and opens the rest. This function blocks.
+    pub(crate) fn repair(
+        self,
+        options: &FileStorageOptions,
+        fs: &Arc<dyn FileSystem>,
+        runtime: &Arc<dyn Runtime>,
+    ) -> Result<FileStorage, StorageError> {
+        let Damage { mut dir, last, unused_term, files_to_cut, .. } = self;
+        let copies = dir.path.join(DAMAGED);
+        create_dirs(fs.as_ref(), &copies)?;
+        for path in files_to_cut {
+            let name = path.file_name().unwrap_or_default().display();
+            let to = copies.join(format!("{unused_term}-{name}"));
+            copy(fs.as_ref(), &path, &to).map_err(StorageError::io("write", &to))?;
+        }
+        fs.sync_dir(&copies).map_err(StorageError::io("sync", &copies))?;
+        dir.change_owner(fs.as_ref(), |owner| {
+            (owner.lost, owner.repair_term) = (Some(last), Some(unused_term));
+        })?;
+        resume(&mut dir, options, fs, runtime)?;
+        FileStorage::of(dir, None, options, fs, runtime)
+    }
+}
+
+/// Copies a file. `to` may be the unfinished copy of an earlier attempt.
+fn copy(fs: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
+    let (from, to) = (fs.open(from)?, fs.open(to).or_else(|_| fs.create(to))?);
+    let (mut buffer, mut offset) = (vec![0; 64 * 1024], 0);
+    while let read @ 1.. = from.read_at(&mut buffer, offset)? {
+        to.write_at(&buffer[..read], offset)?;
+        offset += read as u64;
+    }
+    to.sync()
+}
+
+/// Removes the damaged data, if a repair has begun and has not done so yet.
+pub(super) fn resume(
+    dir: &mut DataDir,
+    options: &FileStorageOptions,
+    fs: &Arc<dyn FileSystem>,
+    runtime: &Arc<dyn Runtime>,
+) -> Result<(), StorageError> {
+    let Some(term) = dir.owner.repair_term else { return Ok(()) };
+    let survey = Survey::of(fs.as_ref(), &dir.path, &dir.owner)?;
+    survey.remove_damage(fs.as_ref(), runtime.as_ref(), dir)?;
+    let log = open_log(dir, None, options, fs, runtime)?;
+    let hard_state = Some(HardState { term, vote: None, ..log.state()?.hard_state });
+    let entries = Entries::new();
+    log.write(&Write { id: WriteId(0), reset: None, compact: None, entries, hard_state })?;
+    dir.change_owner(fs.as_ref(), |owner| owner.repair_term = None)
+}

@@ -1,0 +1,64 @@
+//! Reads a whole data directory, and finds the part of it that is intact.
+
+use std::path::{Path, PathBuf};
+
+use raft_core::{Configuration, LogIndex, SnapshotMeta};
+
+use super::StorageError;
+use super::data_dir::{DataDir, LOG, Owner, SNAPSHOTS, create_dirs};
+use super::fs::FileSystem;
+use super::snapshots::{self, Verified};
+use super::wal::Replay;
+use crate::runtime::Runtime;
+
+pub(super) struct Survey {
+    /// The log up to its first damage. It has no state if it cannot be used with `snapshot`.
+    pub(super) log: Replay,
+    /// The newest intact snapshot.
+    pub(super) snapshot: Option<SnapshotMeta>,
+    /// The configurations in the intact data, even if `log` has no state.
+    pub(super) configurations: Vec<Configuration>,
+    damaged_snapshots: Vec<PathBuf>,
+    /// The first damage that was found.
+    pub(super) damage: Option<StorageError>,
+}
+
+impl Survey {
+    /// Verifies all checksums in the data directory `dir`, and changes nothing.
+    pub(super) fn of(
+        fs: &dyn FileSystem,
+        dir: &Path,
+        owner: &Owner,
+    ) -> Result<Survey, StorageError> {
+        let mut log = Replay::read(fs, &dir.join(LOG), owner)?;
+        let snapshots = dir.join(SNAPSHOTS);
+        let Verified { intact: snapshot, damaged } = snapshots::verify(fs, &snapshots)?;
+        let (damaged_snapshots, errors): (_, Vec<_>) = damaged.into_iter().unzip();
+        let covered = snapshot.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index);
+        let of_log = log.state.iter().map(|state| state.configuration());
+        let configurations =
+            snapshot.iter().map(|meta| &meta.configuration).chain(of_log).cloned().collect();
+        let gap = log.state.take_if(|state| state.start.last.index > covered).map(|state| {
+            let problem = format!("the snapshot up to entry {} is missing", state.start.last.index);
+            StorageError::damaged(&snapshots, 0, &problem)
+        });
+        let damage = log.damage.take().or(errors.into_iter().next()).or(gap);
+        Ok(Survey { log, snapshot, configurations, damaged_snapshots, damage })
+    }
+
+    /// Removes the damaged data, and the part of the log that cannot be used without it.
+    pub(super) fn remove_damage(
+        &self,
+        fs: &dyn FileSystem,
+        runtime: &dyn Runtime,
+        dir: &DataDir,
+    ) -> Result<(), StorageError> {
+        for path in &self.damaged_snapshots {
+            fs.remove(path).map_err(StorageError::io("remove", path))?;
+        }
+        let snapshots = dir.path.join(SNAPSHOTS);
+        create_dirs(fs, &snapshots)?;
+        fs.sync_dir(&snapshots).map_err(StorageError::io("sync", &snapshots))?;
+        self.log.cut(fs, runtime, &dir.path.join(LOG), &dir.owner)
+    }
+}

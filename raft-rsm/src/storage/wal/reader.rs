@@ -1,0 +1,211 @@
+//! Reads entries from the segments, while the log is written.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use raft_core::{Entry, LogIndex};
+
+use super::super::StorageError;
+use super::super::data_dir::Owner;
+use super::super::fs::{File, FileSystem};
+use super::super::log_state::LogState;
+use super::positions::{Extent, Positions};
+use super::record::{ENTRY_CHECKSUM_BYTES, HEADER_BYTES, Header, check_entry};
+use super::{Replay, lock, read_up_to, segment};
+use crate::codec::entry_codec::decode_entry;
+
+pub(in super::super) struct LogReader {
+    pub(super) dir: PathBuf,
+    pub(super) owner: Owner,
+    pub(super) fs: Arc<dyn FileSystem>,
+    /// This lock is never held during a sync, so reads do not wait for a sync.
+    pub(super) view: Mutex<View>,
+}
+
+/// The durable part of the log, as reads see it.
+pub(super) struct View {
+    pub(super) start: LogIndex,
+    pub(super) last: LogIndex,
+    pub(super) positions: Positions,
+}
+
+impl LogReader {
+    /// Returns a reader for the intact entries of `replay`, and takes their positions from it.
+    pub(in super::super) fn new(
+        fs: Arc<dyn FileSystem>,
+        dir: PathBuf,
+        owner: Owner,
+        replay: &mut Replay,
+    ) -> LogReader {
+        let range = |state: &LogState| (state.start.last.index, state.terms.last().index);
+        let (start, last) = replay.state.as_ref().map(range).unwrap_or_default();
+        let positions = std::mem::replace(&mut replay.positions, Positions::new());
+        LogReader { dir, owner, fs, view: Mutex::new(View { start, last, positions }) }
+    }
+
+    /// See [`crate::Storage::read`].
+    pub(in super::super) fn read(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        // All extents (ranges of entries in a file) are looked up under one lock. If the log were
+        // truncated between two look-ups, the result could mix entries from before and after the
+        // truncation.
+        let Some((extents, end)) = self.extents(first, last, bytes_max) else { return Ok(None) };
+        let mut collector = Collector { next: first, bytes: 0, bytes_max, read: Vec::new() };
+        let mut open: Option<OpenSegment> = None;
+        for (extent, extent_end) in extents {
+            let segment = match open.take() {
+                Some(same) if same.number == extent.segment => open.insert(same),
+                _ => match self.open_segment(extent.segment)? {
+                    Some(segment) => open.insert(segment),
+                    // A compaction has removed the segment since the look-up. The entries that were
+                    // read so far are valid.
+                    None => break,
+                },
+            };
+            let end = extent_end.map_or(end, |extent_end| extent_end.min(end));
+            if !collector.extent(segment, &extent, end)? {
+                break;
+            }
+        }
+        Ok((!collector.read.is_empty()).then_some(collector.read))
+    }
+
+    /// Finds the extents (ranges of entries in a file) that hold the entries from `first` to
+    /// `last`. Stops early when the extents hold enough entries for `bytes_max`. Each extent comes
+    /// with the index after its last entry, or with `None` if it is the last extent of the log.
+    /// Also returns the index after the last entry to read. Returns `None` if the log does not hold
+    /// `first`.
+    #[expect(clippy::type_complexity, reason = "used once, above")]
+    fn extents(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Option<(Vec<(Extent, Option<LogIndex>)>, LogIndex)> {
+        let view = lock(&self.view);
+        if first <= view.start || first > last.min(view.last) {
+            return None;
+        }
+        let end = last.min(view.last).next();
+        let mut extents = Vec::new();
+        let mut bytes = 0_u64;
+        for (extent, extent_end) in view.positions.from(first) {
+            // `bytes_max` limits the sum of [`Entry::cost_bytes`]. On the disk, an entry takes less
+            // than twice its cost, including the headers. So extents of twice `bytes_max` always
+            // hold enough entries. The first extent is not counted, because the read may need only
+            // a part of it.
+            if extent.first >= end || bytes / 2 > bytes_max as u64 {
+                break;
+            }
+            if !extents.is_empty() {
+                bytes += extent.bytes;
+            }
+            extents.push((extent, extent_end));
+        }
+        Some((extents, end))
+    }
+
+    /// Opens a segment. Returns `None` if the segment was removed because all of its entries are
+    /// compacted.
+    fn open_segment(&self, number: u64) -> Result<Option<OpenSegment>, StorageError> {
+        let path = segment::path(&self.dir, number);
+        match self.fs.open(&path) {
+            Ok(file) => {
+                let header = segment::read_header(file.as_ref(), &path, &self.owner, number)?;
+                Ok(Some(OpenSegment { number, path, file, salt: header.salt }))
+            }
+            Err(error) => {
+                let live = lock(&self.view).positions.first().map(|extent| extent.segment);
+                if error.kind() == io::ErrorKind::NotFound && live.is_none_or(|live| number < live)
+                {
+                    return Ok(None);
+                }
+                Err(StorageError::io("open", &path)(error))
+            }
+        }
+    }
+}
+
+struct OpenSegment {
+    number: u64,
+    path: PathBuf,
+    file: Arc<dyn File>,
+    salt: u64,
+}
+
+/// Collects the entries of consecutive extents.
+struct Collector {
+    next: LogIndex,
+    bytes: usize,
+    bytes_max: usize,
+    read: Vec<Entry>,
+}
+
+impl Collector {
+    /// Adds the entries of one extent whose indices are below `end`. Returns false if `bytes_max`
+    /// allows no more entries.
+    fn extent(
+        &mut self,
+        segment: &OpenSegment,
+        extent: &Extent,
+        end: LogIndex,
+    ) -> Result<bool, StorageError> {
+        let OpenSegment { number: _, path, file, salt } = segment;
+        let damaged = |offset: usize, problem: &str| {
+            StorageError::damaged(path, extent.offset + offset as u64, problem)
+        };
+        let len = usize::try_from(extent.bytes)
+            .map_err(|_| damaged(0, "the entry does not fit into memory"))?;
+        let mut data = vec![0; len];
+        let read = read_up_to(file.as_ref(), &mut data, extent.offset)
+            .map_err(StorageError::io("read", path))?;
+        if read < len {
+            return Err(damaged(read, "the file is shorter than it was"));
+        }
+        let data = Bytes::from(data);
+        let mut offset = 0;
+        let mut record_end = if extent.whole_records { 0 } else { len };
+        while offset < len && self.next < end {
+            if offset == record_end {
+                let front = data[offset..].get(..HEADER_BYTES).unwrap_or_default();
+                let header = Header::decode(front, *salt)
+                    .ok_or_else(|| damaged(offset, "the header of a record is damaged"))?;
+                let within = |bytes: u64| {
+                    let end = usize::try_from(bytes).ok().and_then(|n| offset.checked_add(n));
+                    end.filter(|end| *end <= len)
+                        .ok_or_else(|| damaged(offset, "a record is longer than it was"))
+                };
+                record_end = within(header.record_bytes())?;
+                offset = within(header.entries_offset())?;
+                continue;
+            }
+            let (id, bytes) = check_entry(&data[offset..record_end])
+                .map_err(|problem| damaged(offset, &problem))?;
+            if id.index >= self.next {
+                if id.index > self.next {
+                    return Err(damaged(offset, &format!("entry {} is missing", self.next)));
+                }
+                let mut input = data.slice(offset + ENTRY_CHECKSUM_BYTES..offset + bytes);
+                let entry = decode_entry(&mut input)
+                    .map_err(|error| damaged(offset, &error.to_string()))?;
+                self.bytes = self.bytes.saturating_add(entry.cost_bytes());
+                if self.bytes > self.bytes_max && !self.read.is_empty() {
+                    return Ok(false);
+                }
+                self.read.push(entry);
+                self.next = self.next.next();
+            }
+            offset += bytes;
+        }
+        if self.next < end && self.read.is_empty() {
+            return Err(damaged(0, &format!("entry {} is missing", self.next)));
+        }
+        Ok(true)
+    }
+}

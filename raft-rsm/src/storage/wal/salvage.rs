@@ -1,0 +1,131 @@
+//! Finds out how a damaged log ended, and cuts the log at its damage.
+
+use std::path::{Path, PathBuf};
+
+use raft_core::{Configuration, EntryId, Term};
+
+use super::super::StorageError;
+use super::super::data_dir::Owner;
+use super::super::fs::FileSystem;
+use super::super::log_state::{LogState, Promises};
+use super::mark::{Mark, MarkFile};
+use super::record::{Meta, Record, decode_record};
+use super::segment::{self, RECORDS_OFFSET};
+use super::window::Window;
+use super::{Replay, Wal};
+use crate::runtime::Runtime;
+
+/// The term and the last entry after the record `sequence`. A value is `None` if an unreadable
+/// record may have changed it.
+#[derive(Default)]
+struct Evidence {
+    sequence: u64,
+    term: Option<Term>,
+    last: Option<EntryId>,
+}
+
+impl Evidence {
+    /// Continues after the record `sequence`. All records on the way are unreadable.
+    fn skip_to(&mut self, sequence: u64, mark: Option<Mark>) {
+        if let Some(Mark { promises, .. }) = mark.filter(|mark| mark.sequence == sequence) {
+            *self = Evidence { sequence, term: Some(promises.term), last: Some(promises.last) };
+        } else if sequence != self.sequence {
+            *self = Evidence { sequence, term: None, last: None };
+        }
+    }
+
+    fn add(&mut self, record: Record) {
+        let (hard_state, last) = match record.meta {
+            Meta::State(state) => (Some(state.hard_state), Some(state.terms.last())),
+            Meta::Write { reset, compact: _, hard_state } => {
+                (hard_state, record.entries.last().copied().or(reset.map(|meta| meta.last)))
+            }
+        };
+        self.sequence += 1;
+        self.term = hard_state.map(|state| state.term).or(self.term);
+        self.last = last.or(self.last);
+    }
+}
+
+impl Replay {
+    /// Returns the term and the last entry that the log had before it was damaged, or `None` if the
+    /// remaining records and the mark do not prove them. The last segment suffices for this, because
+    /// its first record sums up all earlier segments.
+    pub(in super::super) fn promises(
+        &self,
+        fs: &dyn FileSystem,
+        dir: &Path,
+        owner: &Owner,
+    ) -> Result<Option<Promises>, StorageError> {
+        let Some(&number) = self.numbers.last() else { return Ok(None) };
+        let path = segment::path(dir, number);
+        let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
+        let segment = match segment::read_header(file.as_ref(), &path, owner, number) {
+            Err(StorageError::Damaged { .. }) => return Ok(None),
+            read => read?,
+        };
+        let file_bytes = file.len_bytes().map_err(StorageError::io("read", &path))?;
+        let mut window = Window::new(file.as_ref(), &path, file_bytes);
+        let mut evidence = Evidence::default();
+        // The last record that is known to have been synced.
+        let mut synced = segment.first_sequence.max(self.mark.map_or(0, |mark| mark.sequence));
+        let mut offset = RECORDS_OFFSET;
+        while let Some((start, header)) = window.find_header(offset, segment.salt)? {
+            offset = start + header.record_bytes();
+            let previous = header.sequence.saturating_sub(1);
+            let bytes = window.read(start, offset.min(file_bytes) - start)?;
+            if let Ok(record) = decode_record(&header, bytes) {
+                evidence.skip_to(previous, self.mark);
+                evidence.add(record);
+            } else if window.is_zero_from(offset)? {
+                // The last record may be torn.
+                synced = synced.max(previous);
+                break;
+            }
+            synced = synced.max(header.sequence);
+        }
+        if synced.saturating_sub(evidence.sequence) > 1 {
+            // Damage that has destroyed several records at the end may also have destroyed records
+            // that are newer than the mark.
+            return Ok(None);
+        }
+        evidence.skip_to(synced, self.mark);
+        Ok(evidence.term.zip(evidence.last).map(|(term, last)| Promises { term, last }))
+    }
+
+    /// Returns the files that [`Replay::cut`] removes or shortens.
+    pub(in super::super) fn files_to_cut(&self, dir: &Path) -> Vec<PathBuf> {
+        let kept = self.state.as_ref().and(self.tail.as_ref());
+        let first = kept.map_or(0, |tail| tail.segment.number);
+        self.numbers
+            .iter()
+            .filter(|number| **number >= first)
+            .map(|number| segment::path(dir, *number))
+            .collect()
+    }
+
+    /// Removes all records from the first damage on. Without [`Replay::state`], the log becomes that
+    /// of a node that has not joined a cluster. After a crash, read the log and cut it again.
+    pub(in super::super) fn cut(
+        &self,
+        fs: &dyn FileSystem,
+        runtime: &dyn Runtime,
+        dir: &Path,
+        owner: &Owner,
+    ) -> Result<(), StorageError> {
+        let nothing_synced = Mark { sequence: 0, promises: Promises::default() };
+        MarkFile::open(fs, dir, owner.identity.incarnation, nothing_synced)?;
+        segment::remove_unfinished(fs, dir)?;
+        let kept = self.tail.as_ref().filter(|_| self.state.is_some());
+        let is_cut = |number: &&u64| kept.is_none_or(|tail| **number > tail.segment.number);
+        for number in self.numbers.iter().rev().filter(is_cut) {
+            segment::remove(fs, dir, *number)?;
+        }
+        let Some(tail) = kept else {
+            let empty = LogState::first_start(Configuration::default());
+            return Wal::create(fs, runtime, dir, &owner.identity, &empty);
+        };
+        let cut = tail.file.set_len(tail.end).and_then(|()| tail.file.sync());
+        cut.map_err(StorageError::io("cut", &tail.path))
+    }
+}

@@ -1,0 +1,73 @@
+//! Reads a segment in pieces.
+
+use std::path::Path;
+
+use super::super::StorageError;
+use super::super::fs::File;
+use super::read_up_to;
+use super::record::{HEADER_BYTES, Header};
+
+/// The log is read in pieces of this many bytes. A longer record is read as one piece.
+const WINDOW_BYTES: usize = 256 * 1024;
+
+pub(super) struct Window<'a> {
+    file: &'a dyn File,
+    pub(super) path: &'a Path,
+    pub(super) file_bytes: u64,
+    offset: u64,
+    bytes: Vec<u8>,
+}
+
+impl<'a> Window<'a> {
+    pub(super) fn new(file: &'a dyn File, path: &'a Path, file_bytes: u64) -> Window<'a> {
+        Window { file, path, file_bytes, offset: 0, bytes: Vec::new() }
+    }
+
+    /// Returns `len` bytes from `offset` on. The range must be within the file.
+    pub(super) fn read(&mut self, offset: u64, len: u64) -> Result<&[u8], StorageError> {
+        let end = offset + len;
+        if offset < self.offset || end > self.offset + self.bytes.len() as u64 {
+            let wanted = len.max(WINDOW_BYTES as u64).min(self.file_bytes.saturating_sub(offset));
+            let wanted = usize::try_from(wanted).map_err(|_| {
+                StorageError::damaged(self.path, offset, "the record does not fit into memory")
+            })?;
+            self.bytes.resize(wanted, 0);
+            let read = read_up_to(self.file, &mut self.bytes, offset)
+                .map_err(StorageError::io("read", self.path))?;
+            self.bytes.truncate(read);
+            self.offset = offset;
+        }
+        let start = usize::try_from(offset - self.offset).unwrap_or(usize::MAX);
+        let len = usize::try_from(len).unwrap_or(usize::MAX);
+        self.bytes.get(start..start.saturating_add(len)).ok_or_else(|| {
+            StorageError::damaged(self.path, offset, "the file ended while it was read")
+        })
+    }
+
+    /// Returns the first valid header of a record at or after `offset`, with its offset.
+    pub(super) fn find_header(
+        &mut self,
+        offset: u64,
+        salt: u64,
+    ) -> Result<Option<(u64, Header)>, StorageError> {
+        let header_bytes = HEADER_BYTES as u64;
+        for offset in offset..(self.file_bytes + 1).saturating_sub(header_bytes) {
+            if let Some(header) = Header::decode(self.read(offset, header_bytes)?, salt) {
+                return Ok(Some((offset, header)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether all bytes from `offset` to the end of the file are zero.
+    pub(super) fn is_zero_from(&mut self, mut offset: u64) -> Result<bool, StorageError> {
+        while offset < self.file_bytes {
+            let bytes = (self.file_bytes - offset).min(WINDOW_BYTES as u64);
+            if self.read(offset, bytes)?.iter().any(|byte| *byte != 0) {
+                return Ok(false);
+            }
+            offset += bytes;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,249 @@
+//! A node that starts with damaged files keeps the intact data, and knows what it has lost. Or it
+//! names the damage, and changes nothing.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::executor::block_on;
+use raft_rsm::raft_core::{
+    Configuration, Entry, EntryId, HardState, LogIndex, Member, Node, NodeId, Options,
+    SnapshotMeta, Term, Write, WriteId,
+};
+use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::storage::fs::FileSystem;
+use raft_rsm::storage::{FileStorage, FileStorageOptions, Recovery, StorageError};
+use raft_rsm::transport::{CallError, Connector};
+use raft_rsm::{Begin, Incarnation, ServeError, Status, Storage};
+
+use crate::cluster::Cluster;
+use crate::storage_disk::TestDisk;
+use crate::storage_stand::{InlineRuntime, create};
+
+const LAST: u64 = 12;
+
+/// The term of the node, which only the last record holds.
+const TERM: Term = Term(9);
+
+fn options() -> FileStorageOptions {
+    let options = crate::storage_stand::options();
+    FileStorageOptions { segment_bytes: 600, preallocate_bytes: 0, ..options }
+}
+
+fn entry(index: u64) -> Entry {
+    Entry::command(EntryId::new(Term(1 + index / 5), LogIndex(index)), format!("command {index}"))
+}
+
+fn append(index: u64) -> Write {
+    let entries = vec![entry(index)].into();
+    Write { id: WriteId(0), reset: None, compact: None, entries, hard_state: None }
+}
+
+/// Node 2, which answers each request with this status.
+struct Peer(Status);
+
+#[async_trait]
+impl Connector for Peer {
+    async fn call(&self, _: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
+        // A successful response in the form of version 2: see docs/formats.md.
+        Ok(postcard::to_extend(&self.0, vec![1, 3, 2, 0, 0, 0]).unwrap().into())
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        vec![NodeId(1), NodeId(2)]
+    }
+}
+
+/// Returns the disk of a stopped node with a snapshot and a log in three files, and a voter that
+/// has the same entries.
+fn stopped() -> (TestDisk, Peer) {
+    let disk = TestDisk::new(1);
+    let configuration = Configuration::new([1, 2, 3].map(NodeId), []).unnamed();
+    let storage = create(&disk, &options(), configuration.clone()).unwrap();
+    let meta = SnapshotMeta::new(entry(3).id, configuration.clone());
+    let mut snapshot = storage.create_snapshot(meta.clone()).unwrap();
+    snapshot.write_all(b"image").unwrap();
+    snapshot.finish().unwrap();
+    for index in 1..=LAST {
+        let term = if index == LAST { TERM } else { entry(index).id.term };
+        let hard_state = Some(HardState { term, vote: None, commit: LogIndex(index - 1) });
+        let compact = (index == 7).then(|| meta.clone());
+        block_on(storage.write(Write { hard_state, compact, ..append(index) })).unwrap();
+    }
+    let mut status = Cluster::new(1, Arc::new(ThreadRuntime::new())).status(NodeId(1));
+    let own = Member::of_incarnation(NodeId(1), storage.identity().incarnation, "");
+    (status.id, status.configuration) = (NodeId(2), configuration.with_voter(own));
+    (status.last, status.durable) = (entry(LAST).id, LogIndex(LAST));
+    drop(storage);
+    // The last record has a new term, so its mark survives a power failure.
+    disk.crash();
+    (disk, Peer(status))
+}
+
+fn start(disk: &TestDisk, peer: &Peer) -> Result<FileStorage, ServeError> {
+    let (cluster, runtime) = ("1=a:1".parse().unwrap(), Arc::new(InlineRuntime::default()));
+    block_on(Begin::Again.storage(&cluster, options(), peer, disk.life(), runtime))
+}
+
+fn files(disk: &TestDisk) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut paths = vec![options().dir.join("identity"), options().dir.join("synced")];
+    for dir in ["log", "snapshots"].map(|name| options().dir.join(name)) {
+        paths.extend(disk.state_of_dir(&dir).iter().map(|name| dir.join(name)));
+    }
+    paths.into_iter().map(|path| (path.clone(), disk.contents(&path))).collect()
+}
+
+fn damage(disk: &TestDisk, text: &str) {
+    for (path, mut bytes) in files(disk) {
+        if let Some(at) = bytes.windows(text.len()).position(|part| part == text.as_bytes()) {
+            bytes[at] ^= 1;
+            return disk.put(&path, &bytes);
+        }
+    }
+    panic!("no file contains {text}");
+}
+
+/// Checks the data and the promises of a node that has started. Returns the index of its last entry
+/// if it is under repair.
+fn check(storage: &FileStorage) -> Option<u64> {
+    let (restored, lost) = block_on(storage.load_partial()).unwrap();
+    let (first, last) = (restored.start.last.index.next(), restored.terms.last());
+    let entries = block_on(storage.read(first, last.index, usize::MAX)).unwrap();
+    assert_eq!(
+        entries.unwrap_or_default(),
+        (first.0..=last.index.0).map(entry).collect::<Vec<_>>()
+    );
+    if let Some(mut snapshot) = storage.open_snapshot().unwrap() {
+        let mut image = String::new();
+        snapshot.read_to_string(&mut image).unwrap();
+        assert_eq!(image, "image");
+    }
+    assert_eq!(lost.unwrap_or(last), entry(LAST).id);
+    assert!(restored.hard_state.term >= if lost.is_some() { TERM.next() } else { TERM });
+    Node::new(Options::new(NodeId(1)), restored).unwrap();
+    lost.map(|_| last.index.0)
+}
+
+#[test]
+fn every_flip_and_cut_is_harmless_repaired_or_named() {
+    let (intact, peer) = stopped();
+    let mut outcomes: BTreeMap<_, usize> = BTreeMap::new();
+    for (path, good) in files(&intact) {
+        for byte in 0..good.len() {
+            let mut flipped = good.clone();
+            flipped[byte] ^= 1 << (byte % 8);
+            for (fault, bad) in [("flip", &flipped[..]), ("cut", &good[..byte])] {
+                let disk = intact.copy(0);
+                disk.put(&path, bad);
+                let before = files(&disk);
+                let outcome = match start(&disk, &peer) {
+                    Ok(storage) => check(&storage).map_or("harmless", |_| "repaired"),
+                    Err(error) => {
+                        assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
+                        assert!(files(&disk) == before, "{error}");
+                        "named"
+                    }
+                };
+                *outcomes.entry((fault, outcome)).or_default() += 1;
+            }
+        }
+    }
+    println!("{outcomes:?}");
+    assert!(outcomes[&("flip", "repaired")] > 5 * outcomes[&("flip", "named")]);
+}
+
+#[test]
+fn missing_file_is_noticed() {
+    let (intact, peer) = stopped();
+    for path in files(&intact).keys().filter(|path| path.extension().is_some()) {
+        let disk = intact.copy(0);
+        disk.life().remove(path).unwrap();
+        match start(&disk, &peer) {
+            Ok(storage) => assert!(check(&storage).is_some(), "{path:?}"),
+            Err(error) => assert!(error.to_string().contains("may have lost a vote"), "{error}"),
+        }
+    }
+}
+
+#[test]
+fn repair_survives_crash_at_each_file_operation() {
+    let (intact, peer) = stopped();
+    for (text, kept) in [("command 2", 1), ("command 9", 8), ("command 12", 11), ("image", 0)] {
+        for (operation, seed) in (1..60).flat_map(|operation| (0..8).map(move |n| (operation, n))) {
+            let disk = intact.copy(seed);
+            damage(&disk, text);
+            disk.die_after(operation);
+            assert!(start(&disk, &peer).is_ok() || operation < 59);
+            disk.crash();
+            let found = check(&start(&disk, &peer).unwrap());
+            assert!(found >= Some(kept), "{text}, operation {operation}, seed {seed}: {found:?}");
+        }
+    }
+}
+
+#[test]
+fn second_damage_during_repair_keeps_lost_entry() {
+    let (disk, peer) = stopped();
+    for (text, kept) in [("command 12", 11), ("command 9", 8)] {
+        damage(&disk, text);
+        assert_eq!(check(&start(&disk, &peer).unwrap()), Some(kept));
+    }
+}
+
+#[test]
+fn directory_is_closed_to_old_programs_until_repaired() {
+    let (disk, peer) = stopped();
+    let identity = || String::from_utf8(disk.contents(&options().dir.join("identity"))).unwrap();
+    let before = identity();
+    damage(&disk, "command 11");
+    let damaged = files(&disk);
+    let storage = start(&disk, &peer).unwrap();
+    let copies = options().dir.join("damaged");
+    let copy = disk.contents(&copies.join(&disk.state_of_dir(&copies)[0]));
+    assert!(damaged.values().any(|file| *file == copy));
+    for index in [11, 12] {
+        assert!(identity().contains("format 3\n") && identity().contains("\nlost 12 3\n"));
+        assert!(matches!(block_on(storage.load()), Err(StorageError::Refused { .. })));
+        block_on(storage.write(append(index))).unwrap();
+    }
+    assert_eq!(check(&storage), None);
+    assert_eq!(identity(), before);
+    assert!(disk.state_of_dir(&copies).is_empty());
+}
+
+#[test]
+fn recovery_during_repair_needs_accepted_loss() {
+    let (disk, peer) = stopped();
+    damage(&disk, "command 9");
+    drop(start(&disk, &peer).unwrap());
+    let runtime = Arc::new(InlineRuntime::default());
+    let refused = block_on(Recovery::open(options().dir, disk.life(), runtime.clone()));
+    assert!(refused.unwrap_err().to_string().contains("ended with entry 12"));
+    let accepted = block_on(Recovery::open_accepting_loss(options().dir, disk.life(), runtime));
+    assert_eq!(accepted.unwrap().last(), entry(8).id);
+}
+
+#[test]
+fn repair_needs_voter_of_same_cluster_with_the_entries() {
+    let changes: [fn(&mut Status); 3] = [
+        |status| status.durable = LogIndex(LAST - 1),
+        |status| status.configuration = status.configuration.without_member(NodeId(2)),
+        |status| {
+            let other = Member::of_incarnation(NodeId(1), Incarnation(5), "");
+            status.configuration = status.configuration.with_voter(other);
+        },
+    ];
+    for change in changes {
+        let (disk, mut peer) = stopped();
+        change(&mut peer.0);
+        damage(&disk, "command 12");
+        let before = files(&disk);
+        let error = start(&disk, &peer).unwrap_err().to_string();
+        assert!(error.contains("has entry 12 of term 3"), "{error}");
+        assert!(files(&disk) == before);
+    }
+}

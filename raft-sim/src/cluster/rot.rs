@@ -1,0 +1,98 @@
+//! Flips a bit on the disk of a node that is about to start again.
+//!
+//! The node repairs the damage with the data of other nodes, or refuses to start. After a refusal,
+//! the bit is restored, and the checkers expect all data of the node. So a bit can flip in a cluster
+//! of any size, and during any other fault.
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use raft_rsm::StateMachine;
+use raft_rsm::raft_core::NodeId;
+
+use super::start::DATA;
+use super::{Cluster, Node};
+use crate::disk::{Disk, Flip};
+use crate::event::{Crash, Event};
+
+/// The share of the restarts before which a bit flips.
+const CHANCE: f64 = 0.25;
+
+#[derive(Default)]
+pub(super) struct Rot {
+    /// The flipped bit, until the node has opened its storage.
+    flip: Option<Flip>,
+    /// Whether a power failure has lost the mark that names the last synced record. The node would
+    /// take damage in this record for a torn write, so no bit flips until it has written a new mark.
+    mark_is_lost: bool,
+}
+
+impl Rot {
+    /// Ends the process that uses `disk`.
+    pub(super) fn end_life(&mut self, disk: &Disk, crash: Crash) {
+        if let Some(flip) = self.flip.take() {
+            disk.undo(&flip);
+        }
+        let mark = || disk.read_file(&Path::new(DATA).join("synced"));
+        let before = mark();
+        disk.end_life(crash);
+        self.mark_is_lost |= mark() != before;
+    }
+}
+
+fn is_under_repair(disk: &Disk) -> bool {
+    let identity = disk.read_file(&Path::new(DATA).join("identity")).unwrap_or_default();
+    identity.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"lost "))
+}
+
+impl<M: StateMachine> Cluster<M> {
+    pub(crate) fn begin_rot(&self) {
+        self.shared.bits_rot.store(true, Ordering::Relaxed);
+    }
+
+    /// Flips no more bits. Kills a node that still waits for a repair, and restores its bit.
+    pub(crate) fn end_rot(&self) {
+        self.shared.bits_rot.store(false, Ordering::Relaxed);
+        let waiting =
+            self.nodes().iter().find_map(|(id, node)| node.rot.flip.as_ref().map(|_| *id));
+        if let Some(id) = waiting {
+            self.crash(id, Crash::Killed);
+        }
+    }
+
+    /// Flips a bit by chance, unless the disk of another node is damaged.
+    pub(super) fn rot_before_start(&self, id: NodeId) {
+        let mut nodes = self.nodes();
+        let is_damaged = |node: &Node<M>| node.rot.flip.is_some() || is_under_repair(&node.disk);
+        if self.shared.bits_rot.load(Ordering::Relaxed)
+            && !nodes.iter().any(|(other, node)| *other != id && is_damaged(node))
+            && let Some(node) = nodes.get_mut(&id)
+            && node.has_data
+            && !node.rot.mark_is_lost
+            && self.shared.random.fork(&format!("rot {id} {}", node.lives)).chance(CHANCE)
+        {
+            node.rot.flip = node.disk.flip();
+        }
+    }
+
+    /// Reports what a flipped bit has caused. Returns whether the bit was restored, because the node
+    /// has not opened its storage.
+    pub(super) fn rot_after_start(&self, id: NodeId, has_opened: bool) -> bool {
+        let mut nodes = self.nodes();
+        let Some(node) = nodes.get_mut(&id) else { return false };
+        node.rot.mark_is_lost &= !has_opened;
+        let Some(flip) = node.rot.flip.take() else { return false };
+        let kind = if !has_opened {
+            node.disk.undo(&flip);
+            "bit rot (refused)"
+        } else if is_under_repair(&node.disk) {
+            "bit rot (repaired)"
+        } else {
+            "bit rot (harmless)"
+        };
+        drop(nodes);
+        self.tell(Event::Fault { kind, what: format!("node {id}, {flip}") });
+        self.tell(Event::FaultEnded { kind });
+        !has_opened
+    }
+}
