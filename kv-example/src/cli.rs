@@ -2,6 +2,7 @@
 
 mod bench;
 mod clients;
+mod inspect;
 mod lease;
 mod members;
 mod recover;
@@ -95,6 +96,12 @@ enum Action {
     Snapshot(members::SnapshotArgs),
     /// Start a new cluster from the data of the last surviving node
     Recover(recover::RecoverArgs),
+    /// Check a data directory, and print its files or its entries
+    Inspect(inspect::InspectArgs),
+    /// Copy the data of a node, which may be running
+    Backup(inspect::BackupArgs),
+    /// Start a new cluster from a backup
+    Restore(recover::RestoreArgs),
 }
 
 #[derive(Debug, Args)]
@@ -411,6 +418,9 @@ async fn act(action: Action) -> Result<(), Failure> {
         Action::Transfer(args) => members::transfer(args).await,
         Action::Snapshot(args) => members::snapshot(args).await,
         Action::Recover(args) => recover::recover(args).await,
+        Action::Inspect(args) => inspect::inspect(&args),
+        Action::Backup(args) => inspect::backup(&args),
+        Action::Restore(args) => recover::restore(args).await,
     }
 }
 

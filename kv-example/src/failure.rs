@@ -33,6 +33,11 @@ impl Failure {
         Failure { kind: Kind::Environment, message: one_line(&message.to_string()) }
     }
 
+    /// Like [`Failure::environment`], with the causes of the error in the message.
+    pub(crate) fn caused(error: impl std::error::Error) -> Failure {
+        Failure::environment(raft_rsm::with_causes(&error))
+    }
+
     /// Returns the exit code: 1 for a refused request, 2 for wrong arguments or a missing resource.
     #[must_use]
     pub fn exit_code(&self) -> ExitCode {

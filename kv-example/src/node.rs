@@ -284,7 +284,12 @@ async fn start_tuned<M: StateMachine>(
                     "node {id} has run before: node {by} knows it as incarnation {incarnation}, whose data is not in this directory; use --rejoin to start a node that has lost its disk"
                 )));
             }
-            opened => break opened.map_err(|error| caused(&error))?,
+            Err(ServeError::Storage(damage @ StorageError::Damaged { .. })) => {
+                return Err(Failure::environment(format!(
+                    "{damage}. While the other nodes have a leader, --rejoin with an empty directory replaces this node. If no other node has the data, see `kv-example recover --accept-loss`"
+                )));
+            }
+            opened => break opened.map_err(Failure::caused)?,
         }
     };
     let tcp = TcpOptions {
@@ -297,7 +302,7 @@ async fn start_tuned<M: StateMachine>(
     let transport = loop {
         match TokioTransport::bind(tcp.clone(), Arc::clone(&runtime)) {
             Err(error) if is_in_use(&error) && wait_until(give_up).await => {}
-            bound => break bound.map_err(|error| caused(&error))?,
+            bound => break bound.map_err(Failure::caused)?,
         }
     };
 
@@ -343,7 +348,7 @@ fn waits_to_be_added<M: StateMachine>(
 fn check_port(address: &str) -> Result<(), Failure> {
     match std::net::TcpListener::bind(address) {
         Ok(_) => Ok(()),
-        Err(source) => Err(caused(&BindError { address: address.to_owned(), source })),
+        Err(source) => Err(Failure::caused(BindError { address: address.to_owned(), source })),
     }
 }
 
@@ -356,14 +361,10 @@ async fn listen_for_http(http: &http::Options, node: &Options) -> Result<http::L
             }
             Err(source) => {
                 let address = http.listen.clone();
-                return Err(caused(&BindError { address, source }));
+                return Err(Failure::caused(BindError { address, source }));
             }
         }
     }
-}
-
-fn caused(error: &dyn std::error::Error) -> Failure {
-    Failure::environment(with_causes(error))
 }
 
 fn is_in_use(error: &BindError) -> bool {

@@ -17,6 +17,7 @@ pub fn status_json(address: &str, status: &Status) -> Value {
         "commit": status.commit.0,
         "applied": status.applied.0,
         "last": log_end_json(status.last),
+        "lost": status.lost.map(log_end_json),
         "log_bytes": status.log_bytes,
         "snapshot": status.snapshot.map(|last| json!({
             "index": last.index.0,

@@ -1,15 +1,16 @@
-//! The command `recover`: starts a new cluster from the data of the last surviving node.
+//! The commands `recover` and `restore` start a new cluster: from the data of the last surviving
+//! node, or from a backup.
 
 use std::io::{self, BufRead, IsTerminal, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
 use raft_rsm::Cluster;
-use raft_rsm::raft_core::EntryId;
+use raft_rsm::raft_core::{EntryId, NodeId};
 use raft_rsm::runtime::TokioRuntime;
-use raft_rsm::storage::Recovery;
 use raft_rsm::storage::fs::StdFileSystem;
+use raft_rsm::storage::{Inspection, Recovered, Recovery, StorageError};
 
 use super::view::in_words;
 use crate::failure::Failure;
@@ -27,9 +28,8 @@ longer log whose last entry has an older term may lack committed entries. Withou
 of a directory and asks for confirmation. While a node runs, `kv-example status` shows its last entry.
 
 Entries that the chosen node does not have are lost. It becomes the only voter of a new cluster. The other nodes do not \
-belong to this cluster, even if they come back. Revisions, fencing tokens and session numbers continue from the last entry \
-of the chosen node, so numbers that the lost nodes had given out after this entry are given out again. Therefore restart \
-all clients, start new watches, and reset every service that remembers the fencing tokens that it has seen.
+belong to this cluster, even if they come back. Revisions, fencing tokens and session numbers skip ahead, so that no \
+number is given out twice.
 
 Then start the chosen node, start new nodes with empty directories and --join, and add them:
 
@@ -47,6 +47,10 @@ pub(super) struct RecoverArgs {
     /// learner: start it with --join, then add it
     #[arg(long, value_name = "CLUSTER")]
     members: Cluster,
+    /// Accept a damaged directory, and delete all entries from the first damage on, even
+    /// acknowledged ones. Copy the directory first
+    #[arg(long)]
+    accept_loss: bool,
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
@@ -56,18 +60,68 @@ pub(super) struct RecoverArgs {
     json: bool,
 }
 
-pub(super) async fn recover(args: RecoverArgs) -> Result<(), Failure> {
-    let RecoverArgs { data, members, yes, json } = args;
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The node whose data is in the backup becomes the only voter of a new cluster. The backup is not changed. Stop all nodes of \
+the old cluster first. Afterwards, start further nodes with empty directories and --join, and add them. If this \
+command is interrupted, empty the new data directory and run it again.
+
+Example:
+  kv-example restore --from /backups/monday --data node2 --members 2=10.0.0.2:7101
+  kv-example node --id 2 --cluster 2=10.0.0.2:7101 --data node2")]
+pub(super) struct RestoreArgs {
+    /// The directory that `kv-example backup` has written
+    #[arg(long, value_name = "DIR")]
+    from: PathBuf,
+    /// The new data directory, which must be empty or absent
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+    /// The node of the backup and its new address, ID=HOST:PORT. Any other node in this list becomes
+    /// a learner
+    #[arg(long, value_name = "CLUSTER")]
+    members: Cluster,
+    /// Print the same JSON object as `recover`
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
+    let RestoreArgs { from, data, members, json } = args;
+    check_member(&from, Inspection::of(&from).map_err(Failure::caused)?.identity.node, &members)?;
+    Inspection::back_up(&from, &data).map_err(Failure::caused)?;
+    let recovered = open(&data, false).await?.begin_cluster(&members).await;
+    print(&recovered.map_err(Failure::caused)?, json)
+}
+
+async fn open(data: &Path, accept_loss: bool) -> Result<Recovery, Failure> {
     let runtime = Arc::new(TokioRuntime::current().map_err(Failure::environment)?);
-    let recovery = Recovery::open(&data, Arc::new(StdFileSystem), runtime).await;
-    let recovery = recovery.map_err(Failure::environment)?;
-    let node = recovery.identity().node;
-    if members.address(node).is_none() {
-        return Err(Failure::environment(format!(
+    let fs = Arc::new(StdFileSystem);
+    if accept_loss {
+        return Recovery::open_accepting_loss(data, fs, runtime).await.map_err(Failure::caused);
+    }
+    match Recovery::open(data, fs, runtime).await {
+        Err(damage @ StorageError::Damaged { .. }) => Err(Failure::environment(format!(
+            "{damage}. Recover another node, or use --accept-loss to keep only the data before the damage"
+        ))),
+        opened => opened.map_err(Failure::caused),
+    }
+}
+
+fn check_member(data: &Path, node: NodeId, members: &Cluster) -> Result<(), Failure> {
+    match members.address(node) {
+        Some(_) => Ok(()),
+        None => Err(Failure::environment(format!(
             "{} is the directory of node {node}, which is not among --members {members}",
             data.display()
-        )));
+        ))),
     }
+}
+
+pub(super) async fn recover(args: RecoverArgs) -> Result<(), Failure> {
+    let RecoverArgs { data, members, accept_loss, yes, json } = args;
+    let recovery = open(&data, accept_loss).await?;
+    let node = recovery.identity().node;
+    check_member(&data, node, &members)?;
     let (EntryId { index, term }, commit) = (recovery.last(), recovery.commit());
     tell(&format!(
         "{} is the directory of node {node} of cluster {}: in force are {}.\n\
@@ -83,11 +137,14 @@ pub(super) async fn recover(args: RecoverArgs) -> Result<(), Failure> {
     if !yes {
         confirm()?;
     }
-    let recovered = recovery.begin_cluster(&members).await.map_err(Failure::environment)?;
+    print(&recovery.begin_cluster(&members).await.map_err(Failure::caused)?, json)
+}
+
+fn print(recovered: &Recovered, json: bool) -> Result<(), Failure> {
     if json {
         let object = serde_json::json!({
             "cluster": recovered.identity.cluster.to_string(),
-            "node": node.0,
+            "node": recovered.identity.node.0,
             "incarnation": recovered.identity.incarnation.to_string(),
             "last": log_end_json(recovered.last),
             "commit": recovered.commit.0,

@@ -104,7 +104,12 @@ fn row_cells(row: &Row<'_>) -> [String; 14] {
         id,
         address,
         "yes".to_owned(),
-        if status.is_removed() { "removed" } else { role(status) }.to_owned(),
+        match status.lost {
+            Some(_) => "repairing",
+            None if status.is_removed() => "removed",
+            None => role(status),
+        }
+        .to_owned(),
         status.term.to_string(),
         status.leader.map_or_else(none, |leader| leader.to_string()),
         status.commit.to_string(),

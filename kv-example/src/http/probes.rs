@@ -41,6 +41,9 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
     if status.is_removed() {
         return Err(HttpError::unavailable("removed", "the cluster has removed this node"));
     }
+    if status.lost.is_some() {
+        return Err(HttpError::unavailable("repairing", "the node is replacing damaged data"));
+    }
     let Some(leader) = status.leader else {
         return Err(HttpError::unavailable("no-leader", "no leader is known"));
     };

@@ -2,10 +2,12 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
+mod backup;
 mod bad_input;
 mod chaos;
 mod commands;
 mod crashes;
+mod damage;
 mod demo;
 mod http;
 mod load;

@@ -1,0 +1,200 @@
+//! The commands `inspect` and `backup` read a data directory, also while its node runs.
+
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use clap::Args;
+use raft_rsm::raft_core::{Configuration, Entry, EntryId, LogIndex, Payload, Restored};
+use raft_rsm::storage::{DataFile, Inspection};
+use serde_json::{Value, json};
+
+use super::view::in_words;
+use crate::failure::Failure;
+use crate::output::{self, print_line};
+use crate::report::log_end_json;
+
+/// Entries are read in pieces of this many bytes.
+const READ_BYTES_MAX: usize = 1024 * 1024;
+
+/// The text output shows this many bytes of each command.
+const SHOWN_BYTES_MAX: usize = 100;
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The command verifies the checksums of the log and of the snapshot, and changes nothing. The node may be running. If a file \
+is damaged, the command prints the intact part, and ends with exit code 2.
+
+Examples:
+  kv-example inspect --data /var/lib/kv
+  kv-example inspect --data /var/lib/kv --entries 100..120")]
+pub(super) struct InspectArgs {
+    /// The data directory of a node, or a backup
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+    /// Print the entries from FIRST up to and including LAST, one per line. Either index can be left
+    /// out
+    #[arg(long, value_name = "FIRST..LAST", value_parser = indexes)]
+    entries: Option<RangeInclusive<u64>>,
+    /// Print a JSON object; with --entries, one for each entry
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Run this command on the machine of the node. The backup has all entries that were on the node's disk when the command \
+began, so choose the leader, or a node that `kv-example status` shows at the leader's commit index. \
+`kv-example restore` starts a new cluster from the backup.
+
+Example:
+  kv-example backup --data /var/lib/kv --to /backups/monday")]
+pub(super) struct BackupArgs {
+    /// The data directory of the node
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+    /// The directory for the backup, which must be empty or absent
+    #[arg(long, value_name = "DIR")]
+    to: PathBuf,
+    /// Describe the backup as a JSON object, like `inspect`
+    #[arg(long)]
+    json: bool,
+}
+
+fn indexes(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
+    let index =
+        |text: &str, default| if text.is_empty() { Some(default) } else { text.parse().ok() };
+    let (first, last) = text.split_once("..").unwrap_or((text, text));
+    let range = index(first, 0).zip(index(last, u64::MAX)).map(|(first, last)| first..=last);
+    range
+        .filter(|range| !range.is_empty())
+        .ok_or("expected two ascending indexes, such as 100..120")
+}
+
+pub(super) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
+    let found = Inspection::of(&args.data).map_err(Failure::caused)?;
+    let printed = match &args.entries {
+        Some(wanted) => print_entries(&found, wanted, args.json),
+        None => print_summary(&found, args.json),
+    };
+    found.damage.map_or(printed, |damage| Err(Failure::caused(damage)))
+}
+
+pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
+    if args.to.to_string_lossy().contains("://") {
+        return Err(Failure::environment(
+            "--to must be a directory, not a URL; back up to a directory, and upload it",
+        ));
+    }
+    print_summary(&Inspection::back_up(&args.data, &args.to).map_err(Failure::caused)?, args.json)
+}
+
+fn print_summary(found: &Inspection, json: bool) -> Result<(), Failure> {
+    print_line(&if json { summary_json(found).to_string() } else { summary_text(found) })
+}
+
+fn members(state: &Restored) -> &Configuration {
+    state.configurations.last().map_or(&state.start.configuration, |(_, latest)| latest)
+}
+
+fn log_range(state: &Restored) -> String {
+    match (state.start.last.index.next(), state.terms.last().index) {
+        (first, last) if first <= last => format!("entries {first} to {last}"),
+        (_, last) => format!("no entries after {last}"),
+    }
+}
+
+fn summary_text(found: &Inspection) -> String {
+    let raft_rsm::Identity { cluster, node, incarnation } = found.identity;
+    let mut lines =
+        vec![format!("node     {node} of cluster {cluster}, incarnation {incarnation}")];
+    if let Some(state) = &found.state {
+        let hard = state.hard_state;
+        let vote = hard.vote.map(|vote| format!("voted for node {}", vote.candidate));
+        lines.push(format!("term     {}, {}", hard.term, vote.as_deref().unwrap_or("no vote")));
+        lines.push(format!(
+            "log      {}, committed at least up to {}",
+            log_range(state),
+            hard.commit
+        ));
+        lines.push(format!("members  {}", in_words(members(state))));
+    }
+    if let Some(EntryId { term, index }) = found.lost {
+        lines.push(format!("repair   waits for entry {index} of term {term}"));
+    }
+    lines.push(format!("check    {}\n", if found.damage.is_some() { "damaged" } else { "intact" }));
+    let row = |DataFile { path, bytes, last, .. }: &DataFile| {
+        [
+            path.display().to_string(),
+            output::size(*bytes),
+            last.index.to_string(),
+            last.term.to_string(),
+        ]
+    };
+    let rows: Vec<_> = found.snapshot.iter().chain(&found.segments).map(row).collect();
+    lines.push(
+        output::table(["file", "intact", "up to entry", "term"], &rows).trim_end().to_owned(),
+    );
+    lines.join("\n")
+}
+
+fn summary_json(found: &Inspection) -> Value {
+    let file = |DataFile { path, bytes, last, .. }: &DataFile| json!({ "path": path.to_string_lossy(), "bytes": bytes, "last": log_end_json(*last) });
+    json!({
+        "cluster": found.identity.cluster.to_string(),
+        "node": found.identity.node.0,
+        "incarnation": found.identity.incarnation.to_string(),
+        "log": found.state.as_ref().map(|state| json!({
+            "term": state.hard_state.term.0,
+            "vote": state.hard_state.vote.map(|vote| vote.candidate.0),
+            "commit": state.hard_state.commit.0,
+            "start": log_end_json(state.start.last),
+            "last": log_end_json(state.terms.last()),
+        })),
+        "segments": found.segments.iter().map(file).collect::<Vec<_>>(),
+        "snapshot": found.snapshot.as_ref().map(file),
+        "lost": found.lost.map(log_end_json),
+        "damage": found.damage.as_ref().map(ToString::to_string),
+    })
+}
+
+fn print_entries(
+    found: &Inspection,
+    wanted: &RangeInclusive<u64>,
+    json: bool,
+) -> Result<(), Failure> {
+    let Some(state) = &found.state else { return Ok(()) };
+    let mut next = LogIndex(*wanted.start()).max(state.start.last.index.next());
+    let last = LogIndex(*wanted.end()).min(state.terms.last().index);
+    if next > last {
+        let problem = format!("the log has none of these entries: it has {}", log_range(state));
+        return Err(Failure::refused(problem));
+    }
+    while let Some(entries) = found.entries(next, last, READ_BYTES_MAX).map_err(Failure::caused)? {
+        next = LogIndex(next.0 + entries.len() as u64);
+        let lines: Vec<_> = entries.iter().map(|entry| entry_line(entry, json)).collect();
+        print_line(&lines.join("\n"))?;
+    }
+    Ok(())
+}
+
+fn entry_line(entry: &Entry, json: bool) -> String {
+    let (kind, content) = match &entry.payload {
+        Payload::Empty => ("empty", String::new()),
+        Payload::Configuration(members) => ("configuration", in_words(members)),
+        Payload::Command(bytes) if json => ("command", STANDARD.encode(bytes)),
+        Payload::Command(bytes) => {
+            let readable =
+                |byte: &u8| if (b' '..=b'~').contains(byte) { char::from(*byte) } else { '.' };
+            let shown: String = bytes.iter().take(SHOWN_BYTES_MAX).map(readable).collect();
+            ("command", format!("{} bytes: {shown}", bytes.len()))
+        }
+    };
+    let EntryId { term, index } = entry.id;
+    match json {
+        true => json!({ "index": index.0, "term": term.0, "kind": kind, "content": content })
+            .to_string(),
+        false => format!("{index}\t{term}\t{kind}\t{content}"),
+    }
+}

@@ -1,0 +1,78 @@
+//! Tests of the commands `inspect`, `backup` and `restore`.
+
+use std::fs;
+
+use serde_json::Value;
+
+use crate::process::{Cluster, run};
+
+#[test]
+fn backups_under_load_have_all_earlier_writes() {
+    let mut cluster = Cluster::start(1, &["--snapshot-log-bytes", "100000"]);
+    let path = |name: &str| cluster.dir().join(name).display().to_string();
+    let (data, text) = (cluster.data(1).display().to_string(), path("text"));
+    let backups = ["first", "second", "third", "fourth"].map(path);
+    fs::write(&text, format!("{}\n", "word ".repeat(50)).repeat(10_000)).unwrap();
+    let members = cluster.members.clone();
+    std::thread::scope(|scope| {
+        scope.spawn(|| run(&["import", "--cluster", &members, &text]).ok());
+        for backup in &backups {
+            cluster.run(&["put", "key", backup]).ok();
+            run(&["backup", "--data", &data, "--to", backup]).ok();
+        }
+    });
+    run(&["backup", "--data", &data, "--to", &backups[0]]).fails(2, &["choose a new directory"]);
+    for backup in &backups {
+        cluster.lose(1);
+        run(&["node", "--id", "1", "--cluster", &members, "--data", backup])
+            .fails(2, &["a backup"]);
+        let restore =
+            |members| run(&["restore", "--from", backup, "--data", &data, "--members", members]);
+        restore("2=localhost:1").fails(2, &["not among --members"]);
+        restore(&members).ok();
+        cluster.restart(1);
+        assert_eq!(cluster.run(&["get", "key"]).ok().text().trim_end(), backup);
+    }
+}
+
+#[test]
+fn inspect_shows_files_and_entries_of_running_node() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.run(&["put", "key", "first"]).ok();
+    cluster.run(&["snapshot"]).ok();
+    cluster.run(&["put", "key", "two\nlines"]).ok();
+    let data = cluster.data(1).display().to_string();
+    let inspect = |flags: &[&str]| run(&[&["inspect", "--data", &data], flags].concat());
+    let found: Value = serde_json::from_str(inspect(&["--json"]).ok().text()).unwrap();
+    let status = cluster.status().swap_remove(0);
+    assert_eq!(found["snapshot"]["last"]["index"], status["snapshot"]["index"]);
+    assert_eq!(found["incarnation"], status["incarnation"]);
+    assert_eq!((&found["log"]["vote"], &found["damage"]), (&1.into(), &Value::Null));
+    assert!(inspect(&[]).ok().text().contains("check    intact"));
+
+    assert_eq!(inspect(&["--entries", "2..3", "--json"]).ok().text().lines().count(), 2);
+    assert!(inspect(&["--entries", "2.."]).ok().text().contains("two.lines"));
+    inspect(&["--entries", "999.."]).fails(1, &["it has entries 1 to"]);
+    inspect(&["--entries", "3..2"]).fails(2, &["ascending"]);
+    run(&["inspect", "--data", cluster.dir().to_str().unwrap()])
+        .fails(2, &["not a data directory"]);
+}
+
+#[test]
+fn restore_refuses_backup_whose_end_is_missing() {
+    let cluster = Cluster::start(1, &[]);
+    cluster.run(&["put", "key", "value"]).ok();
+    let path = |name: &str| cluster.dir().join(name).display().to_string();
+    let (data, backup) = (cluster.data(1).display().to_string(), path("backup"));
+    run(&["backup", "--data", &data, "--to", &backup]).ok();
+    let restore = |to| {
+        run(&["restore", "--from", &backup, "--data", &path(to), "--members", "1=localhost:1"])
+    };
+    // Object stores keep no empty directories.
+    fs::remove_dir(path("backup/snapshots")).unwrap();
+    restore("whole").ok();
+    let log = path("backup/log/00000000000000000001.log");
+    let bytes = fs::read(&log).unwrap();
+    fs::write(&log, &bytes[..bytes.len() - 1]).unwrap();
+    restore("cut").fails(2, &[&log, "damaged"]);
+}

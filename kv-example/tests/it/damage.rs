@@ -1,0 +1,105 @@
+//! Nodes start with files in which a bit has flipped.
+
+use std::fs;
+
+use crate::process::{Cluster, Ran, eventually, run};
+
+/// Flips a bit of `text` in a file of a stopped node.
+fn damage(cluster: &Cluster, id: usize, folder: &str, text: &str) {
+    for file in fs::read_dir(cluster.data(id).join(folder)).unwrap() {
+        let path = file.unwrap().path();
+        let mut bytes = fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(text.len()).position(|part| part == text.as_bytes()) {
+            bytes[at] ^= 1;
+            return fs::write(path, bytes).unwrap();
+        }
+    }
+    panic!("node {id} has no {text} in {folder}");
+}
+
+fn failed_start(cluster: &Cluster, id: usize) -> Ran {
+    let ran = run(&cluster.command(id, false).iter().map(String::as_str).collect::<Vec<_>>());
+    assert_eq!(ran.code, Some(2), "{ran:?}");
+    ran
+}
+
+fn wait_until_all_have_applied(cluster: &Cluster) {
+    eventually("all nodes have applied the log", || {
+        let all = cluster.status();
+        let last = all.iter().filter_map(|status| status["last"]["index"].as_u64()).max()?;
+        all.iter().all(|status| status["applied"] == last).then_some(())
+    });
+}
+
+#[test]
+fn damaged_last_record_loses_no_acknowledged_write() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.run(&["put", "key", "before"]).ok();
+    cluster.kill(3);
+    cluster.run(&["put", "key", "acknowledged"]).ok();
+    // The leader has all entries of the other node.
+    let intact = cluster.leader();
+    let damaged = 3 - intact;
+    cluster.kill(damaged);
+    cluster.kill(intact);
+    damage(&cluster, damaged, "log", "acknowledged");
+    cluster.restart(3);
+    let ran = failed_start(&cluster, damaged);
+    assert!(ran.stderr.contains("no voter that answers has entry"), "{ran:?}");
+
+    // Two nodes suffice for the repair, and afterwards the repaired node has the only copy.
+    cluster.kill(3);
+    cluster.restart(intact);
+    cluster.restart(damaged);
+    cluster.run(&["put", "other", "value"]).ok();
+    cluster.kill(intact);
+    cluster.restart(3);
+    assert_eq!(cluster.run(&["get", "key"]).ok().text(), "acknowledged\n");
+}
+
+#[test]
+fn running_cluster_replaces_damaged_log_and_snapshot() {
+    let mut cluster = Cluster::start(3, &[]);
+    for folder in ["log", "snapshots"] {
+        let value = format!("value in {folder}");
+        cluster.run(&["put", folder, &value]).ok();
+        wait_until_all_have_applied(&cluster);
+        if folder == "snapshots" {
+            // The log keeps the latest entries, so it needs many before it depends on the snapshot.
+            let text = cluster.dir().join("text");
+            fs::write(&text, "line\n".repeat(6000)).unwrap();
+            cluster.run(&["import", text.to_str().unwrap()]).ok();
+            cluster.run(&["snapshot"]).ok();
+        }
+        let damaged = cluster.leader() % 3 + 1;
+        cluster.kill(damaged);
+        damage(&cluster, damaged, folder, &value);
+        cluster.restart(damaged);
+        eventually("the repaired node leads", || {
+            cluster.run(&["transfer", "--to", &damaged.to_string()]);
+            let is_repaired = cluster.node(damaged).logged().contains("the log is repaired");
+            (is_repaired && cluster.leader() == damaged).then_some(())
+        });
+        assert_eq!(cluster.run(&["get", folder]).ok().text().trim_end(), value);
+    }
+}
+
+#[test]
+fn single_damaged_node_starts_only_after_accepted_loss() {
+    let mut cluster = Cluster::start(1, &[]);
+    cluster.run(&["put", "key", "before"]).ok();
+    cluster.run(&["put", "key", "acknowledged"]).ok();
+    cluster.kill(1);
+    damage(&cluster, 1, "log", "acknowledged");
+    failed_start(&cluster, 1).fails(2, &["damaged at byte", "of term 1", "--accept-loss"]);
+
+    let data = cluster.data(1).display().to_string();
+    let inspected = run(&["inspect", "--data", &data, "--entries", ".."]);
+    assert!(inspected.text().contains("before") && inspected.code == Some(2), "{inspected:?}");
+    run(&["backup", "--data", &data, "--to", &format!("{data}-backup")]).fails(2, &["damaged"]);
+    let recover = ["recover", "--data", &data, "--members", &cluster.members, "--yes"];
+    run(&recover).fails(2, &["damaged at byte", "--accept-loss"]);
+    run(&[&recover[..], &["--accept-loss"]].concat()).ok();
+    cluster.restart(1);
+    assert_eq!(cluster.run(&["get", "key"]).ok().text(), "before\n");
+}
