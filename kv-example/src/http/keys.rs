@@ -15,7 +15,7 @@ use super::held::holding;
 use super::key::Key;
 use super::routes::{NoParameters, Parameters};
 use super::tags::{Precondition, precondition};
-use super::write::carry_out;
+use super::write::{IDEMPOTENCY_KEY, carry_out};
 use super::{Node, body};
 use crate::connect::Consistency;
 use crate::store::{Answer, Command, LeaseId, Query, Response as Outcome, Version, Versioned};
@@ -80,17 +80,24 @@ pub(super) async fn put(
     let read = body::read(&node, &headers, body, node.limits.value_bytes_max).await?;
     let (value, lease) = (read.bytes.clone(), lease.map(LeaseId));
     let command = Command::Set { key: key.clone(), value, version, lease };
+    // A repeated request writes nothing. A value from before this request may then be that of another
+    // client, which has created the key again.
+    let before = match headers.contains_key(IDEMPOTENCY_KEY) {
+        true => node.value_with_long_tag(&key).await.map(|value| value.modified),
+        false => None,
+    };
+    let is_own = |now: &Versioned| Some(now.modified) > before && now.value == read.bytes;
     match carry_out(&node, &headers, command).await? {
         Outcome::Written { version } => {
             let created = version == Version::ABSENT.next();
             let status = if created { StatusCode::CREATED } else { StatusCode::OK };
             let mut response = json_response(status, &json!({ "version": version.0 }));
-            let tag = node.tag_after_write(key, version, Some(&read.bytes)).await;
+            let tag = node.tag_after_write(key, version, is_own).await;
             response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
             Ok(response)
         }
         Outcome::VersionMismatch { current } => {
-            let tag = node.tag_after_write(key, current, None).await;
+            let tag = node.tag_after_write(key, current, |_| true).await;
             Err(HttpError::version_mismatch(current).with_etag(tag))
         }
         Outcome::NoKey => Err(HttpError::version_mismatch(Version::ABSENT)),
@@ -124,7 +131,7 @@ pub(super) async fn delete(
     match carry_out(&node, &headers, command).await? {
         Outcome::Deleted { .. } => Ok(StatusCode::NO_CONTENT),
         Outcome::VersionMismatch { current } => {
-            let tag = node.tag_after_write(key, current, None).await;
+            let tag = node.tag_after_write(key, current, |_| true).await;
             Err(HttpError::version_mismatch(current).with_etag(tag))
         }
         Outcome::NoKey => Err(HttpError::no_key()),

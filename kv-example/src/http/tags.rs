@@ -6,7 +6,6 @@ use std::sync::PoisonError;
 
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use bytes::Bytes;
 use raft_rsm::Consistency;
 
 use super::Node;
@@ -18,24 +17,31 @@ impl Node {
         tag_of(value.version, (!is_unique).then_some(value.modified))
     }
 
-    /// Returns the tag for the response to a write, which names only the version. Returns `None` if
-    /// the key has changed since, so that its tag is not known. `value` is the written value.
+    /// Returns the tag for the response to a write, which names only the version. If the current
+    /// value of the key has another version, or `is_meant` rejects it, the tag is the version alone.
+    /// Such a tag matches no other value.
     pub(super) async fn tag_after_write(
         &self,
         key: String,
         version: Version,
-        value: Option<&Bytes>,
+        is_meant: impl FnOnce(&Versioned) -> bool,
     ) -> Option<HeaderValue> {
         if version == Version::ABSENT {
             return None;
         }
-        if self.versions(|repeats| repeats.has_only_unique(&key)) {
-            return Some(tag_of(version, None));
+        let now = self.value_with_long_tag(&key).await;
+        let meant = now.filter(|now| now.version == version && is_meant(now));
+        Some(meant.map_or_else(|| tag_of(version, None), |now| self.tag(&key, &now)))
+    }
+
+    /// Returns the current value of a key, if its tag may need a revision.
+    pub(super) async fn value_with_long_tag(&self, key: &str) -> Option<Versioned> {
+        if self.versions(|repeats| repeats.has_only_unique(key)) {
+            return None;
         }
-        let now = self.raft.query_with(Query::Get { key: key.clone() }, Consistency::Stale).await;
-        let Ok(Answer::Value(Some(now))) = now else { return None };
-        let is_same = now.version == version && value.is_none_or(|value| now.value == *value);
-        is_same.then(|| self.tag(&key, &now))
+        let now =
+            self.raft.query_with(Query::Get { key: key.to_owned() }, Consistency::Stale).await;
+        if let Ok(Answer::Value(now)) = now { now } else { None }
     }
 
     /// Returns whether versions `are_unique`.

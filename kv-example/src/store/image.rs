@@ -5,8 +5,8 @@
 //! lease = id:u64 ttl:u64 ends_at:u64                                  (times in nanoseconds; ids ascending)
 //! entry = key_bytes:u32 value_bytes:u32 version:u64 created:u64 modified:u64 lease:u64 key value
 //!                                                       (lease 0: none; numbers little-endian, keys ascending)
-//! repeats = recovered:u64 deletions:u64 deletion*
-//! deletion = hash:u16 revision:u64
+//! repeats = recovered:u64 overflowed:u64 deletions:u64 deletion*
+//! deletion = hash:u64 revision:u64
 //! hidden = oldest:u64 changes:u64 change*                  (recent changes that `entry` lacks; revisions ascending)
 //! change = revision:u64 key_bytes:u32 key
 //! ```
@@ -64,8 +64,9 @@ pub(super) fn write(state: &State, image: &mut dyn Write) -> io::Result<()> {
 }
 
 fn write_repeats(repeats: &Repeats, image: &mut impl Write) -> io::Result<()> {
-    let Repeats { deletions, recovered } = repeats;
+    let Repeats { deletions, overflowed, recovered } = repeats;
     image.write_all(&recovered.0.to_le_bytes())?;
+    image.write_all(&overflowed.0.to_le_bytes())?;
     image.write_all(&(deletions.len() as u64).to_le_bytes())?;
     for (hash, revision) in deletions {
         image.write_all(&hash.to_le_bytes())?;
@@ -112,9 +113,10 @@ pub(super) fn read(image: &mut dyn Read) -> io::Result<State> {
 
 fn read_repeats(image: &mut impl Read) -> io::Result<Repeats> {
     let recovered = Revision(number(image)?);
-    let mut repeats = Repeats { recovered, ..Repeats::default() };
+    let overflowed = Revision(number(image)?);
+    let mut repeats = Repeats { recovered, overflowed, ..Repeats::default() };
     for _ in 0..number(image)? {
-        let hash = u16::from_le_bytes(array(image)?);
+        let hash = number(image)?;
         repeats.deletions.insert(hash, Revision(number(image)?));
     }
     Ok(repeats)

@@ -14,13 +14,17 @@ use super::command::{Revision, Versioned};
 /// A recovered cluster skips at least this many revisions.
 const RECOVERY_SKIPS: u64 = 1 << 32;
 
+/// The number of deleted keys that the store remembers. All nodes must have the same limit.
+const DELETIONS_MAX: usize = 1_000_000;
+
 /// The reasons for which versions may repeat. The value is cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Repeats {
-    /// The revision of the first deletion among the keys whose names have the same hash. The hash
-    /// bounds the size of this map. If two names have the same hash, some unique versions count as
-    /// repeated.
-    pub(super) deletions: OrdMap<u16, Revision>,
+    /// The revision of the first deletion of each key, by the hash of its name.
+    pub(super) deletions: OrdMap<u64, Revision>,
+    /// The revision of the first deletion that did not fit into `deletions`, or 0. Each key that was
+    /// created since then may have existed before.
+    pub(super) overflowed: Revision,
     /// The revision of the first change after a recovery, or 0.
     pub(super) recovered: Revision,
 }
@@ -28,14 +32,19 @@ pub(crate) struct Repeats {
 impl Repeats {
     /// Returns whether no other value of `key` ever had the version of this one.
     pub(crate) fn is_unique(&self, key: &str, value: &Versioned) -> bool {
-        let deletion = self.deletions.get(&hash(key));
-        deletion.is_none_or(|deletion| value.created < *deletion)
+        self.first_deletion(key).is_none_or(|deletion| value.created < deletion)
             && (self.recovered == Revision(0) || value.modified < self.recovered)
     }
 
     /// Returns whether all versions of `key` so far are unique.
     pub(crate) fn has_only_unique(&self, key: &str) -> bool {
-        self.recovered == Revision(0) && !self.deletions.contains_key(&hash(key))
+        self.recovered == Revision(0) && self.first_deletion(key).is_none()
+    }
+
+    /// Returns the earliest revision at which `key` may have been deleted.
+    fn first_deletion(&self, key: &str) -> Option<Revision> {
+        let overflowed = Some(self.overflowed).filter(|at| *at != Revision(0));
+        self.deletions.get(&hash(key)).copied().or(overflowed)
     }
 
     /// Records a change at revision `at`, after a change at revision `before`. Returns whether that
@@ -50,31 +59,38 @@ impl Repeats {
 
     /// Records the deletion of a key. Returns whether that makes a difference.
     pub(super) fn deleted(&mut self, key: &str, at: Revision) -> bool {
-        let hash = hash(key);
-        let is_first = !self.deletions.contains_key(&hash);
-        if is_first {
-            self.deletions.insert(hash, at);
+        let is_first = self.first_deletion(key).is_none();
+        if is_first && self.deletions.len() < DELETIONS_MAX {
+            self.deletions.insert(hash(key), at);
+        } else if is_first {
+            self.overflowed = at;
         }
         is_first
     }
 }
 
-/// Returns the FNV-1a hash, folded to 16 bits. All nodes must have the same hashes for ever.
-fn hash(key: &str) -> u16 {
-    let hash = key.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+/// Returns the FNV-1a hash. All nodes must have the same hashes for ever.
+fn hash(key: &str) -> u64 {
+    key.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    });
-    let [a, b, c, d, e, f, g, h] = hash.to_be_bytes();
-    u16::from_be_bytes([a ^ c ^ e ^ g, b ^ d ^ f ^ h])
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use super::*;
 
     #[test]
-    fn similar_keys_have_different_hashes() {
-        let hashes: BTreeSet<u16> = (0..1000).map(|n| super::hash(&format!("user{n}"))).collect();
-        assert!(hashes.len() > 980, "{}", hashes.len());
+    fn deletions_affect_other_keys_only_beyond_the_limit() {
+        let mut repeats = Repeats::default();
+        for number in 0..DELETIONS_MAX {
+            repeats.deleted(&format!("lock{number}"), Revision(5));
+        }
+        assert!((0..1000).all(|number| repeats.has_only_unique(&format!("user{number}"))));
+        repeats.deleted("one more", Revision(7));
+        repeats.deleted("two more", Revision(8));
+        assert_eq!(repeats.deletions.len(), DELETIONS_MAX);
+        assert_eq!(repeats.first_deletion("lock1"), Some(Revision(5)));
+        assert_eq!(repeats.first_deletion("two more"), Some(Revision(7)));
     }
 }

@@ -71,7 +71,7 @@ fn upgrade_works_with_nodes_and_clients_of_first_release() {
     // Now the data has formats that the old program does not know, so it stops.
     eventually("the new formats", || {
         let first = cluster.status().swap_remove(0);
-        (first["version"].as_u64()? >= 1).then_some(())
+        (first["version"].as_u64()? >= 2).then_some(())
     });
     load.run(&cluster);
     for id in 1..=3 {

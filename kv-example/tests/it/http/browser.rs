@@ -152,3 +152,18 @@ fn browser_follows_watch_across_failover() {
     put(leader(&cluster), "/v1/kv/a2", b"after").is(201);
     browser.shows("a1 = before\na2 = after");
 }
+
+#[test]
+fn browser_leaves_silent_node() {
+    let (server, origin) = page_server();
+    let mut cluster = cluster(3, &["--http-origin", &origin]);
+    put(leader(&cluster), "/v1/kv/a1", b"before").is(201);
+    let other = cluster.leader();
+    let silent = other % 3 + 1;
+    let query = format!("prefix=a{}", urls(&cluster, [silent, other].into_iter()));
+    let Some(browser) = Browser::open(server, &query) else { return };
+    browser.shows("a1 = before");
+    cluster.node(silent).signal("STOP");
+    cluster.run(&["put", "a2", "after"]).ok();
+    browser.shows("a1 = before\na2 = after");
+}

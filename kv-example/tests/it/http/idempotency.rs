@@ -27,6 +27,22 @@ fn repeated_write_with_idempotency_key_is_made_once() {
 }
 
 #[test]
+fn repeated_write_never_gets_etag_of_another_client() {
+    let cluster = cluster(1, &[]);
+    eventually("version 2 is in force", || (cluster.status()[0]["version"] == 2).then_some(()));
+    let node = leader(&cluster);
+    let take = |name| {
+        let response = ask(node, "PUT", "/v1/kv/lock", &[(NAME, name)], b"taken");
+        response.is(201).header("etag").to_owned()
+    };
+    let release = |tag: &str| ask(node, "DELETE", "/v1/kv/lock", &[("if-match", tag)], b"");
+    release(&take("first")).is(204);
+    let second = take("second");
+    release(&take("first")).fails(412, "version-mismatch");
+    release(&second).is(204);
+}
+
+#[test]
 fn write_is_repeated_after_upgrade_of_store() {
     let old = ["--version-max", "1"];
     let mut cluster = cluster(1, &old);
