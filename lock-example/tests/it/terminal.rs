@@ -102,6 +102,22 @@ fn keys_reach_command_once_at_terminal() {
     assert_eq!(nodes.read("keys"), "x\nx\nx\n");
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn ctrl_c_reaches_command_in_its_own_process_group() {
+    if is_ignored(2) {
+        eprintln!("not tested: these tests run in the background of a script, without Ctrl-C");
+        return;
+    }
+    let nodes = Nodes::start();
+    let terminal = Terminal::open(&nodes);
+    let waits = "exec timeout 600 sh -c 'touch started; while :; do sleep 0.02; done'";
+    terminal.enter_run(&nodes, "", "{run}", waits);
+    nodes.wait_for("started");
+    terminal.press(CTRL_C);
+    eventually("the lock is free", || (nodes.in_line() == 0).then_some(()));
+}
+
 #[test]
 fn suspended_command_resumes_while_lease_lives() {
     for line in ["{run}", "{run} < /dev/null", "echo data | {run} | cat"] {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal as Number, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group,
-    test_kill_process_group, wait,
+    Pid, Signal as Number, WaitOptions, WaitStatus, getpgid, getpgrp, getpid, kill_process,
+    kill_process_group, test_kill_process_group, wait,
 };
 use tokio::signal::unix::{Signal as Listener, SignalKind, signal};
 use tokio::time::Instant;
@@ -144,7 +144,9 @@ impl Child {
     fn hears_terminal(&self) -> bool {
         let is_foreground =
             |process: Process| process.terminal == 0 || process.foreground == process.group;
-        self.group.is_none() && Process::current().is_none_or(is_foreground)
+        // Some commands, such as `timeout`, move to a process group of their own.
+        let has_moved = getpgid(Some(self.pid)).is_ok_and(|group| group != getpgrp());
+        self.group.is_none() && !has_moved && Process::current().is_none_or(is_foreground)
     }
 
     /// Tells the command and the processes that it has started to end. Those that are stopped go
