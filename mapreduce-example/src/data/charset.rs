@@ -49,13 +49,25 @@ pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static s
     let is_control = |byte: &u8| matches!(byte, 1..=8 | 14..=25 | 28..=31);
     let may_be_utf8 = is_utf8(head) && !head.iter().any(is_control);
     let many = if may_be_utf8 { head.len() * 2 / 5 } else { head.len() / 32 };
+    // Windows PowerShell appends UTF-16 to a text in any encoding.
+    let has_run =
+        |is_pair: fn(&[u8]) -> bool| head.windows(16).any(|run| run.chunks(2).all(is_pair));
+    if even + odd > 0
+        && has_run(|pair| matches!(pair, [b' '..=b'~', 0]))
+        && has_run(|pair| matches!(pair, [b' '..=b'~', b' '..=b'~']))
+        && may_be_utf8
+    {
+        return Err("a mix of UTF-16 and another encoding");
+    }
     if even == 0 && odd > many {
         return Ok(Some(UTF_16LE));
     }
     if odd == 0 && even > many {
         return Ok(Some(UTF_16BE));
     }
-    if even + odd > 0 && !is_utf8(head) { Err("binary data") } else { Ok(None) }
+    let is_text =
+        is_utf8(head) && head.iter().filter(|byte| is_control(byte)).count() <= head.len() / 64;
+    if even + odd > 0 && !is_text { Err("binary data") } else { Ok(None) }
 }
 
 /// Returns [`WINDOWS_1252`] if a text with this beginning seems to have this encoding as a whole, and
@@ -105,7 +117,7 @@ fn letters_of_dos(text: &[u8]) -> usize {
     // In Windows-1252: an ellipsis, apostrophes, dashes and the ligature of "manœuvre".
     const OF_WINDOWS: [u8; 6] = [0x85, 0x91, 0x92, 0x96, 0x97, 0x9C];
     let is_one = |around: &&[u8]| {
-        matches!(around, [before, byte @ 0x80..=0x9F, after]
+        matches!(around, [before, byte @ (0x80..=0x9F | 0xA1..=0xA5), after]
             if before.is_ascii_alphabetic() && after.is_ascii_alphabetic() && !OF_WINDOWS.contains(byte))
     };
     text.windows(3).filter(is_one).count()
@@ -118,11 +130,22 @@ fn is_utf8(bytes: &[u8]) -> bool {
 
 /// Divides whole lines into parts that are valid UTF-8, each with its offset. `offset` is that of
 /// the lines. A line that is not UTF-8 becomes a part of its own, and is converted: a text may have
-/// damaged characters, or lines from another source. A byte order mark at the start of the input is
-/// dropped.
+/// damaged characters, or lines from another source. A byte order mark at the start of a line is
+/// dropped: a text may consist of several files.
 pub(crate) fn legible(offset: u64, lines: &[u8]) -> impl Iterator<Item = (u64, Cow<'_, [u8]>)> {
-    let text = if offset == 0 { lines.strip_prefix(UTF_8_BOM).unwrap_or(lines) } else { lines };
-    let (mut at, mut rest) = (offset + (lines.len() - text.len()) as u64, text);
+    let (mut at, mut rest) = (offset, lines);
+    let between_marks = std::iter::from_fn(move || {
+        let text = rest.strip_prefix(UTF_8_BOM).unwrap_or(rest);
+        let end = memchr::memmem::find(text, b"\n\xEF\xBB\xBF").map_or(text.len(), |end| end + 1);
+        let start = at + (rest.len() - text.len()) as u64;
+        (at, rest) = (start + end as u64, &text[end..]);
+        (end > 0).then(|| (start, &text[..end]))
+    });
+    between_marks.flat_map(|(offset, lines)| valid_parts(offset, lines))
+}
+
+fn valid_parts(offset: u64, lines: &[u8]) -> impl Iterator<Item = (u64, Cow<'_, [u8]>)> {
+    let (mut at, mut rest) = (offset, lines);
     std::iter::from_fn(move || {
         let valid = from_utf8(rest).map_or_else(|error| error.valid_up_to(), str::len);
         let is_last = valid == rest.len();

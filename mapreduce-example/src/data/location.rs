@@ -111,7 +111,14 @@ impl Stores {
             (self.memory.clone(), ObjectLimits::LOCAL)
         } else {
             let limits = ObjectLimits::remote(&scheme);
-            let store = self.other(&url, &path).map_err(|error| failed(innermost(&error)))?;
+            let store = self.other(&url, &path).map_err(|error| {
+                let advice = if cfg!(feature = "cloud") {
+                    ""
+                } else {
+                    "; build the program with --features cloud"
+                };
+                failed(innermost(&error) + advice)
+            })?;
             (store, limits.map_err(failed)?)
         };
         Ok(Location { store, path, url, is_local, limits, heard_by: self.heard_by.clone() })

@@ -75,7 +75,14 @@ fn files_like(place: &Location, pattern: &str) -> Result<Vec<(Location, u64)>, I
         segments.push("*".to_owned());
     }
     let Some((last, parents)) = segments.split_last() else { return Ok(Vec::new()) };
-    let mut folders = vec![place.root()];
+    // The path may begin with the working directory, whose name is no pattern.
+    let typed = pattern
+        .split(std::path::is_separator)
+        .filter(|part| !matches!(*part, "" | "." | ".."))
+        .count();
+    let (literal, parents) =
+        parents.split_at(place.segments().len().saturating_sub(typed).min(parents.len()));
+    let mut folders = vec![literal.iter().fold(place.root(), |folder, name| folder.join(name))];
     for segment in parents {
         folders = descend(folders, segment, pattern)?;
     }

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use regex::bytes::Regex;
+use unicode_normalization::{UnicodeNormalization, is_nfc};
 
 use crate::job::{Argument, Emitter, Job, Kind, Piece};
 
@@ -13,6 +14,8 @@ use crate::job::{Argument, Emitter, Job, Kind, Piece};
 #[derive(Clone, Debug)]
 pub struct Grep {
     pattern: Regex,
+    /// The pattern with each accent as a part of its letter (NFC), if this is another pattern.
+    composed: Option<Regex>,
 }
 
 impl Grep {
@@ -21,8 +24,27 @@ impl Grep {
     /// # Errors
     /// Returns an error if the pattern is invalid.
     pub fn new(pattern: &str) -> Result<Grep, regex::Error> {
-        Ok(Grep { pattern: Regex::new(pattern)? })
+        let composed = compose(pattern).and_then(|composed| Regex::new(&composed).ok());
+        Ok(Grep { pattern: Regex::new(pattern)?, composed })
     }
+
+    /// An accent can be part of its letter, or a character of its own. Both spellings match.
+    fn is_match(&self, line: &[u8]) -> bool {
+        if self.pattern.is_match(line) {
+            return true;
+        }
+        match (str::from_utf8(line).ok().and_then(compose), &self.composed) {
+            (Some(line), pattern) => {
+                pattern.as_ref().unwrap_or(&self.pattern).is_match(line.as_bytes())
+            }
+            (None, pattern) => pattern.as_ref().is_some_and(|pattern| pattern.is_match(line)),
+        }
+    }
+}
+
+/// Returns the text in NFC, unless it has this form already.
+fn compose(text: &str) -> Option<String> {
+    (!text.is_ascii() && !is_nfc(text)).then(|| text.nfc().collect())
 }
 
 pub(super) fn kind() -> Kind {
@@ -43,7 +65,7 @@ impl Job for Grep {
 
     fn map(&self, piece: Piece<'_>, emit: &mut Emitter<'_, Self>) -> Result<(), String> {
         for (offset, line) in piece.lines() {
-            if self.pattern.is_match(line) {
+            if self.is_match(line) {
                 emit.emit_owned((piece.name.to_owned(), offset), Bytes::copy_from_slice(line));
             }
         }

@@ -26,8 +26,9 @@ fn words_of(text: &str, found: &mut impl FnMut(&str)) {
             continue;
         }
         for word in part.unicode_words() {
-            // Unicode joins an accent without a letter to the space before it.
-            let word = word.trim_start();
+            // Unicode joins an accent without a letter to the space before it, and a word to a
+            // narrow space after it.
+            let word = word.trim();
             if word.is_ascii() || is_nfc_quick(word.chars()) == IsNormalized::Yes {
                 found(word);
             } else {
@@ -55,6 +56,7 @@ mod tests {
         let words = ["Don't", "panic", "42", "l’été", "Größe", "Δx", "3.14", "東", "京"];
         assert_eq!(all(text), words);
         assert_eq!(all("हिन्दी नमस्ते, می\u{200c}خواهم"), ["हिन्दी", "नमस्ते", "می\u{200c}خواهم"]);
+        assert_eq!(all("Bonjour\u{202f}!"), ["Bonjour"]);
         assert!(all(" \n–").is_empty());
     }
 
@@ -66,7 +68,7 @@ mod tests {
     quickcheck! {
         fn words_are_the_same_without_splitting_at_spaces(text: String) -> bool {
             let words = text.unicode_words();
-            let expected = words.map(|word| word.trim_start().nfc().collect::<String>());
+            let expected = words.map(|word| word.trim().nfc().collect::<String>());
             all(&text).into_iter().eq(expected)
         }
     }

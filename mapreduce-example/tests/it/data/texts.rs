@@ -98,6 +98,11 @@ fn line_ends_and_marks_do_not_change_results() {
     assert_is_same("mixed line ends", TEXT.replacen('\n', "\r\n", 2).as_bytes(), false);
     assert_is_same("old Mac line ends", TEXT.replace('\n', "\r").as_bytes(), true);
     assert_is_same("a byte order mark", format!("\u{FEFF}{TEXT}").as_bytes(), false);
+    assert_is_same(
+        "marks of several files",
+        TEXT.replacen('\n', "\n\u{FEFF}", 3).as_bytes(),
+        false,
+    );
     assert_is_same("a last Ctrl-Z", format!("{TEXT}\x1A").as_bytes(), false);
 }
 
@@ -133,6 +138,16 @@ fn mixed_encodings_do_not_depend_on_division() {
         let limits = (Limits::default(), split_bytes);
         let (found, _) = run(&folder, "word-count", &[], &content.concat(), limits);
         assert_eq!(found, "Grüße 4\nKähne 4\nKöln 3\nMöller 4\nMüller 3\nStraße 3\n");
+    }
+}
+
+#[test]
+fn grep_matches_both_spellings_of_accents() {
+    let folder = tempdir().unwrap();
+    let content = "Zürich\nZu\u{308}rich\nZurich\n".as_bytes();
+    for pattern in ["Zürich", "Zu\u{308}rich"] {
+        let (found, _) = run(&folder, "grep", &[("pattern", pattern)], content, (TINY, 100));
+        assert_eq!(found.lines().count(), 2, "{found}");
     }
 }
 
@@ -190,6 +205,13 @@ fn unreadable_content_is_refused_by_name() {
     let russian = encoded("Привет, мир! Это текст.\n", WINDOWS_1251);
     for (content, words) in [
         (&b"\x89PNG\r\n\x1A\n\0\0\0\rIHDR"[..], "binary data"),
+        (&(0..100_u32).flat_map(u32::to_le_bytes).collect::<Vec<_>>(), "binary data"),
+        (
+            &[b"the first line of a log\n".to_vec(), utf16("the second line\n", u16::to_le_bytes)]
+                .concat(),
+            "mix of UTF-16",
+        ),
+        (b"El ni\xA4o comi\xA2 jam\xA2n ma\xA4ana\n", "CP850"),
         (b"PK\x03\x04\x14\0", "ZIP archive"),
         (b"\xFD7zXZ\0\0\x04", "packed with xz"),
         (&gzip(&tar), "tar archive"),

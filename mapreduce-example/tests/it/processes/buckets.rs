@@ -67,12 +67,12 @@ impl Server {
         }
     }
 
-    /// Starts `run` for a job whose inputs and results are in the bucket.
-    fn run(&self, job: &str, environment: &[(&str, &str)]) -> Running {
-        let output = format!("s3://texts/{job}");
+    /// Starts `run` for a word count whose inputs and results are in the bucket.
+    fn run(&self, input: &str, environment: &[(&str, &str)]) -> Running {
+        let (job, output) = ("word-count", "s3://texts/word-count");
         let mut command = Command::new(PROGRAM);
         command.args(["run", "--workers", "1", "--job", job, "--reducers", "1"]);
-        command.args(["--input", "s3://texts/in/*", "--output", &output]);
+        command.args(["--input", input, "--output", output]);
         command.envs(USER).env("AWS_ENDPOINT", &self.endpoint).env("AWS_ALLOW_HTTP", "true");
         // Other programs use these names. They must not change the settings of the store.
         command.envs([("TIMEOUT", "soon"), ("TOKEN", "other"), ("REGION", "home")]);
@@ -102,9 +102,12 @@ impl Drop for Server {
 fn word_count_on_bucket_equals_local_count() {
     let (server, folder) = (Server::start(), Folder::of_the_book(3, 1));
     server.upload(&folder);
-    server.run("word-count", &[]).end().ok();
+    for marker in ["/in/empty/", "/in/empty/below/", "/word-count/"] {
+        server.request("PUT", marker, None).unwrap();
+    }
+    server.run("s3://texts/in", &[]).end().ok();
     server.assert_is_done("word-count", &folder);
-    let again: Ran = server.run("word-count", &[]).end();
+    let again: Ran = server.run("s3://texts/in/*", &[]).end();
     again.fails(2, &["s3://texts/word-count", "not empty"]);
 }
 
@@ -114,14 +117,12 @@ fn word_count_on_bucket_equals_local_count() {
 fn worker_killed_during_upload_leaves_bucket_results_whole() {
     let (server, folder) = (Server::start(), Folder::of_the_book(3, 1));
     for file in 0..3 {
-        let text = std::fs::read_to_string(folder.input(file)).unwrap();
-        let copies =
-            (0..24).flat_map(|copy| text.lines().map(move |line| format!("{line} {copy}\n")));
-        std::fs::write(folder.input(file), copies.collect::<String>()).unwrap();
+        let words = (0..45_000).map(|number| format!("{}{file}x{number}\n", "long".repeat(50)));
+        std::fs::write(folder.input(file), words.collect::<String>()).unwrap();
     }
     server.upload(&folder);
     let limits = [("MAPREDUCE_UPLOAD_PARTS_MAX", "4"), ("MAPREDUCE_COPY_BYTES_MAX", "1000000")];
-    let run = server.run("sort", &limits);
+    let run = server.run("s3://texts/in/**", &limits);
     let worker = run.process("worker 1", None);
     eventually("an upload", || {
         let uploads = server.request("GET", "/?uploads=", None)?;
@@ -130,5 +131,5 @@ fn worker_killed_during_upload_leaves_bucket_results_whole() {
     signal("KILL", worker);
     run.process("worker 1", Some(worker));
     run.end().ok();
-    server.assert_is_done("sort", &folder);
+    server.assert_is_done("word-count", &folder);
 }

@@ -34,6 +34,16 @@ fn run_counts_words() {
 }
 
 #[test]
+fn name_of_working_directory_is_no_pattern() {
+    let folder = tempfile::Builder::new().prefix("texts[1]").tempdir().unwrap();
+    std::fs::write(folder.path().join("a.txt"), "word\n").unwrap();
+    let mut command = Command::new(PROGRAM);
+    command.args(["run", "--job", "word-count", "--input", "*.txt", "--output", "out"]);
+    Running::start_command(command.current_dir(folder.path())).end().ok();
+    assert_eq!(std::fs::read_to_string(folder.path().join("out/merged")).unwrap(), "word 1\n");
+}
+
+#[test]
 fn run_builds_inverted_index() {
     runs("inverted-index", &[], &["--workers", "2"]);
 }
