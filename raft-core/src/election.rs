@@ -405,6 +405,14 @@ impl Node {
             self.role = RoleState::Follower;
             self.reset_election_timer();
         } else {
+            let is_rival = self.vote == Some(self.own_vote()) && self.leader.is_none();
+            if is_rival && last > self.log.last() && !self.configuration().is_voter(from.id) {
+                // The candidate knows a newer configuration. It gets no requests from this node, so
+                // it may enter each term only after this node has voted for itself. This node now
+                // waits longer than any election timeout, so that the candidate is first next time.
+                let wait = self.election_timeout.saturating_add(self.options.election_timeout);
+                self.election_deadline = self.now().saturating_add(wait);
+            }
             let answer = Message::VoteResponse { candidate: from.incarnation, granted };
             let answer = self.envelope(from.id, answer);
             self.answers.push(answer);

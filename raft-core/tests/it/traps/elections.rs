@@ -389,3 +389,18 @@ fn a_disk_without_a_log_but_with_a_commit_index_is_refused() {
     let error = Node::new(Options::new(NodeId(1)), disk.restored()).unwrap_err();
     assert_eq!(error, RestoreError::CommitBeyondLog { last: id(0, 0), commit: LogIndex(7) });
 }
+
+/// Without PreVote, a node that does not know a new voter can enter each term before that voter. If
+/// only the new voter can win, and needs this node's vote, no leader is elected (§5.2, §6).
+#[test]
+fn lagging_candidate_lets_unknown_voter_go_first() {
+    let mut node = Replica::start(no_pre_vote(), Disk::with_log(voters(2), &[1], 1, 0));
+    node.time_out();
+    node.persist_all();
+    let request = Message::RequestVote { last: id(1, 2), transfer: false };
+    node.receive_in(2, 3, request.clone());
+    node.tick(999);
+    node.receive_in(3, 3, request);
+    node.persist_all();
+    assert_eq!(node.sent_to(3), [DENIED, GRANTED]);
+}
