@@ -449,7 +449,12 @@ impl Network {
         let mut state = self.lock();
         let Some(entry) = state.nodes.get_mut(&node) else { return };
         let is_meant = |current: &mut Life| life.is_none_or(|life| life == current.id);
-        let Some(ended) = entry.life.take_if(is_meant) else { return };
+        let ended = entry.life.take_if(is_meant);
+        // A process that is killed before it listens shows that its machine has power again.
+        let has_power_again = life.is_none() && matches!(entry.absence, Absence::Silent);
+        if ended.is_none() && !has_power_again {
+            return;
+        }
         match crash {
             Crash::Killed => {
                 entry.absence = Absence::Refused;

@@ -243,6 +243,17 @@ fn call_to_killed_or_unknown_node_is_refused_soon() {
 }
 
 #[test]
+fn machine_refuses_calls_after_kill_of_starting_node() {
+    let stand = Stand::new(1);
+    stand.network.end_life(ONE, Crash::PowerLost);
+    stand.network.end_life(ONE, Crash::Killed);
+    stand.run();
+    let begun = stand.executor.now();
+    let (at, answer) = stand.called(ONE, "x");
+    assert!(matches!(answer, Err(NotSent { .. })) && at - begun < ROUND_TRIP, "{answer:?}");
+}
+
+#[test]
 fn call_to_unreachable_node_ends_by_its_deadline() {
     let cut = |stand: &Stand| stand.network.isolate(A);
     let cut_one_way = |stand: &Stand| stand.network.cut(CLIENT, A);
