@@ -196,7 +196,9 @@ impl Network {
     /// `process` has ended, nothing that it sends leaves the node.
     #[must_use]
     pub fn transport(&self, node: NodeId, process: ProcessId) -> Arc<dyn Transport> {
-        self.end_life(node, Crash::Killed);
+        if self.lock().nodes.get(&node).is_some_and(|entry| entry.life.is_some()) {
+            self.end_life(node, Crash::Killed);
+        }
         let mut state = self.lock();
         state.last_life += 1;
         let id = state.last_life;

@@ -68,6 +68,8 @@ pub fn shrink<W: Workload>(
     loop {
         let before = search.size();
         search.shorten();
+        // Each fault that is left out changes which bits flip later.
+        search.attempt(|bounds| bounds.faults.bit_rot = false);
         search.fewer_faults();
         search.fewer_nodes();
         search.fewer_clients();
