@@ -82,6 +82,12 @@ struct Inner {
 }
 
 impl Inner {
+    fn load(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
+        let (incarnation, snapshot) =
+            (self.dir.owner.identity.incarnation, self.snapshots.newest());
+        Ok((self.wal.state()?.restored(incarnation, snapshot), *self.lost()))
+    }
+
     /// Ends a repair if the durable log, which ends with `last`, lacks no entries any more.
     fn finish_repair(&self, last: EntryId) -> Result<(), StorageError> {
         if self.lost().take_if(|lost| *lost <= last).is_some() {
@@ -246,7 +252,7 @@ impl fmt::Debug for FileStorage {
 #[async_trait]
 impl Storage for FileStorage {
     async fn load(&self) -> Result<Restored, StorageError> {
-        let (restored, lost) = self.load_partial().await?;
+        let (restored, lost) = self.blocking("load", Inner::load).await?;
         let Some(EntryId { term, index }) = lost else { return Ok(restored) };
         let problem = format!(
             "its log was damaged and lacks entries up to {index} of term {term}; a storage that \
@@ -257,9 +263,10 @@ impl Storage for FileStorage {
 
     async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
         self.blocking("load", |inner| {
-            let (incarnation, snapshot) =
-                (inner.dir.owner.identity.incarnation, inner.snapshots.newest());
-            Ok((inner.wal.state()?.restored(incarnation, snapshot), *inner.lost()))
+            // Only a node calls this method. A program that uses the storage without a node may have
+            // a runtime without tasks and timers.
+            inner.wal.start_mark_syncs();
+            inner.load()
         })
         .await
     }

@@ -123,14 +123,18 @@ impl Wal {
             end: tail.end,
             allocated,
             next_sequence: mark.sequence + 1,
-            mark: MarkFile::open(fs.as_ref(), &dir, owner.identity.incarnation, mark)?
-                .with_syncs(&runtime),
+            mark: MarkFile::open(fs.as_ref(), &dir, owner.identity.incarnation, mark)?,
             failed: false,
             buffer: Vec::new(),
             offsets: Vec::new(),
             zeroes: vec![0; usize::try_from(options.preallocate_bytes).unwrap_or(0)],
         };
         Ok(Wal { reader, runtime, options, writer: Mutex::new(writer) })
+    }
+
+    /// Starts the task that syncs the mark. Without it, the operating system chooses the time.
+    pub(super) fn start_mark_syncs(&self) {
+        lock(&self.writer).mark.start_syncs(&self.runtime);
     }
 
     pub(super) fn state(&self) -> Result<LogState, StorageError> {

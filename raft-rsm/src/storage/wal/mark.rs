@@ -118,7 +118,7 @@ impl MarkFile {
     }
 
     /// Starts the task that syncs the file after later writes.
-    pub(super) fn with_syncs(self, runtime: &Arc<dyn Runtime>) -> MarkFile {
+    pub(super) fn start_syncs(&mut self, runtime: &Arc<dyn Runtime>) {
         let (written, mut writes) = mpsc::channel(0);
         let (file, path, beside) = (Arc::clone(&self.file), self.path.clone(), Arc::clone(runtime));
         let task = async move {
@@ -133,7 +133,7 @@ impl MarkFile {
             }
         };
         runtime.spawn("mark", Box::pin(task));
-        MarkFile { written: Some(written), ..self }
+        self.written = Some(written);
     }
 
     pub(super) fn write(&mut self, mark: Mark) -> Result<(), StorageError> {

@@ -4,6 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use raft_rsm::raft_core::NodeId;
+use raft_sim::Simulation;
+use raft_sim::event::Crash;
+use raft_sim::registers::Registers;
 
 use super::ledger::{Ledger, raft, reliable, unreliable};
 use super::stand::{MS, SECOND, Stand};
@@ -177,4 +180,23 @@ async fn propose_anywhere(stand: &Stand<Ledger>) -> Option<u64> {
         stand.sleep(MS * pause).await;
     }
     None
+}
+
+#[test]
+fn mark_of_idle_log_survives_power_loss() {
+    for seed in 0..20 {
+        let simulation = Simulation::new(seed).nodes(1).machine(Registers::default);
+        let report = simulation.scenario(
+            |_| (),
+            |cluster| async move {
+                cluster.sleep(2 * SECOND).await;
+                let node = cluster.leader().unwrap();
+                let mark = || cluster.disk(node).read_file("/data/synced".as_ref()).unwrap();
+                let before = mark();
+                cluster.crash(node, Crash::PowerLost);
+                assert_eq!(mark(), before);
+            },
+        );
+        report.unwrap();
+    }
 }
