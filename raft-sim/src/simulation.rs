@@ -35,6 +35,7 @@ use crate::workload::{Factory, Session, Shared, Workload};
 const OPERATION_MAX: Duration = Duration::from_secs(12);
 
 /// The time within which all members must apply the whole log, after the last operation of the run.
+/// A slow state machine gets this time again as long as it makes progress.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
 /// The time within which the cluster must complete membership changes and add nodes that lost their
@@ -554,8 +555,22 @@ async fn spawn<M: StateMachine, T: Send + 'static>(
 
 /// Waits until all members have applied the leader's last entry, for `CATCH_UP_MAX` at most.
 async fn catch_up<M: StateMachine>(cluster: &Cluster<M>) {
-    let until = cluster.now() + CATCH_UP_MAX;
-    while cluster.now() < until {
+    let leader = cluster.leader().and_then(|id| cluster.status(id));
+    // The applied index of the slowest member, if it lacks entries that are committed now.
+    let slowest = || {
+        let leader = leader.as_ref()?;
+        let members = leader.configuration.members();
+        let applied = members.iter().filter_map(|member| Some(cluster.status(member.id)?.applied));
+        applied.min().filter(|applied| *applied < leader.commit)
+    };
+    let (mut until, mut before) = (cluster.now() + CATCH_UP_MAX, slowest());
+    loop {
+        if cluster.now() >= until {
+            if slowest() <= before {
+                return;
+            }
+            (until, before) = (until + CATCH_UP_MAX, slowest());
+        }
         if let Some(leader) = cluster.leader().and_then(|id| cluster.status(id)) {
             let members = leader.configuration.members();
             let mut members = members.into_iter().map(|member| cluster.status(member.id));
@@ -567,3 +582,6 @@ async fn catch_up<M: StateMachine>(cluster: &Cluster<M>) {
         cluster.sleep(Duration::from_millis(100)).await;
     }
 }
+
+#[cfg(test)]
+mod tests;
