@@ -1,6 +1,8 @@
 //! The command line: parses the arguments and runs the commands.
 
 mod bench;
+#[cfg_attr(not(feature = "cloud"), path = "cli/no_bucket.rs")]
+mod bucket;
 mod clients;
 mod inspect;
 mod lease;
@@ -419,7 +421,7 @@ async fn act(action: Action) -> Result<(), Failure> {
         Action::Snapshot(args) => members::snapshot(args).await,
         Action::Recover(args) => recover::recover(args).await,
         Action::Inspect(args) => inspect::inspect(&args),
-        Action::Backup(args) => inspect::backup(&args),
+        Action::Backup(args) => inspect::backup(&args).await,
         Action::Restore(args) => recover::restore(args).await,
     }
 }

@@ -24,6 +24,8 @@ mod condition;
 mod connections;
 mod entry;
 mod error;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod head;
 mod held;
 mod key;

@@ -18,6 +18,8 @@ pub fn status_json(address: &str, status: &Status) -> Value {
         "applied": status.applied.0,
         "last": log_end_json(status.last),
         "lost": status.lost.map(log_end_json),
+        "forgetful": status.forgetful.iter().map(|id| id.0).collect::<Vec<_>>(),
+        "disk_full": status.disk_full,
         "log_bytes": status.log_bytes,
         "snapshot": status.snapshot.map(|last| json!({
             "index": last.index.0,

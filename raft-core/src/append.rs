@@ -58,6 +58,11 @@ impl Node {
             let answer = self.envelope(from, Message::HeartbeatResponse { round, received });
             self.answers.push(answer);
         }
+        if self.notice_own_loss(commit) {
+            let outcome = AppendOutcome::Rejected { previous: commit, hint: self.log.last() };
+            let answer = self.envelope(from, Message::AppendResponse(outcome));
+            self.answers.push(answer);
+        }
     }
 
     /// Whether this node may respond to heartbeats. With leases, the response promises the leader

@@ -430,6 +430,9 @@ impl Node {
     /// forgotten nothing, and the cluster needs its vote if the new incarnation never becomes a
     /// voter.
     fn has_joined(&self) -> bool {
+        if self.may_vote_twice() {
+            return false;
+        }
         if self.lost().is_some() && !self.configurations.is_known() {
             // The configuration that admitted this node may be among the lost entries. The vote is
             // sent without `is_meant`, so it counts only if the candidate's configuration names

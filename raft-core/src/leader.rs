@@ -8,6 +8,7 @@ use core::time::Duration;
 
 use crate::configuration::Speaker;
 use crate::log::Log;
+use crate::loss::Trust;
 use crate::membership::Change;
 use crate::node::RoleState;
 use crate::progress::{Answered, PeerFetch, Progress, ProgressState};
@@ -247,19 +248,20 @@ impl Node {
                     ProgressState::Replicate => previous > peer.matched,
                     ProgressState::Snapshot => false,
                 };
-                if current && hint == EntryId::ZERO && peer.matched > LogIndex::ZERO {
-                    // The peer has lost its whole log, and probably its disk. It must not continue
-                    // as the same member, because it has forgotten its votes too. So the leader
-                    // sends it no entries that it can take. To limit these useless messages, the
-                    // leader sends only one after each heartbeat round that the peer answers.
-                    peer.probe_later(peer.next, round);
-                } else if current {
-                    if hint.index < peer.matched {
-                        // The peer has lost the end of its log, although it had acknowledged these
-                        // entries. The leader no longer counts them, and sends them again.
-                        peer.matched = LogIndex::ZERO;
-                    }
+                // A late rejection also looks as if the peer had forgotten entries. So the leader
+                // believes this only after a heartbeat round has shown that the peer has restarted.
+                let lacks_acknowledged = hint.index < peer.matched;
+                if lacks_acknowledged && peer.trust == Trust::Restarted {
+                    self.exclude(from.id);
+                } else if current && !lacks_acknowledged {
                     peer.probe(next_after_rejection(&self.log, hint));
+                } else if current && matches!(peer.trust, Trust::Readmitted(_)) {
+                    peer.matched = LogIndex::ZERO;
+                    peer.probe(next_after_rejection(&self.log, hint));
+                } else if current {
+                    // The peer gets no entries that it can take. To limit these useless messages,
+                    // the leader sends only one after each heartbeat round that the peer answers.
+                    peer.probe_later(peer.matched.next(), round);
                 }
             }
         }
@@ -286,6 +288,9 @@ impl Node {
         peer.heard_at = now;
         peer.answered = peer.answered.max(Some(round));
         peer.heartbeat_answered(round, received);
+        if peer.is_excluded() {
+            self.readmit();
+        }
     }
 
     /// Commits the entries that are durable at a quorum (§5.3). The quorum does not have to include

@@ -100,6 +100,7 @@
 //! | leadership is transferred | `Node::drain_transfer` in `transfer.rs` |
 //! | the log is compacted or replaced by a snapshot | `snapshot.rs` |
 //! | the node knows what is durable | `disk.rs` |
+//! | a node that has lost acknowledged entries is excluded and readmitted | `loss.rs` |
 //!
 //! In all comments, section numbers (§) are those of the extended Raft paper, and "diss." is
 //! Ongaro's dissertation.
@@ -120,6 +121,7 @@ mod error;
 mod input;
 mod leader;
 mod log;
+mod loss;
 mod membership;
 mod message;
 #[cfg(feature = "model")]

@@ -73,6 +73,8 @@ pub struct Node {
     /// The last entry that the log had before it was damaged, or [`EntryId::ZERO`]: see
     /// [`Node::set_lost`].
     pub(crate) last_before_damage: EntryId,
+    /// Whether this node has learned of `last_before_damage` from a leader: see `loss.rs`.
+    pub(crate) has_forgotten: bool,
     pub(crate) commit: LogIndex,
     /// The last entry that the newest durable snapshot covers.
     pub(crate) snapshot: EntryId,
@@ -162,6 +164,7 @@ impl Node {
             vote: hard_state.vote,
             log: Log::new(terms),
             last_before_damage: EntryId::ZERO,
+            has_forgotten: false,
             commit: hard_state.commit.max(snapshot_id.index),
             snapshot: snapshot_id,
             disk: Disk::new(hard_state, last.index),
@@ -223,28 +226,6 @@ impl Node {
     /// `std::time::Instant` shows, does not.
     pub fn set_clock_counts_suspension(&mut self, counts: bool) {
         self.clock_counts_suspension = counts;
-    }
-
-    /// Tells a restarted node that its disk has lost entries, and that its log ended with `last`
-    /// before. Call this before the first input, at each start until the log on the disk ends with
-    /// `last` or a greater id.
-    ///
-    /// The node may have acknowledged the lost entries. So it starts no election, and votes only
-    /// for candidates that would have got its vote with the whole log (§5.4.1). A leader sends the
-    /// entries again (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage").
-    ///
-    /// The node must restart without a vote, in a term greater than each term that its disk has
-    /// held. Then it cannot vote twice in a term, and it follows no leader that assumes that it
-    /// still has the entries. If that term or `last` is not known, the node must get a new
-    /// [`Incarnation`] instead.
-    pub fn set_lost(&mut self, last: EntryId) {
-        self.last_before_damage = last;
-    }
-
-    /// Returns the entry of [`Node::set_lost`], as long as the log is less up-to-date than it was.
-    #[must_use]
-    pub fn lost(&self) -> Option<EntryId> {
-        Some(self.last_before_damage).filter(|last| *last > self.log.last())
     }
 
     /// Returns this node's id.
@@ -574,8 +555,11 @@ impl Node {
         if let Some(snapshot) = reset {
             self.snapshot_installed(snapshot);
         }
-        if self.lost().is_none() && self.disk.durable() == self.log.last().index {
-            self.last_before_damage = EntryId::ZERO;
+        if self.lost().is_none() {
+            self.has_forgotten = false;
+            if self.disk.durable() == self.log.last().index {
+                self.last_before_damage = EntryId::ZERO;
+            }
         }
         self.log.evict(self.disk.durable(), self.options.limits.tail_bytes_max);
         match self.role {

@@ -3,6 +3,7 @@
 use alloc::collections::VecDeque;
 use core::time::Duration;
 
+use crate::loss::Trust;
 use crate::{Entries, FetchId, Incarnation, Limits, LogIndex, Member, NodeId};
 
 /// A leader's view of one peer (paper, Fig. 2: `nextIndex` and `matchIndex`).
@@ -27,6 +28,7 @@ pub(crate) struct Progress {
     pub(crate) leaving: Option<Leaving>,
     /// The match index: up to here the peer's log is durable and matches the leader's.
     pub(crate) matched: LogIndex,
+    pub(crate) trust: Trust,
     /// The index of the next entry to send.
     pub(crate) next: LogIndex,
     pub(crate) state: ProgressState,
@@ -130,6 +132,7 @@ impl Progress {
             first: (next, round.saturating_add(1)),
             leaving: None,
             matched: LogIndex::ZERO,
+            trust: Trust::Intact,
             next,
             state: ProgressState::Probe { sent: None },
             inflight: VecDeque::new(),
@@ -172,9 +175,11 @@ impl Progress {
         }
     }
 
-    /// Whether this peer is `voter`: both have the same id, and `voter` names no other incarnation.
+    /// Whether this peer counts as `voter`: both have the same id, `voter` names no other
+    /// incarnation, and the peer is not excluded.
     pub(crate) fn speaks_for(&self, voter: &Member) -> bool {
         voter.id == self.id
+            && !self.is_excluded()
             && (voter.incarnation.is_none() || voter.incarnation == self.incarnation)
     }
 
@@ -223,6 +228,7 @@ impl Progress {
     /// Records that the peer has all entries up to `matched`. Returns whether the match index has
     /// grown.
     pub(crate) fn accepted(&mut self, matched: LogIndex, log_start: LogIndex) -> bool {
+        self.confirmed(matched);
         let grew = matched > self.matched;
         self.matched = self.matched.max(matched);
         if self.next <= self.matched {
@@ -302,6 +308,8 @@ impl Progress {
     #[cfg(feature = "model")]
     pub(crate) fn canonicalize(&mut self, now: Duration, may_forget_rounds: bool) {
         self.heard_at = now;
+        // The disks of the model forget nothing.
+        self.trust = Trust::Intact;
         if let Some(leaving) = &mut self.leaving {
             leaving.until = Duration::MAX;
         }
@@ -335,6 +343,9 @@ impl Progress {
     pub(crate) fn heartbeat_answered(&mut self, round: u64, received: LogIndex) {
         let left = self.at_heartbeat.take_if(|(at, _, _)| *at <= round);
         let forgot = left.is_some_and(|(_, matched, _)| received < matched);
+        if forgot && self.trust == Trust::Intact {
+            self.trust = Trust::Restarted;
+        }
         if forgot && self.state != ProgressState::Snapshot {
             // The peer has restarted and does not know that its entries match the leader's, so it
             // cannot commit them. An empty AppendEntries shows the peer that they match. If the

@@ -83,7 +83,16 @@ pub enum ProposeError {
     /// *Maybe*: the outcome of the command is not known, for the contained reason.
     #[error("the command may have taken effect: {0}")]
     Maybe(Uncertain),
+    /// *Definitely not*: the disk of the leader is full, or too many other voters have full disks
+    /// ([`crate::Status::disk_full`]). The cluster accepts commands again as soon as there is room.
+    #[error("{DISK_FULL}")]
+    DiskFull,
 }
+
+/// The text of [`ProposeError::DiskFull`]. Clients recognize the error by this text, so it must not
+/// change.
+pub(crate) const DISK_FULL: &str =
+    "the disk is full on the leader or on too many other nodes; free some space there";
 
 /// The reason why it is not known whether an operation takes effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
@@ -122,6 +131,7 @@ impl ProposeError {
             | ProposeError::NameTaken
             | ProposeError::NotLeader { .. }
             | ProposeError::Busy
+            | ProposeError::DiskFull
             | ProposeError::TooLarge { .. }
             | ProposeError::Serialize { .. }
             | ProposeError::NotAdmitted { .. }
@@ -333,6 +343,9 @@ pub enum SnapshotError {
     /// The node has stopped. A snapshot that was in progress may be complete.
     #[error("the node has stopped")]
     Stopped,
+    /// The snapshot does not fit on the disk.
+    #[error("the disk has no room for the snapshot; free some space")]
+    DiskFull,
 }
 
 /// The reason why a node could not start. After this error, no part of the node is running.
@@ -349,6 +362,13 @@ pub enum StartError {
     /// that they allow.
     #[error("{0}")]
     Options(&'static str),
+    /// The state machine's own database does not fit the storage: see
+    /// [`crate::StateMachine::saved_bookmark`].
+    #[error("the database of the state machine cannot be used: {problem}")]
+    Database {
+        /// The reason.
+        problem: String,
+    },
 }
 
 /// The reason why a node has stopped.

@@ -70,6 +70,7 @@
 //! | Task | Items |
 //! |---|---|
 //! | Write a state machine | [`StateMachine`], [`SnapshotView`] |
+//! | Keep a large state in a database | [`StateMachine::saved_bookmark`], the example `own_database` |
 //! | Run a replica | [`serve`], or [`ServeOptions`] for other options or tokio |
 //! | Use the replica in its own process | [`Raft::propose`], [`Raft::query`], [`Raft::status`], [`Raft::shutdown`] |
 //! | Change the machine in a later release | [`StateMachine::version`], [`Since`] |
@@ -89,6 +90,7 @@
 //! | Feature | Default | Effect |
 //! |---|---|---|
 //! | `tokio` | off | adds the tokio runtime `runtime::TokioRuntime`, the TCP transport `transport::TokioTransport`, the client connector `transport::TokioConnector`, and `ServeOptions::tokio` |
+//! | `redb` | off | adds `storage::RedbStorage`, a [`Storage`] in a redb database |
 //!
 //! # Manual
 //!
@@ -98,12 +100,14 @@
 //! |---|---|
 //! | `getting-started.md` | a service of your own, from `cargo new` to three processes |
 //! | `state-machine.md` | rules for state machines: determinism, snapshots |
+//! | `databases.md` | a state machine with its own database, and the log in redb |
 //! | `upgrades.md` | new versions of a state machine, and rolling upgrades |
 //! | `compatibility.md` | what keeps working with later releases |
 //! | `client-and-errors.md` | clients, retries, and the meaning of each error |
 //! | `consistency.md` | the guarantees of commands and queries |
 //! | `configuration.md` | all options, with their defaults |
 //! | `operations.md` | operating a cluster: changes of members, backup, recovery |
+//! | `storage.md` | damaged data, old copies and full disks |
 //! | `metrics.md` | monitoring |
 //! | `troubleshooting.md` | symptoms, causes and remedies |
 //! | `security.md` | trusted networks, and protection of the ports |
@@ -116,6 +120,8 @@ mod cluster;
 mod codec;
 mod consistency;
 mod error;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 mod options;
 mod replica;
 pub mod runtime;

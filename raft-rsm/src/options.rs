@@ -24,7 +24,7 @@ pub struct Options {
     ///
     /// If the image of the last snapshot is larger than this value, the log may grow by the size of
     /// that image instead. Otherwise the node would write a large state again and again for a few
-    /// new entries.
+    /// new entries. A state machine with a database saves its state at this interval instead.
     pub snapshot_log_bytes: u64,
     /// The size of the chunks in which a leader sends a snapshot, in bytes. Default: 256 KiB. The
     /// transport must be able to carry a chunk in one packet.

@@ -143,6 +143,34 @@ pub trait StateMachine: Send + 'static {
     /// # Errors
     /// The image cannot be read or is invalid. The node stops.
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()>;
+
+    /// For a machine with a database of its own: returns the bookmark of the last
+    /// [`StateMachine::save_with_bookmark`], or no bytes if the database is new. By default, the
+    /// method returns `None`, which means that the state is only in memory.
+    ///
+    /// A *bookmark* names the last entry that the saved state contains, and holds the sessions at
+    /// that entry. The node calls this method once, when it starts. It then applies only the entries
+    /// after the bookmark. [`crate::testing::check_database`] tests the rules of both methods.
+    fn saved_bookmark(&self) -> Option<Vec<u8>> {
+        None
+    }
+
+    /// For a machine with a database of its own: makes the state durable, in one atomic step with
+    /// `bookmark`. After a restart, the database must have exactly the state of the last save,
+    /// without any later change. Only if [`StateMachine::restore`] was called since, the database may
+    /// be new instead.
+    ///
+    /// The node calls this method instead of taking a snapshot
+    /// ([`crate::Options::snapshot_log_bytes`]), and then compacts its log. It takes a snapshot only
+    /// for a follower or for [`crate::Raft::snapshot`], and always directly after a save. So a read
+    /// transaction of the database can serve as the [`SnapshotView`].
+    ///
+    /// # Errors
+    /// The database has failed. The node stops. The default implementation always fails.
+    fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()> {
+        let _ = bookmark;
+        Err(io::Error::other("`save_with_bookmark` is not implemented"))
+    }
 }
 
 /// A function that checks a command. It returns the reason as an error if the command is not
@@ -155,7 +183,7 @@ pub trait SnapshotView: Send + 'static {
     /// need little memory.
     ///
     /// # Errors
-    /// Writing to `image` failed. The node stops.
+    /// Writing to `image` failed. If the disk is full, the node tries again later. Otherwise it stops.
     fn write_to(&self, image: &mut dyn io::Write) -> io::Result<()>;
 }
 

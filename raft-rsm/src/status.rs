@@ -80,10 +80,18 @@ pub struct Status {
     /// They have an earlier version, or do not answer.
     #[serde(with = "crate::Since::<2>")]
     pub version_waits_for: Vec<NodeId>,
-    /// If the node has removed damaged data: the last entry that its log had before. The node
+    /// If the node has lost entries: the last entry that its log had before. The node
     /// cannot lead until a leader has replaced the data. The value is then `None` again.
     #[serde(with = "crate::Since::<2>")]
     pub lost: Option<EntryId>,
+    /// The members that have started from an old copy of their disk, as far as this node has noticed
+    /// since its own start. A leader notices its followers, and a follower only itself. Such a member
+    /// does not count or vote while its own status shows [`Status::lost`].
+    #[serde(with = "crate::Since::<2>")]
+    pub forgetful: Vec<NodeId>,
+    /// Whether the node's disk has no room for more commands.
+    #[serde(with = "crate::Since::<2>")]
+    pub disk_full: bool,
 }
 
 impl Status {

@@ -1,6 +1,6 @@
 //! The durable state of a node: its log, its hard state and its snapshots.
 //!
-//! `Writer::append` in `wal.rs` syncs each write to the log, before the write is acknowledged.
+//! `Writer::sync` in `wal.rs` syncs each write to the log, before the write is acknowledged.
 //! `Writer::finish` in `snapshots.rs` syncs each snapshot. Both call [`fs::File::sync`].
 //!
 //! | file | contents |
@@ -9,6 +9,7 @@
 //! | `wal.rs` | the write-ahead log |
 //! | `snapshots.rs` | the snapshot files |
 //! | `data_dir.rs` | the identity and the lock of the data directory |
+//! | `reserve.rs` | disk space for the log, for the time when the disk is full |
 //! | `survey.rs` | finds the intact part of a data directory |
 //! | `inspection.rs` | [`Inspection`] checks and copies the directory of a running node |
 //! | `repair.rs` | removes damaged data that other nodes can replace |
@@ -16,6 +17,7 @@
 //! | `log_state.rs` | the effect of a [`Write`] on the state of a log |
 //! | `fs.rs` | the interface to the file system |
 //! | `memory.rs` | [`MemoryStorage`] |
+//! | `redb.rs` | `RedbStorage`, with the feature `redb` |
 
 mod data_dir;
 mod file;
@@ -24,8 +26,11 @@ mod inspection;
 mod log_state;
 mod memory;
 mod recovery;
+#[cfg(feature = "redb")]
+mod redb;
 pub(crate) mod repair;
-mod snapshots;
+mod reserve;
+pub(crate) mod snapshots;
 mod survey;
 mod wal;
 
@@ -41,6 +46,8 @@ pub use file::{FileStorage, FileStorageOptions};
 pub use inspection::{DataFile, Inspection};
 pub use memory::MemoryStorage;
 pub use recovery::{Recovered, Recovery};
+#[cfg(feature = "redb")]
+pub use redb::RedbStorage;
 
 /// The log, the hard state and the snapshots of one node.
 ///
@@ -91,6 +98,16 @@ pub trait Storage: Send + Sync + 'static {
     /// because a storage may delay the removal of compacted entries. The options of the storage
     /// limit this additional length.
     fn log_bytes(&self) -> u64;
+
+    /// Returns how many more bytes of entries or snapshots fit on the disk. The storage should keep
+    /// a reserve beyond this, because elections and followers write even if the result is 0.
+    ///
+    /// The node calls this method about twice a second, and refuses commands that do not fit
+    /// ([`crate::ProposeError::DiskFull`]). The default implementation returns `None`: the node then
+    /// writes until a write fails. A storage that wraps a [`FileStorage`] should forward the call.
+    async fn room_bytes(&self) -> Option<u64> {
+        None
+    }
 
     /// Starts a new snapshot. Several snapshots may be written at the same time. This method
     /// blocks, so the node calls it within [`crate::Runtime::spawn_blocking`].
@@ -180,6 +197,11 @@ pub enum StorageError {
 impl StorageError {
     fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
         move |source| StorageError::Io { action, path: path.to_owned(), source }
+    }
+
+    /// Whether the disk is full.
+    pub(crate) fn is_full(&self) -> bool {
+        matches!(self, StorageError::Io { source, .. } if fs::is_full(source))
     }
 
     fn damaged(path: &Path, offset: u64, problem: &str) -> StorageError {

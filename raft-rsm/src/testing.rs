@@ -1,11 +1,14 @@
 //! Conformance suites for the traits [`Storage`](crate::Storage),
 //! [`Transport`](crate::transport::Transport) and [`Runtime`](crate::Runtime). Run them on your own
-//! implementations. [`while_in_force`] helps to test a state machine of several versions.
+//! implementations. [`while_in_force`] helps to test a state machine of several versions, and
+//! [`check_database`] tests one that has a database of its own.
 
+mod database;
 #[cfg(test)]
 pub(crate) mod nothing;
 pub mod runtime;
 pub mod storage;
 pub mod transport;
 
+pub use self::database::check_database;
 pub use crate::versions::while_in_force;

@@ -35,7 +35,7 @@ use self::faults::Faults;
 pub use self::faults::{Operation, Speed};
 use self::inode::Inode;
 pub use self::lie::Lie;
-use self::lie::Telling;
+use self::lie::{Image, Telling};
 use self::life::Mount;
 use crate::event::Crash;
 use crate::random::Random;
@@ -211,6 +211,18 @@ impl Disk {
         if let Some(inode) = inode {
             inode.flip(flip.byte, flip.bit);
         }
+    }
+
+    /// Copies the whole disk, as a snapshot of a virtual machine does.
+    pub(crate) fn copy(&self) -> Image {
+        Image::visible(&self.lock())
+    }
+
+    /// Returns to a copy. No process may use the disk.
+    pub(crate) fn restore(&self, copy: Image) {
+        let mut state = self.lock();
+        copy.restore(&mut state);
+        state.drop_unreachable();
     }
 
     /// Deletes everything, and kills the process that uses the disk.

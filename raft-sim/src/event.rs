@@ -116,7 +116,7 @@ pub enum OperationOutcome {
 pub enum HandOver {
     /// The operator asked for the transfer, or for a shutdown of the leader.
     Asked,
-    /// The leader's disk is slow or stuck.
+    /// The leader's disk is slow, stuck or full.
     SickDisk,
 }
 
@@ -387,6 +387,13 @@ pub enum Event {
         start: EntryId,
         /// The remaining entries.
         entries: Vec<EntrySummary>,
+    },
+    /// The disk of a node was copied, or has returned to its latest copy.
+    OldCopy {
+        /// The node.
+        node: NodeId,
+        /// Whether the disk has returned to the copy. The node is not running then.
+        is_restored: bool,
     },
 }
 

@@ -35,7 +35,8 @@ pub struct Faults {
     pub closed_connections: bool,
     /// Disks are slow, or stuck for a while.
     pub slow_disks: bool,
-    /// Writes and syncs fail, and disks are full. The node then stops, and is started again later.
+    /// Writes and syncs fail: the node stops, and is started again later. Disks are also full for a
+    /// while.
     pub failing_disks: bool,
     /// Clocks run faster or slower than true time, by at most this many millionths.
     pub clock_drift_ppm: u32,
@@ -43,6 +44,9 @@ pub struct Faults {
     /// one that stops nodes. The node repairs its data, one node at a time. If it refuses to start
     /// instead, the simulator restores the bit.
     pub bit_rot: bool,
+    /// A node restarts from an old copy of its disk, one node at a time. This happens only while all
+    /// nodes run, and a majority without this node has its entries.
+    pub old_copies: bool,
     /// Nodes lose their disks, one node at a time. Each such node starts with a new, empty data
     /// directory and is added as a member again.
     pub wiped_disks: bool,
@@ -53,8 +57,8 @@ pub struct Faults {
     pub transfers: bool,
 }
 
-/// The names of the kinds of faults, as users type them on the command line. `bit-rot` is a further
-/// name: it is not in this array, because programs may depend on its length.
+/// The names of the kinds of faults, as users type them on the command line. `bit-rot` and
+/// `old-copies` are not in this array, because programs may depend on its length.
 pub const KINDS: [&str; 12] = [
     "kills",
     "power-losses",
@@ -71,13 +75,14 @@ pub const KINDS: [&str; 12] = [
 ];
 
 pub(crate) const BIT_ROT: &str = "bit-rot";
+pub(crate) const OLD_COPIES: &str = "old-copies";
 
 /// Why a choice of faults is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FaultsError {
     /// There is no kind of fault with this name.
-    #[error("there is no kind of fault named {name:?}; choose from: {}, {BIT_ROT}, all, none", KINDS.join(", "))]
+    #[error("there is no kind of fault named {name:?}; choose from: {}, {BIT_ROT}, {OLD_COPIES}, all, none", KINDS.join(", "))]
     Unknown {
         /// The unknown name.
         name: String,
@@ -108,6 +113,7 @@ impl Faults {
             failing_disks: false,
             clock_drift_ppm: 0,
             bit_rot: false,
+            old_copies: false,
             wiped_disks: false,
             membership: false,
             transfers: false,
@@ -128,6 +134,7 @@ impl Faults {
             failing_disks: true,
             clock_drift_ppm: 1000,
             bit_rot: true,
+            old_copies: true,
             wiped_disks: true,
             membership: true,
             transfers: true,
@@ -135,7 +142,7 @@ impl Faults {
     }
 
     /// Parses a comma-separated list of kinds. It may contain the names in [`KINDS`], `bit-rot`,
-    /// `all` and `none`.
+    /// `old-copies`, `all` and `none`.
     ///
     /// # Errors
     /// The list contains an unknown name.
@@ -157,6 +164,7 @@ impl Faults {
                 "membership" => faults.membership = true,
                 "transfers" => faults.transfers = true,
                 BIT_ROT => faults.bit_rot = true,
+                OLD_COPIES => faults.old_copies = true,
                 "clock-drift" => faults.clock_drift_ppm = Faults::all().clock_drift_ppm,
                 unknown => return Err(FaultsError::Unknown { name: unknown.to_owned() }),
             }
@@ -184,7 +192,7 @@ impl Faults {
         let names: Vec<&str> = KINDS
             .into_iter()
             .zip(on)
-            .chain([(BIT_ROT, self.bit_rot)])
+            .chain([(BIT_ROT, self.bit_rot), (OLD_COPIES, self.old_copies)])
             .filter(|(_, on)| *on)
             .map(|(name, _)| name)
             .collect();

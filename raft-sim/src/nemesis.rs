@@ -1,11 +1,13 @@
 //! [`Nemesis`] carries out the faults of a plan, and ends them.
 //!
 //! - `active.rs`: the faults that are in effect.
+//! - `old_copies.rs`: restarts nodes from old copies of their disks.
 //! - `operator.rs`: membership changes, leadership transfers, and the repair of nodes that lost
 //!   their disks.
 
 mod active;
 mod answers;
+mod old_copies;
 mod operator;
 
 use std::future::Future;

@@ -202,6 +202,7 @@ impl Counts {
             Event::HandingOver { why: HandOver::Asked, .. }
             | Event::Configured { .. }
             | Event::Repairing { .. }
+            | Event::OldCopy { .. }
             | Event::Resumed { .. }
             | Event::Role { .. }
             | Event::Progress { .. }

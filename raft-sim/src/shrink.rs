@@ -70,6 +70,7 @@ pub fn shrink<W: Workload>(
         search.shorten();
         // Each fault that is left out changes which bits flip later.
         search.attempt(|bounds| bounds.faults.bit_rot = false);
+        search.attempt(|bounds| bounds.faults.old_copies = false);
         search.fewer_faults();
         search.fewer_nodes();
         search.fewer_clients();

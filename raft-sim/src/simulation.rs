@@ -212,7 +212,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
     }
 
     /// Runs an existing plan and checks the result. Flipped bits are no part of a plan: they depend
-    /// on [`Faults::bit_rot`] of this simulation.
+    /// on [`Faults::bit_rot`] and [`Faults::old_copies`] of this simulation.
     ///
     /// # Errors
     /// A checker found a violation, or [`Simulation::watched_by`] named an unknown checker.
@@ -239,10 +239,14 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         if self.bounds.faults.bit_rot {
             run.cluster.begin_rot();
         }
+        let nemesis = run.nemesis(plan);
+        if self.bounds.faults.old_copies {
+            nemesis.restore_old_copies(Random::new(plan.seed).fork("old copies"), plan.duration);
+        }
         let story = story(
             plan.clone(),
             run.cluster.clone(),
-            run.nemesis(plan),
+            nemesis,
             Arc::clone(&workload),
             Arc::clone(&shared),
         );

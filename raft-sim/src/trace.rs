@@ -127,6 +127,10 @@ pub fn line(event: &Event) -> String {
         Event::Repairing { node, lost, .. } => {
             format!("node {node}: has cut its damaged log, which ended with {lost}")
         }
+        Event::OldCopy { node, is_restored: false } => format!("node {node}: its disk is copied"),
+        Event::OldCopy { node, is_restored: true } => {
+            format!("node {node}: its disk returns to the copy")
+        }
         Event::Wiped { node } => format!("node {node}: lost its disk"),
         Event::Readmitted { node } => {
             format!("node {node}: has recovered from the loss of its disk")

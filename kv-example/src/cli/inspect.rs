@@ -1,7 +1,7 @@
 //! The commands `inspect` and `backup` read a data directory, also while its node runs.
 
 use std::ops::RangeInclusive;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,9 @@ use clap::Args;
 use raft_rsm::raft_core::{Configuration, Entry, EntryId, LogIndex, Payload, Restored};
 use raft_rsm::storage::{DataFile, Inspection};
 use serde_json::{Value, json};
+use tempfile::TempDir;
 
+use super::bucket::Bucket;
 use super::view::in_words;
 use crate::failure::Failure;
 use crate::output::{self, print_line};
@@ -48,14 +50,18 @@ Run this command on the machine of the node. The backup has all entries that wer
 began, so choose the leader, or a node that `kv-example status` shows at the leader's commit index. \
 `kv-example restore` starts a new cluster from the backup.
 
-Example:
-  kv-example backup --data /var/lib/kv --to /backups/monday")]
+An object store needs a program that was built with --features cloud, and credentials in the usual variables (AWS_*, \
+GOOGLE_*, AZURE_*). The backup passes through the directory TMPDIR, which must have room for it.
+
+Examples:
+  kv-example backup --data /var/lib/kv --to /backups/monday
+  kv-example backup --data /var/lib/kv --to s3://backups/kv/monday")]
 pub(super) struct BackupArgs {
     /// The data directory of the node
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// The directory for the backup, which must be empty or absent
-    #[arg(long, value_name = "DIR")]
+    /// The place for the backup, which must be empty or absent
+    #[arg(long, value_name = "DIR|URL")]
     to: PathBuf,
     /// Describe the backup as a JSON object, like `inspect`
     #[arg(long)]
@@ -81,13 +87,23 @@ pub(super) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
     found.damage.map_or(printed, |damage| Err(Failure::caused(damage)))
 }
 
-pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
-    if args.to.to_string_lossy().contains("://") {
-        return Err(Failure::environment(
-            "--to must be a directory, not a URL; back up to a directory, and upload it",
-        ));
+pub(super) async fn backup(BackupArgs { data, to, json }: &BackupArgs) -> Result<(), Failure> {
+    let Some((bucket, staged)) = bucket_at(to)? else {
+        return print_summary(&Inspection::back_up(data, to).map_err(Failure::caused)?, *json);
+    };
+    let mut copy = Inspection::back_up(data, staged.path()).map_err(Failure::caused)?;
+    bucket.upload(staged.path()).await?;
+    for file in copy.segments.iter_mut().chain(&mut copy.snapshot) {
+        file.path = to.join(file.path.strip_prefix(&staged).unwrap_or(&file.path));
     }
-    print_summary(&Inspection::back_up(&args.data, &args.to).map_err(Failure::caused)?, args.json)
+    print_summary(&copy, *json)
+}
+
+/// If `place` is a URL, returns its object store, and a directory through which the backup passes.
+pub(super) fn bucket_at(place: &Path) -> Result<Option<(Bucket, TempDir)>, Failure> {
+    let Some(url) = place.to_str().filter(|place| place.contains("://")) else { return Ok(None) };
+    let staged = tempfile::tempdir().map_err(Failure::caused)?;
+    Bucket::open(url).map(|bucket| Some((bucket, staged)))
 }
 
 fn print_summary(found: &Inspection, json: bool) -> Result<(), Failure> {

@@ -12,6 +12,7 @@ use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovered, Recovery, StorageError};
 
+use super::inspect::bucket_at;
 use super::view::in_words;
 use crate::failure::Failure;
 use crate::output::print_line;
@@ -70,8 +71,8 @@ Example:
   kv-example restore --from /backups/monday --data node2 --members 2=10.0.0.2:7101
   kv-example node --id 2 --cluster 2=10.0.0.2:7101 --data node2")]
 pub(super) struct RestoreArgs {
-    /// The directory that `kv-example backup` has written
-    #[arg(long, value_name = "DIR")]
+    /// The place to which `kv-example backup` has written
+    #[arg(long, value_name = "DIR|URL")]
     from: PathBuf,
     /// The new data directory, which must be empty or absent
     #[arg(long, value_name = "DIR")]
@@ -87,8 +88,13 @@ pub(super) struct RestoreArgs {
 
 pub(super) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
     let RestoreArgs { from, data, members, json } = args;
-    check_member(&from, Inspection::of(&from).map_err(Failure::caused)?.identity.node, &members)?;
-    Inspection::back_up(&from, &data).map_err(Failure::caused)?;
+    let bucket = bucket_at(&from)?;
+    let dir = match &bucket {
+        Some((bucket, staged)) => bucket.download(staged.path()).await.map(|()| staged.path())?,
+        None => &from,
+    };
+    check_member(&from, Inspection::of(dir).map_err(Failure::caused)?.identity.node, &members)?;
+    Inspection::back_up(dir, &data).map_err(Failure::caused)?;
     let recovered = open(&data, false).await?.begin_cluster(&members).await;
     print(&recovered.map_err(Failure::caused)?, json)
 }

@@ -45,16 +45,25 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
         print_line(output::table(heading, &cells).trim_end())?;
     }
     if rows.iter().any(|row| row.status.is_ok()) {
-        for row in rows {
-            if let (Err(error), false) = (row.status, json) {
-                tell(&format!("warning: {}", reason(error)));
-            }
+        for warning in rows.iter().filter(|_| !json).flat_map(warnings) {
+            tell(&format!("warning: {warning}"));
         }
         return Ok(());
     }
     let problem = rows.iter().find_map(|row| row.status.as_ref().err());
     let problem = problem.map_or_else(String::new, |problem| format!(": {}", reason(problem)));
     Err(Failure::environment(format!("no node of {cluster} can be reached{problem}")))
+}
+
+fn warnings(Row { id, status, .. }: &Row<'_>) -> Vec<String> {
+    let status = match status {
+        Ok(status) => status,
+        Err(error) => return vec![reason(error)],
+    };
+    let forgetful = status.forgetful.iter().map(|member| {
+        format!("node {id} has noticed that node {member} forgot acknowledged entries; do not start nodes from old copies of their disks")
+    });
+    forgetful.chain(status.disk_full.then(|| format!("the disk of node {id} is full"))).collect()
 }
 
 /// Returns a row for each node in `cluster`, and for each member that is not in `cluster`.

@@ -25,7 +25,7 @@ impl Node {
 
 /// What `If-Match` or `If-None-Match` requires of the key.
 #[derive(Debug, PartialEq, Eq)]
-enum Condition {
+pub(super) enum Condition {
     Absent,
     /// The tag is `"3"`.
     Version(Version),
@@ -36,7 +36,7 @@ enum Condition {
 /// # Errors
 /// The header has a form that the store does not support: a list, a weak tag, or another value that
 /// is not a single tag.
-fn condition(headers: &HeaderMap) -> Result<Option<Condition>, HttpError> {
+pub(super) fn condition(headers: &HeaderMap) -> Result<Option<Condition>, HttpError> {
     match (only(headers, &IF_MATCH)?, only(headers, &IF_NONE_MATCH)?) {
         (None, None) => Ok(None),
         (Some(tag), None) => of_tag(tag).map(Some),

@@ -122,6 +122,7 @@ impl HttpError {
             ProposeError::Busy | ProposeError::SessionBusy => {
                 HttpError::unavailable("busy", message)
             }
+            ProposeError::DiskFull => HttpError::new(StatusCode::INSUFFICIENT_STORAGE, "disk-full", message),
             ProposeError::Superseded => HttpError::unavailable("superseded", message),
             ProposeError::Stopped => HttpError::unavailable("stopped", message),
             // HTTP requests use no sessions, so the table of idempotency keys is full.

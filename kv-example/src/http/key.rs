@@ -21,7 +21,7 @@ impl<S: Sync> FromRequestParts<S> for Key {
     }
 }
 
-fn decode(segment: &str) -> Result<String, HttpError> {
+pub(super) fn decode(segment: &str) -> Result<String, HttpError> {
     if segment.contains('/') {
         return Err(HttpError::bad(
             "bad-key",

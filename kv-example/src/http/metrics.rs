@@ -150,6 +150,16 @@ fn of_replica(text: &mut Text, status: &Status) {
             diverged.is_some().into(),
         ),
         (
+            "raft_disk_full",
+            "Whether the disk has no room for more writes.",
+            status.disk_full.into(),
+        ),
+        (
+            "raft_forgetful_members",
+            "Members that have started from an old copy of their disk.",
+            status.forgetful.len() as u64,
+        ),
+        (
             "raft_version",
             "The version of the state machine that is in force.",
             status.version.into(),

@@ -42,7 +42,7 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
         return Err(HttpError::unavailable("removed", "the cluster has removed this node"));
     }
     if status.lost.is_some() {
-        return Err(HttpError::unavailable("repairing", "the node is replacing damaged data"));
+        return Err(HttpError::unavailable("repairing", "the node is replacing lost entries"));
     }
     let Some(leader) = status.leader else {
         return Err(HttpError::unavailable("no-leader", "no leader is known"));

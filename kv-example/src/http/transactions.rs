@@ -21,7 +21,7 @@ use crate::store::{
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct TransactionBody {
+pub(super) struct TransactionBody {
     #[serde(default)]
     conditions: Vec<AskedCondition>,
     writes: Vec<AskedWrite>,
@@ -105,7 +105,7 @@ impl Node {
     }
 }
 
-fn transaction(asked: TransactionBody) -> Result<Transaction, String> {
+pub(super) fn transaction(asked: TransactionBody) -> Result<Transaction, String> {
     let conditions =
         asked.conditions.into_iter().map(|AskedCondition { key, version, modified }| {
             let version = match (version, modified) {

@@ -295,12 +295,12 @@ fn sse(name: &str, data: &Value) -> Sse {
     Sse::default().event(name).data(data.to_string())
 }
 
-fn id(place: Cursor) -> String {
+pub(super) fn id(place: Cursor) -> String {
     format!("{}.{}", place.revision, place.skip)
 }
 
 /// Parses a position, `revision` or `revision.skip`.
-fn place(text: &str, name: &str) -> Result<Cursor, HttpError> {
+pub(super) fn place(text: &str, name: &str) -> Result<Cursor, HttpError> {
     let (revision, skip) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     let parsed = (is_number(revision) && is_number(skip))

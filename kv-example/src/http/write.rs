@@ -40,7 +40,7 @@ pub(super) async fn carry_out(
     }
 }
 
-fn idempotency_key(headers: &HeaderMap) -> Result<Option<&[u8]>, HttpError> {
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&[u8]>, HttpError> {
     const BYTES_MAX: usize = 255;
     match only(headers, &IDEMPOTENCY_KEY)? {
         Some(name) if name.is_empty() || name.len() > BYTES_MAX => Err(HttpError::bad(

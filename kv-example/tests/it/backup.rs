@@ -76,3 +76,26 @@ fn restore_refuses_backup_whose_end_is_missing() {
     fs::write(&log, &bytes[..bytes.len() - 1]).unwrap();
     restore("cut").fails(2, &[&log, "damaged"]);
 }
+
+/// `BACKUP_URL` can name an empty place in a real object store.
+#[test]
+fn backup_to_url_is_restored_or_names_the_feature() {
+    let mut cluster = Cluster::start(1, &[]);
+    cluster.run(&["put", "key", "in the snapshot"]).ok();
+    cluster.run(&["snapshot"]).ok();
+    cluster.run(&["put", "other", "in the log"]).ok();
+    let (data, members) = (cluster.data(1).display().to_string(), cluster.members.clone());
+    let url = std::env::var("BACKUP_URL").unwrap_or(format!("file://{data}-backup"));
+    let backup = || run(&["backup", "--data", &data, "--to", &url]);
+    let restore = || run(&["restore", "--from", &url, "--data", &data, "--members", &members]);
+    if !cfg!(feature = "cloud") {
+        return [backup(), restore()].iter().for_each(|ran| ran.fails(2, &["--features cloud"]));
+    }
+    restore().fails(2, &[&url, "no complete backup"]);
+    assert!(backup().ok().text().contains(&format!("{url}/log/")));
+    backup().fails(2, &["choose a new place"]);
+    cluster.lose(1);
+    restore().ok();
+    cluster.restart(1);
+    assert_eq!(cluster.run(&["scan", ""]).ok().text().lines().count(), 2);
+}

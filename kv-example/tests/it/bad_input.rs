@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::process::{Cluster, PATIENCE, Ran, free_members, run};
 
 /// Returns every file below a directory, with its content.
-fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -180,7 +180,7 @@ fn damaged_file_is_reported_with_position() {
 fn node_stops_on_disk_failure_without_data_loss() {
     let mut cluster = stopped();
     let args = cluster.command(1, false);
-    // A limit on the file size simulates a full disk: a write that would exceed it fails.
+    // A limit on the file size simulates a failing disk: a write that would exceed it fails.
     let script = "trap '' XFSZ; ulimit -f 600; exec \"$0\" \"$@\"";
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", script, env!("CARGO_BIN_EXE_kv-example")]).args(&args).env("RUST_LOG", "off");

@@ -1,14 +1,16 @@
 //! Tests that acknowledged writes survive crashes.
 
 use std::num::NonZeroUsize;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::StreamExt;
 use kv_example::clerk::Clerk;
 use kv_example::connect::{connect, within};
+use kv_example::store::Version;
 use kv_example::text::{self, Import};
 
-use crate::process::{Cluster, eventually};
+use crate::process::{Cluster, PATIENCE, eventually};
 
 /// Returns different lines of many lengths.
 fn text(lines: usize) -> Vec<u8> {
@@ -92,4 +94,40 @@ fn node_stops_on_signal_and_restarts() {
         cluster.restart(1);
         assert_eq!(cluster.run(&["get", "k"]).ok().text(), "v\n");
     }
+}
+
+/// `KILL_ROUNDS` sets the number of rounds.
+#[test]
+fn rounds_of_kills_under_load_lose_no_write() {
+    let rounds = std::env::var("KILL_ROUNDS").map_or(7, |rounds| rounds.parse().unwrap());
+    let mut cluster = Cluster::start(3, &["--snapshot-log-bytes", "50000"]);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _entered = runtime.enter();
+    let client = connect(&cluster.members.parse().unwrap(), within(PATIENCE)).unwrap();
+    let (clerk, acknowledged) = (Arc::new(Clerk::new(client)), Arc::new(Mutex::new(Vec::new())));
+    for writer in 0..16 {
+        let (clerk, acknowledged) = (Arc::clone(&clerk), Arc::clone(&acknowledged));
+        runtime.spawn(async move {
+            for key in (0_u64..).map(|number| format!("{writer}-{number}")) {
+                if clerk.put(&key, key.clone().into(), Version::ABSENT).await.is_ok() {
+                    acknowledged.lock().unwrap().push(key);
+                }
+            }
+        });
+    }
+    let count = || acknowledged.lock().unwrap().len();
+    for round in 0..rounds {
+        let before = count();
+        eventually("more writes succeed", || (count() > before + 100).then_some(()));
+        // Seven rounds kill each possible set of nodes.
+        let victims = (1..=3).filter(|id| (round % 7 + 1) >> (id - 1) & 1 == 1);
+        victims.clone().for_each(|id| cluster.kill(id));
+        victims.for_each(|id| cluster.restart(id));
+    }
+    let keys = acknowledged.lock().unwrap().clone();
+    println!("{rounds} rounds, {} acknowledged writes", keys.len());
+    runtime.block_on(futures::stream::iter(keys).for_each_concurrent(64, async |key| {
+        let found = clerk.get(&key).await.unwrap();
+        assert_eq!(found.map(|found| found.value), Some(key.into()));
+    }));
 }

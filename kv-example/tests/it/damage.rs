@@ -1,4 +1,4 @@
-//! Nodes start with files in which a bit has flipped.
+//! Nodes start with files in which a bit has flipped, or with an old copy of their files.
 
 use std::fs;
 
@@ -102,4 +102,40 @@ fn single_damaged_node_starts_only_after_accepted_loss() {
     run(&[&recover[..], &["--accept-loss"]].concat()).ok();
     cluster.restart(1);
     assert_eq!(cluster.run(&["get", "key"]).ok().text(), "before\n");
+}
+
+#[test]
+fn node_on_old_copy_is_reported_and_readmitted() {
+    let mut cluster = Cluster::start(3, &[]);
+    let copy = cluster.dir().join("copy");
+    // Only the leader that got the acknowledgement can report the node. So the attempt is repeated
+    // if a slow machine causes an election.
+    let (leader, old) = eventually("both nodes report the old copy", || {
+        cluster.run(&["put", "key", "before"]).ok();
+        wait_until_all_have_applied(&cluster);
+        let leader = cluster.leader();
+        let old = leader % 3 + 1;
+        Ran::of(std::process::Command::new("cp").arg("-R").arg(cluster.data(old)).arg(&copy)).ok();
+        for value in ["acknowledged", "last"] {
+            cluster.run(&["put", "key", value]).ok();
+            wait_until_all_have_applied(&cluster);
+        }
+        cluster.lose(old);
+        fs::rename(&copy, cluster.data(old)).unwrap();
+        cluster.restart(old);
+        wait_until_all_have_applied(&cluster);
+        let status = cluster.status();
+        [leader, old]
+            .iter()
+            .all(|id| status[id - 1]["forgetful"][0] == old)
+            .then_some((leader, old))
+    });
+    for id in [leader, old] {
+        eventually("the report is logged", || {
+            cluster.node(id).logged().find("has forgotten entries")
+        });
+    }
+    assert!(cluster.run(&["status"]).stderr.contains(&format!("node {old} forgot")));
+    cluster.kill(leader);
+    assert_eq!(cluster.run(&["get", "key"]).ok().text(), "last\n");
 }

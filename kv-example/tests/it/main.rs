@@ -9,6 +9,7 @@ mod commands;
 mod crashes;
 mod damage;
 mod demo;
+mod disks;
 mod http;
 mod load;
 mod lost_answers;

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use super::ClientError;
 use crate::StateMachine;
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
-use crate::error::ProposeError;
+use crate::error::{DISK_FULL, ProposeError};
 use crate::status::Status;
 use crate::transport::{CallError, Connector};
 use crate::versions::FIRST;
@@ -27,7 +27,7 @@ pub(super) enum Try {
     /// The call had no effect. The same node may carry out the request a little later.
     Later(String),
     /// The call had no effect, because the cluster has no room for another session, name or
-    /// response.
+    /// response, or because its disks are full.
     NoRoom(String),
     /// The call may have taken effect, or may do so later. `is_answer` is `true` if the node
     /// answered that the outcome is not known, and `false` if no answer arrived.
@@ -140,6 +140,7 @@ fn failed(node: NodeId, failure: Failure) -> Try {
         Failure::TimedOut => {
             Try::Maybe { reason: format!("node {node} could not answer in time"), is_answer: true }
         }
+        Failure::NotAdmitted { problem } if problem == DISK_FULL => Try::NoRoom(problem),
         Failure::NotAdmitted { problem } => {
             Try::Fatal(ClientError::NotAdmitted { reason: problem })
         }

@@ -8,11 +8,18 @@
 //! know only format 5 can be members until then.
 //!
 //! The table of sessions (`sessions/image.rs`) follows the header.
+//!
+//! A *stub* is an image of the single byte 255. It stands for the state in the machine's own database.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
+use crate::storage::fs::is_full;
 use crate::versions;
+
+pub(crate) const STUB: [u8; 1] = [255];
+/// The length of a stub. All other images are longer.
+pub(crate) const STUB_BYTES: u64 = STUB.len() as u64;
 
 const FORMAT_VERSION: u8 = 6;
 const FORMAT_WITHOUT_VERSION: u8 = 5;
@@ -63,6 +70,10 @@ impl ImageHeader {
                 image.read_exact(&mut skipped)?;
                 (u32::from_le_bytes(version), u64::from_le_bytes(skipped))
             }
+            STUB => {
+                let problem = "its state was saved in the state machine's own database, which is missing or older; use that database, or let the node join again with an empty disk";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+            }
             [format] => {
                 let problem = format!(
                     "the image has format version {format}, this program knows {FORMAT_WITHOUT_VERSION} and {FORMAT_VERSION}"
@@ -92,11 +103,13 @@ impl ImageHeader {
 pub(crate) struct Counting<W> {
     pub(crate) inner: W,
     pub(crate) bytes: u64,
+    /// Whether a write has found the disk full. A state machine may replace this error by its own.
+    pub(crate) is_full: bool,
 }
 
 impl<W: Write> Write for Counting<W> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let written = self.inner.write(data)?;
+        let written = self.inner.write(data).inspect_err(|error| self.is_full |= is_full(error))?;
         self.bytes += written as u64;
         Ok(written)
     }

@@ -146,6 +146,9 @@ impl From<ProposeError> for Failure {
             }
             ProposeError::Serialize { problem } => Failure::Unreadable { problem },
             ProposeError::NotAdmitted { problem } => Failure::NotAdmitted { problem },
+            // Clients of 0.1.0 could not read a new variant, and would not learn that the command
+            // has no effect.
+            ProposeError::DiskFull => Failure::NotAdmitted { problem: error.to_string() },
             ProposeError::Superseded => Failure::Superseded,
             ProposeError::Stopped => Failure::Stopped,
             ProposeError::Maybe(why) => Failure::Maybe(why),
@@ -204,7 +207,9 @@ impl From<SnapshotError> for Failure {
         match error {
             SnapshotError::Busy => Failure::Busy,
             SnapshotError::Stopped => Failure::Stopped,
-            SnapshotError::NothingApplied | SnapshotError::TimedOut => Failure::Snapshot(error),
+            SnapshotError::NothingApplied | SnapshotError::DiskFull | SnapshotError::TimedOut => {
+                Failure::Snapshot(error)
+            }
         }
     }
 }

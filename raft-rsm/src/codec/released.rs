@@ -238,6 +238,8 @@ fn status() -> Bytes {
         version_known: 0,
         version_waits_for: Vec::new(),
         lost: None,
+        forgetful: Vec::new(),
+        disk_full: false,
     };
     encode_response(Ok(&status))
 }

@@ -3,6 +3,7 @@
 //! and restores snapshots.
 
 mod apply;
+pub(crate) mod bookmark;
 mod snapshot;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,6 +14,7 @@ use std::time::Duration;
 
 use raft_core::{Applies, Configuration, EntryId, LogIndex};
 
+pub(crate) use self::bookmark::Bookmark;
 use crate::error::{StopReason, Uncertain};
 use crate::replica::checksum::RunningChecksum;
 use crate::replica::intake::{Completion, Intake};
@@ -57,10 +59,10 @@ pub(crate) struct Applier {
     waited_for: LogIndex,
     /// The last entry that the core has handed out to be applied or restored. The state may be
     /// ahead of this entry for a while, because a restore uses the newest stored snapshot, which
-    /// may be newer than the requested one.
+    /// may be newer than the requested one. The machine's own database may be ahead too.
     handed_out: LogIndex,
-    /// The last entry in the newest snapshot that this applier has taken or restored.
-    snapshot: LogIndex,
+    /// Whether the machine keeps its state in a database of its own.
+    has_database: bool,
     shared: Shared,
 }
 
@@ -99,7 +101,7 @@ impl Applier {
             waiting: BTreeMap::new(),
             waited_for: LogIndex::ZERO,
             handed_out: LogIndex::ZERO,
-            snapshot: LogIndex::ZERO,
+            has_database: false,
             shared,
         }
     }
@@ -139,7 +141,8 @@ impl Applier {
                 Work::Apply(applies) => self.apply(applies)?,
                 Work::Answer(group) => self.answer(group),
                 Work::AnswerLate => self.answer_late(),
-                Work::Snapshot => self.snapshot(),
+                Work::Snapshot { after } => self.snapshot(after)?,
+                Work::Save => self.save_with_stub()?,
             }
         }
         Ok(())

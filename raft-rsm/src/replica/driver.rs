@@ -7,7 +7,7 @@
 //! that the core no longer keeps in memory.
 //!
 //! `inputs.rs` passes inputs to the core, and `carry_out.rs` starts the effects. `apply_stall.rs`
-//! notices a state machine that hangs.
+//! notices a state machine that hangs, and `room.rs` a full disk.
 
 mod apply_stall;
 mod carry_out;
@@ -16,6 +16,7 @@ mod inputs;
 mod inquiry;
 mod log_clock;
 mod operations;
+mod room;
 mod routes;
 mod snapshots;
 mod versions;
@@ -29,18 +30,19 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use raft_core::{Effects, Fetch, Input, LogIndex, Node, Role, SnapshotMeta, WriteId};
+use raft_core::{Effects, Fetch, Input, LogIndex, Node, NodeId, Role, SnapshotMeta, WriteId};
 
 use self::apply_stall::ApplyStall;
 use self::divergence::Comparison;
 use self::log_clock::LogClock;
 use self::operations::Operations;
+use self::room::Room;
 use self::routes::Routes;
 use self::snapshots::Snapshots;
 use self::versions::MemberVersions;
 use crate::error::{StopReason, Uncertain};
 use crate::options::Options;
-use crate::replica::applier::{Applier, Shared};
+use crate::replica::applier::{Applier, Bookmark, Shared};
 use crate::replica::intake::{Batch, Completion, Intake, Pending, Refusal};
 use crate::replica::machine::Machine;
 use crate::replica::queries::Queries;
@@ -71,6 +73,16 @@ pub(crate) struct Parts {
     pub(crate) runtime: Arc<dyn Runtime>,
 }
 
+/// The state that a node has found at its start, apart from its log.
+pub(crate) struct Found {
+    /// The newest snapshot in storage.
+    pub(crate) snapshot: Option<SnapshotMeta>,
+    /// The state of the machine's own database, if it has one.
+    pub(crate) bookmark: Option<Bookmark>,
+    /// The result of [`Storage::room_bytes`].
+    pub(crate) room_bytes: Option<u64>,
+}
+
 /// The event loop of one node.
 pub(crate) struct Driver {
     node: Node,
@@ -99,6 +111,8 @@ pub(crate) struct Driver {
     /// Whether a configuration in this node's log has contained the node, and the node has not been
     /// reported as removed since.
     was_member: bool,
+    /// The nodes that the core has named as forgetful in the latest round.
+    forgetful: Vec<NodeId>,
     routes: Routes,
     /// The next time to check the deadlines of the callers, on the runtime's clock.
     sweep_at: Option<Duration>,
@@ -108,6 +122,7 @@ pub(crate) struct Driver {
     /// The last entry that the state will contain once the applier has finished its queue.
     queued_up_to: LogIndex,
     apply_stall: ApplyStall,
+    room: Room,
     clock: LogClock,
     /// How full the session table was at `applied`.
     fill: Fill,
@@ -128,6 +143,9 @@ pub(crate) struct Driver {
 
 struct Writing {
     id: WriteId,
+    /// When the write began, on the runtime's clock.
+    since: Duration,
+    entry_bytes: u64,
     done: BoxFuture<'static, Result<(), StorageError>>,
 }
 
@@ -138,13 +156,13 @@ struct Timer {
 
 impl Driver {
     /// Creates the driver of `node`, and starts its applier and its receiver of snapshots.
-    /// `machine` has the version `own_version`. `snapshot` is the newest snapshot in storage.
+    /// `machine` has the version `own_version`.
     pub(crate) fn new(
         node: Node,
         options: Options,
         machine: Box<dyn Machine>,
         own_version: u32,
-        snapshot: Option<SnapshotMeta>,
+        Found { snapshot, bookmark, room_bytes }: Found,
         parts: Parts,
     ) -> Driver {
         let tasks = {
@@ -154,7 +172,7 @@ impl Driver {
         let work = Arc::new(WorkQueue::default());
         let handed_out = Arc::new(Mutex::new(Waiters::new()));
         let queries = Arc::new(Mutex::new(Queries::new()));
-        let applier = Applier::new(
+        let mut applier = Applier::new(
             machine,
             own_version,
             options.divergence_check_entries,
@@ -168,10 +186,13 @@ impl Driver {
                 tasks: tasks.clone(),
             },
         );
+        let snapshots = Snapshots::new(&options, snapshot, bookmark.is_some());
+        if let Some(bookmark) = bookmark {
+            applier.continue_from(bookmark);
+        }
         tasks.spawn(&*parts.runtime, "applier", applier.run());
         let apply_stall =
             ApplyStall::new(options.apply_stall_max.max(options.core.election_timeout));
-        let snapshots = Snapshots::new(&options, snapshot);
         let receiver = snapshots.receiver(node.id(), &options, &parts);
         tasks.spawn(&*parts.runtime, "snapshot receiver", receiver.run());
         Driver {
@@ -193,12 +214,14 @@ impl Driver {
             queries,
             operations: Operations::new(),
             was_member: false,
+            forgetful: Vec::new(),
             routes: Routes::default(),
             sweep_at: None,
             leaderless_since: None,
             applied: LogIndex::ZERO,
             queued_up_to: LogIndex::ZERO,
             apply_stall,
+            room: Room::new(room_bytes),
             clock: LogClock::default(),
             fill: Fill::default(),
             snapshots,
@@ -243,6 +266,7 @@ impl Driver {
         self.step_completions()?;
         self.step_packets()?;
         self.advance_version();
+        self.watch_room();
         self.take_requests();
         self.settle_inquiry();
         self.mark_time_if_due();
@@ -255,6 +279,7 @@ impl Driver {
         self.sweep();
         self.settle_operations()?;
         self.report_removal();
+        self.report_forgetful();
         self.begin_snapshot_if_due();
         self.follow_addresses();
         self.publish();
@@ -268,11 +293,12 @@ impl Driver {
     }
 
     fn poll_inputs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut ready = false;
+        let mut ready = self.room.poll(cx).is_ready();
         if let Some(writing) = &mut self.writing
             && let Poll::Ready(result) = writing.done.poll_unpin(cx)
         {
             self.written = Some((writing.id, result));
+            self.room.written(writing.entry_bytes);
             self.writing = None;
             ready = true;
         }
@@ -369,6 +395,7 @@ impl Driver {
             status.applied = self.applied;
             status.last = node.last();
             status.lost = node.lost();
+            status.disk_full = self.room.is_full;
             status.durable = node.durable();
             status.log_bytes = log_bytes;
             status.tail_bytes = node.tail_bytes() as u64;

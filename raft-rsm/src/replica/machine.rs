@@ -97,6 +97,10 @@ pub(crate) trait Machine: Any + Send {
     /// # Errors
     /// The image cannot be read.
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()>;
+
+    /// # Errors
+    /// The machine's database has failed.
+    fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()>;
 }
 
 impl<M: StateMachine> Machine for M {
@@ -135,6 +139,10 @@ impl<M: StateMachine> Machine for M {
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
         StateMachine::restore(self, image)
+    }
+
+    fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()> {
+        StateMachine::save_with_bookmark(self, bookmark)
     }
 }
 

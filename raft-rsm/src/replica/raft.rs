@@ -15,7 +15,8 @@ use crate::error::{
     TransferError, Uncertain,
 };
 use crate::options::Options;
-use crate::replica::driver::{Driver, Parts};
+use crate::replica::applier::Bookmark;
+use crate::replica::driver::{Driver, Found, Parts};
 use crate::replica::intake::{Completion, Intake, Request};
 use crate::replica::machine::{MachineGate, Value};
 use crate::replica::responder::{Proposer, Responder};
@@ -62,7 +63,8 @@ impl<M: StateMachine> Raft<M> {
     ///
     /// The newest snapshot is restored into `machine`, and the committed entries after the snapshot
     /// are applied to it. The state machine must be in its initial state, which must be the same on
-    /// every replica. The replica also serves the clients that connect through `transport`.
+    /// every replica, unless it has a database of its own ([`StateMachine::saved_bookmark`]). The
+    /// replica also serves the clients that connect through `transport`.
     ///
     /// # Errors
     /// The disk cannot be read or its contents contradict each other, the options contradict each
@@ -78,6 +80,11 @@ impl<M: StateMachine> Raft<M> {
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
         let (restored, lost) = storage.load_partial().await?;
         let snapshot = restored.snapshot.clone();
+        let own_version = M::version().min(options.version_max);
+        let bookmark = machine
+            .saved_bookmark()
+            .map(|saved| Bookmark::open(&saved, own_version, &restored, lost));
+        let bookmark = bookmark.transpose().map_err(|problem| StartError::Database { problem })?;
         let mut core = options.core.clone();
         // The random number makes replicas draw different election timeouts even if they were
         // started with the same options.
@@ -88,7 +95,7 @@ impl<M: StateMachine> Raft<M> {
         }
         node.set_clock_counts_suspension(runtime.counts_suspension());
 
-        let own_version = M::version().min(options.version_max);
+        let room_bytes = storage.room_bytes().await;
         let intake = Arc::new(Intake::new(&options));
         let mut status = first_status(&node, snapshot.as_ref(), storage.log_bytes(), &options);
         status.version_known = own_version;
@@ -114,7 +121,8 @@ impl<M: StateMachine> Raft<M> {
         };
         let parts =
             Parts { intake, status, stopped, storage, transport, runtime: Arc::clone(&runtime) };
-        let driver = Driver::new(node, options, Box::new(machine), own_version, snapshot, parts);
+        let found = Found { snapshot, bookmark, room_bytes };
+        let driver = Driver::new(node, options, Box::new(machine), own_version, found, parts);
         runtime.spawn("raft", Box::pin(driver.run()));
         Ok(raft)
     }
@@ -390,5 +398,7 @@ pub(crate) fn first_status(
         version_known: versions::UNKNOWN,
         version_waits_for: Vec::new(),
         lost: node.lost(),
+        forgetful: Vec::new(),
+        disk_full: false,
     }
 }

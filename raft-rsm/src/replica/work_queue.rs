@@ -25,8 +25,10 @@ pub(crate) enum Work {
     /// Answer the queries that have waited for the machine as long as they may, even if the machine
     /// is still not ready for them.
     AnswerLate,
-    /// Take a snapshot.
-    Snapshot,
+    /// Take a snapshot, if the state contains entries after this index.
+    Snapshot { after: LogIndex },
+    /// Save the state in the machine's own database, and store a stub as the snapshot.
+    Save,
 }
 
 /// The queue from the driver to the applier.
@@ -76,7 +78,7 @@ impl WorkQueue {
         }
         inner.work.retain(|work| match work {
             Work::Restore(_) | Work::Apply(_) => false,
-            Work::Answer(_) | Work::AnswerLate | Work::Snapshot => true,
+            Work::Answer(_) | Work::AnswerLate | Work::Snapshot { .. } | Work::Save => true,
         });
         // Queries stay in the queue. They must see at least the entries that were removed, so the
         // restore goes in front of them.
@@ -99,7 +101,14 @@ impl WorkQueue {
                 let group = *group;
                 place(Some(group));
             }
-            Some(Work::Restore(_) | Work::Apply(_) | Work::AnswerLate | Work::Snapshot) | None => {
+            Some(
+                Work::Restore(_)
+                | Work::Apply(_)
+                | Work::AnswerLate
+                | Work::Snapshot { .. }
+                | Work::Save,
+            )
+            | None => {
                 let group = place(None);
                 inner.work.push_back(Work::Answer(group));
             }
@@ -173,7 +182,7 @@ mod tests {
             Work::Apply(applies) => format!("apply {}", applies.entries.len()),
             Work::Answer(group) => format!("answer {group}"),
             Work::AnswerLate => "answer late".to_owned(),
-            Work::Snapshot => "snapshot".to_owned(),
+            Work::Snapshot { .. } | Work::Save => "snapshot".to_owned(),
         };
         lock(&queue.inner).work.iter().map(name).collect()
     }

@@ -9,6 +9,7 @@
 //! lock         held by the process that uses it
 //! log/         the write-ahead log
 //! synced       names the last synced record of the log
+//! reserve      zeroes, which the log replaces if the disk is full
 //! snapshots/
 //! damaged/     during a repair: the log files as they were before it
 //! ```
@@ -114,6 +115,7 @@ impl DataDir {
     ) -> Result<DataDir, StorageError> {
         create_dirs(fs, path)?;
         refuse_foreign(fs, path)?;
+        fs.sync_dir(path).map_err(unusable("sync", path))?;
         let lock = take_lock(fs, path)?;
         // Another process may have changed the directory before this process took the lock.
         refuse_foreign(fs, path)?;
@@ -191,7 +193,7 @@ impl DataDir {
         let owner = read_identity(fs, &path.join(IDENTITY))?;
         // The process that wrote the identity may have been killed before the file's name was
         // durable.
-        fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
+        fs.sync_dir(path).map_err(unusable("sync", path))?;
         Ok(DataDir { path: path.to_owned(), owner, _lock: lock })
     }
 
@@ -283,8 +285,34 @@ pub(super) fn refuse_foreign(fs: &dyn FileSystem, path: &Path) -> Result<(), Sto
 
 fn take_lock(fs: &dyn FileSystem, path: &Path) -> Result<Box<dyn Lock>, StorageError> {
     let file = path.join(LOCK);
-    let lock = fs.lock(&file).map_err(StorageError::io("lock", &file))?;
+    let lock = fs.lock(&file).map_err(unusable("lock", &file))?;
     lock.ok_or_else(|| StorageError::InUse { path: path.to_owned() })
+}
+
+/// Like [`StorageError::io`], but adds the remedy if a node cannot keep its data in this place.
+fn unusable(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
+    move |error| {
+        let remedy = if error.kind() == io::ErrorKind::ReadOnlyFilesystem {
+            "mount it for writing, or choose another directory"
+        } else if error.kind() == io::ErrorKind::PermissionDenied {
+            "let this user write to the data directory and its files, or choose another directory"
+        } else if is_unsupported(&error) {
+            "the file system must be able to lock files and to sync directories, so choose a \
+             directory on a local disk"
+        } else {
+            return StorageError::io(action, path)(error);
+        };
+        StorageError::io(action, path)(io::Error::new(error.kind(), format!("{error}; {remedy}")))
+    }
+}
+
+/// Whether the file system lacks the operation, as some network and FUSE file systems do.
+fn is_unsupported(error: &io::Error) -> bool {
+    #[cfg(unix)]
+    if rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::NOLCK) {
+        return true;
+    }
+    matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
 }
 
 /// Creates a directory and its missing parents, and makes them durable.
@@ -306,7 +334,7 @@ pub(super) fn create_dirs(fs: &dyn FileSystem, path: &Path) -> Result<(), Storag
         Ok(()) => {}
         // Another process created the directory at the same time.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(StorageError::io("create", path)(error)),
+        Err(error) => return Err(unusable("create", path)(error)),
     }
     sync_parent(fs, parent)
 }
@@ -316,7 +344,9 @@ pub(super) fn create_dirs(fs: &dyn FileSystem, path: &Path) -> Result<(), Storag
 /// is missing.
 fn sync_parent(fs: &dyn FileSystem, parent: &Path) -> Result<(), StorageError> {
     match fs.sync_dir(parent) {
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied || is_unsupported(&error) => {
+            Ok(())
+        }
         synced => synced.map_err(StorageError::io("sync", parent)),
     }
 }

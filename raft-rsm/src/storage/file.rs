@@ -4,6 +4,7 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, Restored, SnapshotMeta, Write};
@@ -11,11 +12,15 @@ use raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, Restored, Snaps
 use super::data_dir::{self, DataDir, Owner};
 use super::fs::FileSystem;
 use super::log_state::LogState;
+use super::reserve::Reserve;
 use super::snapshots::Snapshots;
-use super::wal::{Replay, Wal, WalOptions};
+use super::wal::{Attempt, Replay, Wal, WalOptions};
 use super::{SnapshotReader, SnapshotWriter, Storage, StorageError, repair};
 use crate::cluster::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking};
+
+/// The pause before the next attempt of a write that does not fit on the disk.
+const WRITE_AGAIN: Duration = Duration::from_millis(200);
 
 /// The options of a [`FileStorage`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +34,8 @@ pub struct FileStorageOptions {
     pub node: NodeId,
     /// The length in bytes after which the log continues in a new file. The default is 16 MiB. A
     /// compaction removes only whole files, so the log may occupy up to two files more than its
-    /// entries need.
+    /// entries need. A node keeps a sixteenth of this length, at most 4 MiB, as a reserve for a
+    /// full disk.
     pub segment_bytes: u64,
     /// The log's file is extended by this many zero bytes at a time. The default is 256 KiB. A
     /// write that extends the file takes longer to become durable. With 0, each write extends the
@@ -65,8 +71,12 @@ impl FileStorageOptions {
 /// anywhere else is an error that names the file and the offset. [`crate::Begin::storage`] repairs
 /// such damage with the data of other nodes. After the first failed write or sync, every later write
 /// is refused.
+///
+/// From the first call of [`Storage::room_bytes`] on, the storage keeps a reserve of disk space. A
+/// write that finds the disk full then uses the reserve, and waits if that is not enough.
 pub struct FileStorage {
     inner: Arc<Inner>,
+    reserve: Arc<Reserve>,
     runtime: Arc<dyn Runtime>,
 }
 
@@ -86,6 +96,31 @@ impl Inner {
         let (incarnation, snapshot) =
             (self.dir.owner.identity.incarnation, self.snapshots.newest());
         Ok((self.wal.state()?.restored(incarnation, snapshot), *self.lost()))
+    }
+
+    /// Carries out `write`, or returns it if the disk is full and the reserve is used up. `was_full`
+    /// says that the previous call has returned this write.
+    fn write(
+        &self,
+        write: Write,
+        reserve: &Reserve,
+        mut was_full: bool,
+    ) -> Result<Option<Write>, StorageError> {
+        while let Attempt::Full(error) =
+            self.wal.attempt(&write, was_full, |last| self.finish_repair(last))?
+        {
+            if !reserve.is_watched() {
+                return Err(error);
+            }
+            if !reserve.release() {
+                return Ok(Some(write));
+            }
+            was_full = true;
+        }
+        if was_full {
+            reserve.was_enough();
+        }
+        Ok(None)
     }
 
     /// Ends a repair if the durable log, which ends with `last`, lacks no entries any more.
@@ -221,8 +256,10 @@ impl FileStorage {
         let wal = open_log(&dir, replay, options, fs, runtime)?;
         let (lost, dir) = (Mutex::new(dir.owner.lost), Arc::new(dir));
         let snapshots = Arc::new(Snapshots::open(Arc::clone(fs), Arc::clone(&dir))?);
+        let reserve =
+            Arc::new(Reserve::new(Arc::clone(fs), dir.path.clone(), options.segment_bytes));
         let inner = Arc::new(Inner { wal, snapshots, fs: Arc::clone(fs), lost, dir });
-        Ok(FileStorage { inner, runtime: Arc::clone(runtime) })
+        Ok(FileStorage { inner, reserve, runtime: Arc::clone(runtime) })
     }
 
     /// The cluster, the node and the incarnation to which the data belongs.
@@ -272,10 +309,22 @@ impl Storage for FileStorage {
     }
 
     async fn write(&self, write: Write) -> Result<(), StorageError> {
-        self.blocking("write", move |inner| {
-            inner.wal.write_then(&write, |last| inner.finish_repair(last))
-        })
-        .await
+        let (mut waiting, mut was_full) = (Some(write), false);
+        while let Some(write) = waiting {
+            if was_full {
+                self.runtime.sleep(WRITE_AGAIN).await;
+            }
+            let reserve = Arc::clone(&self.reserve);
+            waiting =
+                self.blocking("write", move |inner| inner.write(write, &reserve, was_full)).await?;
+            was_full = true;
+        }
+        Ok(())
+    }
+
+    async fn room_bytes(&self) -> Option<u64> {
+        let reserve = Arc::clone(&self.reserve);
+        blocking(self.runtime.as_ref(), "free space", move || reserve.room_bytes()).await.ok()
     }
 
     async fn read(

@@ -72,6 +72,12 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Any error of the operating system.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>>;
+
+    /// Returns how many more bytes the files in a directory can have, or `None` if this is not known.
+    fn available_bytes(&self, dir: &Path) -> Option<u64> {
+        let _ = dir;
+        None
+    }
 }
 
 /// An open file. Any number of threads may use it at the same time.
@@ -157,12 +163,14 @@ impl FileSystem for StdFileSystem {
         if !cfg!(unix) {
             return Ok(());
         }
-        match fs::File::open(dir)?.sync_all() {
-            // Some network and FUSE file systems have no sync for directories. There is no other
-            // way to make a name durable, so the file system itself must do it.
-            Err(error) if is_without_sync(&error) => Ok(()),
-            synced => synced,
-        }
+        fs::File::open(dir)?.sync_all()
+    }
+
+    #[cfg(unix)]
+    fn available_bytes(&self, dir: &Path) -> Option<u64> {
+        // Some virtual file systems report a size of zero.
+        let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
+        Some(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
@@ -218,9 +226,9 @@ impl FileSystem for ReadOnly {
     }
 }
 
-/// Returns whether the file system does not support the sync of a directory.
-fn is_without_sync(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
+/// Returns whether the disk is full, or the user's quota is used up.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
 #[derive(Debug)]

@@ -16,8 +16,9 @@ use super::data_dir::{self, DataDir, IDENTITY, LOG, Owner, SNAPSHOTS};
 use super::fs::{FileSystem, ReadOnly, StdFileSystem};
 use super::survey::Survey;
 use super::wal::{LogReader, Mark, MarkFile};
-use super::{StorageError, snapshots};
+use super::{SnapshotReader, StorageError, snapshots};
 use crate::cluster::identity::Identity;
+use crate::codec::image::STUB_BYTES;
 
 /// How often a directory is read at most, if its node changes it each time.
 const ATTEMPTS_MAX: usize = 20;
@@ -136,6 +137,13 @@ impl Inspection {
                 Err::<_, io::Error>(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened.map_err(StorageError::io("open the files of", dir))?,
             };
+            if let Some(file) = &source.snapshot
+                && snapshots::read(&ReadOnly, file.path.clone(), file.last)
+                    .is_ok_and(|image| image.len_bytes() == STUB_BYTES)
+            {
+                let problem = "its state is in the state machine's own database; ask the node for a snapshot, and then begin the backup within a minute";
+                return Err(StorageError::refused(dir, problem.to_owned()));
+            }
             let mut owner = source.owner.clone();
             owner.is_unfinished = true;
             DataDir::create(&StdFileSystem, to, owner, |to| {

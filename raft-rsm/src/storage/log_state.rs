@@ -5,6 +5,7 @@ use raft_core::{
     Configuration, EntryId, HardState, Incarnation, LogIndex, Payload, Restored, SnapshotMeta,
     Term, TermRuns, Write,
 };
+use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LogState {
@@ -14,6 +15,35 @@ pub(super) struct LogState {
     /// The configurations in the entries after `start`, in ascending order, each with the index of
     /// its entry.
     pub(super) configurations: Vec<(LogIndex, Configuration)>,
+}
+
+/// The form in which a [`LogState`] is stored, by postcard.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredState {
+    hard_state: HardState,
+    start: SnapshotMeta,
+    runs: Vec<EntryId>,
+    configurations: Vec<(LogIndex, Configuration)>,
+}
+
+impl StoredState {
+    pub(super) fn of(state: &LogState) -> StoredState {
+        let LogState { hard_state, start, terms, configurations } = state.clone();
+        StoredState { hard_state, start, runs: terms.runs().collect(), configurations }
+    }
+
+    /// Returns `None` if the terms are not those of a log.
+    pub(super) fn into_state(self) -> Option<LogState> {
+        let StoredState { hard_state, start, runs, configurations } = self;
+        let mut terms = TermRuns::new(start.last);
+        for last in runs {
+            let count = last.index.0.checked_sub(terms.last().index.0)?;
+            if count == 0 || !terms.extend(last.term, count) {
+                return None;
+            }
+        }
+        Some(LogState { hard_state, start, terms, configurations })
+    }
 }
 
 /// Limits of the promises that a node can have made to other nodes.

@@ -91,9 +91,7 @@ impl Snapshots {
     }
 
     fn read(&self, last: EntryId) -> Result<ImageReader, StorageError> {
-        let path = self.path(last);
-        let file = self.fs.open(&path).map_err(StorageError::io("open", &path))?;
-        ImageReader::open(file, path, last)
+        read(self.fs.as_ref(), self.path(last), last)
     }
 
     /// Removes the snapshots that `newest` replaces: all others that end at its index or before it.
@@ -121,6 +119,29 @@ impl Snapshots {
     }
 }
 
+/// Opens the file of the snapshot that ends with `last`.
+pub(crate) fn read(
+    fs: &dyn FileSystem,
+    path: PathBuf,
+    last: EntryId,
+) -> Result<ImageReader, StorageError> {
+    let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
+    ImageReader::open(file, path, last)
+}
+
+/// Moves the `position` of a reader in an image of `image_bytes` bytes.
+pub(super) fn seek(position: &mut u64, image_bytes: u64, to: io::SeekFrom) -> io::Result<u64> {
+    let new = match to {
+        io::SeekFrom::Start(offset) => Some(offset),
+        io::SeekFrom::Current(offset) => position.checked_add_signed(offset),
+        io::SeekFrom::End(offset) => image_bytes.checked_add_signed(offset),
+    };
+    *position = new.ok_or_else(|| {
+        io::Error::new(io::ErrorKind::InvalidInput, "a position before the start of the image")
+    })?;
+    Ok(*position)
+}
+
 /// The newest intact snapshot of a data directory, and the damaged ones that are newer.
 #[derive(Default)]
 pub(super) struct Verified {
@@ -139,8 +160,7 @@ pub(super) fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<Verified, Storag
     };
     for last in names.iter().rev().filter_map(|name| id(name)) {
         let path = dir.join(name(last));
-        let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
-        match ImageReader::open(file, path.clone(), last).and_then(ImageReader::verify) {
+        match read(fs, path.clone(), last).and_then(ImageReader::verify) {
             Err(damage @ StorageError::Damaged { .. }) => verified.damaged.push((path, damage)),
             read => return Ok(Verified { intact: Some(read?), ..verified }),
         }

@@ -1,6 +1,6 @@
 //! The write-ahead log. Each [`Write`] is one record in a segment, which is a file of limited size.
 //!
-//! `Wal::write` appends a write, and `Writer::append` syncs it.
+//! `Wal::write` appends a write, and `Writer::sync` syncs it.
 //!
 //! - `record.rs`: the binary form of a record
 //! - `segment.rs`: the binary form of a segment, and its creation
@@ -33,7 +33,7 @@ use self::segment::NewSegment;
 pub(super) use self::segment::read_up_to;
 use super::StorageError;
 use super::data_dir::Owner;
-use super::fs::{File, FileSystem};
+use super::fs::{File, FileSystem, is_full};
 use super::log_state::LogState;
 use crate::cluster::identity::Identity;
 use crate::runtime::Runtime;
@@ -53,6 +53,13 @@ pub(super) struct WalOptions {
     /// The number of zero bytes by which the file is extended at a time. Later records overwrite
     /// them.
     pub(super) preallocate_bytes: u64,
+}
+
+/// The result of an attempt to append a write.
+pub(super) enum Attempt {
+    Durable,
+    /// The disk is full. Nothing was synced, so the same write can be repeated.
+    Full(StorageError),
 }
 
 pub(super) struct Wal {
@@ -79,6 +86,9 @@ struct Writer {
     /// Set while a write runs. If the write fails or panics, this stays set, and every later write
     /// is refused.
     failed: bool,
+    /// Whether the file may hold a part of a record after `end`. The log must then stay in this
+    /// file, because only the last file may end with a torn record.
+    is_torn: bool,
     buffer: Vec<u8>,
     offsets: Vec<u32>,
     zeroes: Vec<u8>,
@@ -125,6 +135,7 @@ impl Wal {
             next_sequence: mark.sequence + 1,
             mark: MarkFile::open(fs.as_ref(), &dir, owner.identity.incarnation, mark)?,
             failed: false,
+            is_torn: false,
             buffer: Vec::new(),
             offsets: Vec::new(),
             zeroes: vec![0; usize::try_from(options.preallocate_bytes).unwrap_or(0)],
@@ -147,49 +158,62 @@ impl Wal {
         lock(&self.reader.view).positions.bytes()
     }
 
-    /// Appends `write`, and returns when it is durable. The sync is in [`Writer::append`].
+    /// Appends `write`, and returns when it is durable. The sync is in [`Writer::sync`].
     pub(super) fn write(&self, write: &Write) -> Result<(), StorageError> {
-        self.write_then(write, |_| Ok(()))
+        match self.attempt(write, false, |_| Ok(()))? {
+            Attempt::Durable => Ok(()),
+            Attempt::Full(error) => Err(error),
+        }
     }
 
     /// Like [`Wal::write`], and then calls `then` with the last entry. An error of `then` counts as
-    /// a failed write.
-    pub(super) fn write_then(
+    /// a failed write. `was_full` says that the previous call has returned [`Attempt::Full`] for the
+    /// same write.
+    pub(super) fn attempt(
         &self,
         write: &Write,
+        was_full: bool,
         then: impl FnOnce(EntryId) -> Result<(), StorageError>,
-    ) -> Result<(), StorageError> {
+    ) -> Result<Attempt, StorageError> {
         let mut guard = lock(&self.writer);
         let writer = &mut *guard;
-        if writer.failed {
+        if writer.failed && !was_full {
             return Err(StorageError::Stopped);
         }
         // The flag stays set if anything below fails or panics, and every later write is refused.
         // After a failed sync, the contents of the disk are unknown, and a later sync does not
         // report the loss (Rebello, ATC '20).
         writer.failed = true;
-        if writer.end >= self.options.segment_bytes {
-            self.roll(writer)?;
-        }
-        let before = writer.state.terms.last().index;
+        let mut state = writer.state.clone();
+        state.apply(write).map_err(|problem| StorageError::Inconsistent { problem })?;
+        let appended = self
+            .roll_if_due(writer)
+            .and_then(|()| writer.append(write, self.options.segment_bytes));
+        let bytes = match appended {
+            Err(error @ StorageError::Io { action: "create" | "write", .. }) if error.is_full() => {
+                return Ok(Attempt::Full(error));
+            }
+            appended => appended?,
+        };
+        let (before, offset) = (std::mem::replace(&mut writer.state, state), writer.end);
+        writer.sync(bytes)?;
         let vote = |state: &LogState| (state.hard_state.term, state.hard_state.vote);
-        let vote_before = vote(&writer.state);
-        writer.state.apply(write).map_err(|problem| StorageError::Inconsistent { problem })?;
-        let offset = writer.end;
-        let bytes = writer.append(write, self.options.segment_bytes)?;
-        if vote(&writer.state) != vote_before {
+        if vote(&writer.state) != vote(&before) {
             writer.mark.sync()?;
         }
-        self.publish(writer, write, before, offset, bytes);
+        self.publish(writer, write, before.terms.last().index, offset, bytes);
         if write.reset.is_some() || write.compact.is_some() {
             self.remove_dead_segments(writer)?;
         }
         then(writer.state.terms.last())?;
         writer.failed = false;
-        Ok(())
+        Ok(Attempt::Durable)
     }
 
-    fn roll(&self, writer: &mut Writer) -> Result<(), StorageError> {
+    fn roll_if_due(&self, writer: &mut Writer) -> Result<(), StorageError> {
+        if writer.end < self.options.segment_bytes || writer.is_torn {
+            return Ok(());
+        }
         let number = writer.segment + 1;
         let NewSegment { file, path, salt, end } = segment::create(
             self.reader.fs.as_ref(),
@@ -244,7 +268,7 @@ impl Wal {
 }
 
 impl Writer {
-    /// Appends one record and syncs it. Returns the length of the record in bytes.
+    /// Writes one record into the file. Returns the length of the record in bytes.
     fn append(&mut self, write: &Write, segment_bytes: u64) -> Result<u64, StorageError> {
         self.buffer.clear();
         self.offsets.clear();
@@ -255,6 +279,7 @@ impl Writer {
         let bytes = self.buffer.len() as u64;
         let end = self.end + bytes;
         let io = |action| StorageError::io(action, &self.path);
+        self.is_torn = true;
         self.file.write_at(&self.buffer, self.end).map_err(io("write"))?;
         if end > self.allocated {
             self.allocated = end;
@@ -266,14 +291,21 @@ impl Writer {
             if bytes <= ahead / PREALLOCATE_RECORDS_MIN
                 && let Some(zeroes) = usize::try_from(ahead).ok().and_then(|n| self.zeroes.get(..n))
             {
-                self.file.write_at(zeroes, end).map_err(io("write"))?;
-                self.allocated = end + ahead;
+                match self.file.write_at(zeroes, end) {
+                    Ok(()) => self.allocated = end + ahead,
+                    Err(error) if is_full(&error) => {}
+                    Err(error) => return Err(io("write")(error)),
+                }
             }
         }
-        // This sync makes the write durable.
-        self.file.sync().map_err(io("sync"))?;
+        Ok(bytes)
+    }
+
+    /// Makes the appended record durable, which has `bytes` bytes.
+    fn sync(&mut self, bytes: u64) -> Result<(), StorageError> {
+        self.file.sync().map_err(StorageError::io("sync", &self.path))?;
         self.mark.write(Mark { sequence: self.next_sequence, promises: self.state.promises() })?;
-        self.end = end;
+        (self.end, self.is_torn) = (self.end + bytes, false);
         self.next_sequence += 1;
         if self.buffer.capacity() > BUFFER_KEPT_BYTES_MAX {
             self.buffer = Vec::new();
@@ -281,7 +313,7 @@ impl Writer {
         if self.offsets.capacity() > BUFFER_KEPT_BYTES_MAX / size_of::<u32>() {
             self.offsets.shrink_to(0);
         }
-        Ok(bytes)
+        Ok(())
     }
 }
 

@@ -29,6 +29,8 @@ mod storage_file;
 mod storage_identity;
 mod storage_memory;
 mod storage_recovery;
+#[cfg(feature = "redb")]
+mod storage_redb;
 mod storage_released;
 mod storage_repair;
 mod storage_stand;

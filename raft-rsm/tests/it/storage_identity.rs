@@ -82,10 +82,10 @@ fn create_ignores_files_of_systems_and_file_managers() {
 /// `/proc` stands for the file systems that cannot sync a directory.
 #[cfg(target_os = "linux")]
 #[test]
-fn directory_sync_succeeds_where_there_is_none() {
+fn directory_sync_fails_where_there_is_none() {
     let proc = Path::new("/proc");
     assert!(std::fs::File::open(proc).unwrap().sync_all().is_err());
-    StdFileSystem.sync_dir(proc).unwrap();
+    StdFileSystem.sync_dir(proc).unwrap_err();
 }
 
 #[test]

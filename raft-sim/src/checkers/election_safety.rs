@@ -63,6 +63,10 @@ impl Checker for ElectionSafety {
         if let Event::Role { node, role: Role::Leader, term, .. } = event {
             return self.leads(*term, *node);
         }
+        if let Event::OldCopy { node, is_restored: true } = event {
+            // The node cannot remember these votes. Each term must still have only one leader.
+            self.votes.retain(|(voter, ..), _| voter != node);
+        }
         let Event::Sent { packet, .. } = event else { return Ok(()) };
         let Packet::Raft(envelope) = &**packet else { return Ok(()) };
         match envelope.message {

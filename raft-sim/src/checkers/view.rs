@@ -13,6 +13,8 @@ use crate::event::{EntrySummary, Event};
 /// The state of a cluster, as the events so far show it.
 #[derive(Clone, Debug, Default)]
 pub struct View {
+    /// The state of each node's disk when it was last copied.
+    copies: BTreeMap<NodeId, Stored>,
     nodes: BTreeMap<NodeId, NodeView>,
     committed: BTreeMap<LogIndex, Committed>,
     /// The greatest commit index that any node has reported.
@@ -145,6 +147,13 @@ impl View {
                     node.is_wiped = true;
                 }
             }
+            Event::OldCopy { node: id, is_restored } => match self.nodes.get_mut(id) {
+                Some(node) if *is_restored => {
+                    node.stored = self.copies.remove(id).unwrap_or_default()
+                }
+                Some(node) => drop(self.copies.insert(*id, node.stored.clone())),
+                None => {}
+            },
             Event::Readmitted { node } => {
                 if let Some(node) = self.nodes.get_mut(node) {
                     node.is_wiped = false;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Parser;
 
-use crate::faults::{BIT_ROT, Faults, KINDS};
+use crate::faults::{BIT_ROT, Faults, KINDS, OLD_COPIES};
 use crate::plan::Bounds;
 
 /// Simulates whole Raft clusters in virtual time: real nodes on a simulated network and simulated
@@ -87,7 +87,7 @@ Exit codes: 0 no violation, 1 a violation was found, 2 invalid arguments.";
 
 fn faults_help() -> String {
     format!(
-        "Kinds of faults that can happen, separated by commas, or all, or none. The kinds: {}, {BIT_ROT}",
+        "Kinds of faults that can happen, separated by commas, or all, or none. The kinds: {}, {BIT_ROT}, {OLD_COPIES}",
         KINDS.join(", ")
     )
 }

@@ -46,9 +46,9 @@ pub(super) struct Telling {
     pub(super) image: Option<Image>,
 }
 
-/// The durable content of a disk at one time.
+/// The content of a disk at one time.
 #[derive(Clone, Debug)]
-pub(super) struct Image {
+pub(crate) struct Image {
     inodes: BTreeMap<u64, Vec<u8>>,
     directories: BTreeMap<PathBuf, Names>,
 }
@@ -100,6 +100,17 @@ impl State {
 }
 
 impl Image {
+    /// Returns the content that a process sees.
+    pub(super) fn visible(state: &State) -> Image {
+        let directories = state.directories.iter();
+        Image {
+            inodes: state.inodes.iter().map(|(id, inode)| (*id, inode.bytes().to_vec())).collect(),
+            directories: directories
+                .map(|(path, directory)| (path.clone(), directory.names().clone()))
+                .collect(),
+        }
+    }
+
     /// Resets the disk to this state.
     pub(super) fn restore(self, state: &mut State) {
         state.counters.fallbacks += 1;

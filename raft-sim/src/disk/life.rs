@@ -180,6 +180,10 @@ impl FileSystem for Mount {
         }
     }
 
+    fn available_bytes(&self, _: &Path) -> Option<u64> {
+        Some(self.disk.lock().free_bytes())
+    }
+
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         self.operate(Operation::Lock, |state| {
             match state.file(path) {

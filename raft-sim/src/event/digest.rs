@@ -230,6 +230,7 @@ impl Event {
                 });
             }
             Event::Repairing { node, .. } => head(to, 40, *node),
+            Event::OldCopy { node, .. } => head(to, 41, *node),
             Event::Wiped { node } => head(to, 27, *node),
             Event::Readmitted { node } => head(to, 28, *node),
             Event::Operated { operation, outcome, what } => {

@@ -28,7 +28,7 @@ use crate::trace;
 const VOTERS_MAX: usize = 7;
 
 /// The time between two checks whether the operator can take its next step.
-const LOOKS_EACH: Duration = Duration::from_millis(50);
+pub(super) const LOOKS_EACH: Duration = Duration::from_millis(50);
 
 /// The operations that the operator has begun.
 #[derive(Default)]
@@ -37,7 +37,7 @@ pub(super) struct Operator {
     changing: usize,
     /// The nodes that lost their disks and have not regained their earlier role yet. The flag is
     /// true for a former voter.
-    wiped: BTreeSet<(NodeId, bool)>,
+    pub(super) wiped: BTreeSet<(NodeId, bool)>,
 }
 
 impl<M: StateMachine> Nemesis<M> {
@@ -176,7 +176,7 @@ impl<M: StateMachine> Nemesis<M> {
 
     /// Checks whether the node can lose its disk at this moment. If so, returns whether the node is
     /// a voter. Otherwise returns `None`.
-    fn may_wipe(&self, id: NodeId) -> Option<bool> {
+    pub(super) fn may_wipe(&self, id: NodeId) -> Option<bool> {
         let operator = self.operator();
         if operator.changing > 0 || !operator.wiped.is_empty() {
             return None;
@@ -331,7 +331,7 @@ impl<M: StateMachine> Nemesis<M> {
         self.tell(Event::Operated { operation, outcome, what });
     }
 
-    fn operator(&self) -> MutexGuard<'_, Operator> {
+    pub(super) fn operator(&self) -> MutexGuard<'_, Operator> {
         self.operator.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

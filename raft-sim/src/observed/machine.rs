@@ -88,7 +88,15 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        self.machine().snapshot()
+        // Each start of a node gets a new machine, so the node treats a machine with a database like
+        // one in memory. Such a machine still expects a save before a snapshot.
+        let mut machine = self.machine();
+        if machine.saved_bookmark().is_some()
+            && let Err(error) = machine.save_with_bookmark(&[])
+        {
+            return Box::new(move |_: &mut dyn io::Write| Err(io::Error::other(error.to_string())));
+        }
+        machine.snapshot()
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {

@@ -105,6 +105,10 @@ impl Storage for ObservedStorage {
         self.inner.read(first, last, bytes_max).await
     }
 
+    async fn room_bytes(&self) -> Option<u64> {
+        self.inner.room_bytes().await
+    }
+
     fn log_bytes(&self) -> u64 {
         self.inner.log_bytes()
     }

@@ -10,10 +10,11 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 23] = [
+const KINDS: [&str; 24] = [
     "bit rot (harmless)",
     "bit rot (refused)",
     "bit rot (repaired)",
+    "old copy",
     "bad network",
     "bridge",
     "closed connection",

@@ -376,7 +376,8 @@ fn follower_with_lost_entries_is_probed_once_a_heartbeat() {
     let round = leader.last_round(3).unwrap();
     leader.sent.clear();
     leader.receive(3, Message::HeartbeatResponse { round, received: LogIndex(0) });
-    assert_eq!(leader.appends_to(3), [[3]], "the next heartbeat answer triggers a probe");
+    // Entry 4 is the one whose commit readmits the follower.
+    assert_eq!(leader.appends_to(3), [[3, 4]], "the next heartbeat answer triggers a probe");
 }
 
 /// A problem from TigerBeetle's recovery notes: a node that has lost its data starts as if it were

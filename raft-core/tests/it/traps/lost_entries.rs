@@ -1,7 +1,7 @@
-//! A node that has cut a damaged log helps to elect a leader without the acknowledged entries
-//! (Alagappan et al., FAST '18).
+//! A node with a damaged log or an old copy of its disk helps to elect a leader without the
+//! acknowledged entries (Alagappan et al., FAST '18).
 
-use raft_core::{Configuration, Message, NodeId, Options, Role};
+use raft_core::{Configuration, EntryId, Message, NodeId, Options, Role};
 
 use crate::harness::*;
 
@@ -57,4 +57,76 @@ fn damaged_node_starts_no_election() {
     node.receive(2, Message::TimeoutNow);
     node.persist_all();
     assert_eq!((node.node.role(), node.sent_to(3)), (Role::Follower, vec![]));
+}
+
+/// Node 1 leads. Node 2 has acknowledged a command, and has restarted from an older copy of its disk.
+/// The nodes `down` have missed the command.
+fn after_old_copy(voters: u64, down: &[u64]) -> (Cluster, EntryId) {
+    let mut cluster = Cluster::of(voters);
+    cluster.elect(1);
+    cluster.run(300);
+    let copy = cluster.at(2).disk.clone();
+    down.iter().for_each(|id| cluster.kill(*id));
+    let command = cluster.at(1).propose("acknowledged");
+    cluster.settle();
+    assert_eq!(cluster.at(1).node.commit(), command.index);
+    cluster.kill(2);
+    cluster.at(2).disk = copy;
+    cluster.restart(2);
+    cluster.run(100);
+    for id in [1, 2] {
+        assert_eq!(Vec::from_iter(cluster.at(id).node.forgetful()), [NodeId(2)], "at node {id}");
+    }
+    (cluster, command)
+}
+
+#[test]
+fn forgetful_node_is_readmitted_without_an_election() {
+    for voters in [3, 5] {
+        let (mut cluster, command) = after_old_copy(voters, &[]);
+        cluster.run(1_000);
+        assert_eq!(cluster.terms(2), cluster.terms(1));
+        assert_eq!(cluster.at(1).node.term(), command.term);
+        assert!([1, 2].into_iter().all(|id| cluster.at(id).node.forgetful().count() == 0));
+    }
+}
+
+#[test]
+fn forgetful_node_does_not_count_or_vote() {
+    let (mut cluster, command) = after_old_copy(3, &[3]);
+    cluster.run(10_000);
+    assert_eq!((cluster.at(1).node.commit(), cluster.leaders()), (command.index, vec![]));
+
+    cluster.kill(1);
+    cluster.restart(3);
+    cluster.run(10_000);
+    assert!(cluster.leaders().is_empty(), "a leader would lack the command");
+
+    cluster.restart(1);
+    cluster.run(10_000);
+    assert!((1..=3).all(|id| cluster.at(id).applied_ids().contains(&command)));
+    assert_eq!(cluster.at(2).node.forgetful().count(), 0);
+}
+
+#[test]
+fn forgetful_one_of_two_voters_catches_up() {
+    for leader_crashes in [false, true] {
+        let (mut cluster, command) = after_old_copy(2, &[]);
+        if leader_crashes {
+            cluster.kill(1);
+            cluster.restart(1);
+        }
+        cluster.run(10_000);
+        assert!(cluster.at(2).applied_ids().contains(&command));
+    }
+}
+
+#[test]
+fn late_rejection_does_not_exclude_a_follower() {
+    let (mut cluster, _) = after_old_copy(3, &[]);
+    cluster.run(1_000);
+    let last = cluster.at(1).node.last();
+    cluster.at(1).receive(3, rejected(last.index.0 + 1, id(1, 1)));
+    cluster.run(1_000);
+    assert_eq!(cluster.at(1).node.last(), last);
 }

@@ -4,16 +4,15 @@
 use std::io::{self, BufReader, BufWriter, Write};
 use std::sync::Arc;
 
-use raft_core::SnapshotMeta;
+use raft_core::{LogIndex, SnapshotMeta};
 
+use super::bookmark::read_state;
 use super::{Applier, report_panic};
-use crate::codec::image::{Counting, ImageHeader};
-use crate::codec::payload::PayloadError;
+use crate::codec::image::{Counting, ImageHeader, STUB};
 use crate::error::{StopReason, with_causes};
 use crate::replica::intake::Completion;
-use crate::replica::sessions::{FrozenSessions, Sessions};
+use crate::replica::sessions::FrozenSessions;
 use crate::runtime::blocking;
-use crate::storage::StorageError;
 use crate::{SnapshotView, Storage, versions};
 
 /// The size of the buffer for reading and writing the image of a snapshot.
@@ -45,21 +44,12 @@ impl Applier {
                     with_causes(&error)
                 ),
             };
-            let header = ImageHeader::read_from(&mut image).map_err(unreadable)?;
-            let (needs, own) = (header.version, self.own_version);
-            if needs > own.max(versions::FIRST) {
-                return Err(unreadable(io::Error::other(PayloadError::TooNew { needs, own })));
-            }
-            let sessions = Sessions::read_from(&mut image, header.version).map_err(unreadable)?;
+            let (header, sessions) =
+                read_state(&mut image, self.own_version).map_err(unreadable)?;
             let restore = || self.machine.restore(&mut image);
             versions::read_in(header.version, restore).map_err(unreadable)?;
-            (self.version, self.skipped) = (header.version, header.skipped);
-            self.sessions = sessions;
-            self.time = header.time;
-            self.checksum.restored(header.checksum);
-            self.applied = meta.last;
-            self.snapshot = meta.last.index;
-            self.configuration = meta.configuration;
+            self.set_state(meta, header, sessions);
+            self.save()?;
         }
         let (time, due, fill) = (self.time, self.machine.due(), self.sessions.fill());
         let version = self.version;
@@ -70,39 +60,56 @@ impl Applier {
     }
 
     /// Begins a snapshot: freezes a view of the state, and starts a task that writes it to storage.
-    pub(super) fn snapshot(&mut self) {
+    pub(super) fn snapshot(&mut self, after: LogIndex) -> Result<(), StopReason> {
+        if self.skips_snapshot(after) {
+            return Ok(());
+        }
+        self.save()?;
+        let ((meta, header), sessions) = (self.position(), self.sessions.freeze());
+        let (view, needs) = versions::write_in(header.version, || self.machine.snapshot());
+        self.store(move |storage| {
+            check_fields(needs, header)?;
+            write_snapshot(storage, meta, header, sessions, &*view)
+        });
+        Ok(())
+    }
+
+    /// Saves the state in the machine's own database. A stub then lets the node compact its log.
+    pub(super) fn save_with_stub(&mut self) -> Result<(), StopReason> {
+        if !self.skips_snapshot(LogIndex::ZERO) {
+            self.save()?;
+            let (meta, _) = self.position();
+            self.store(|storage| {
+                write_image(storage, meta, |image| image.write_all(&STUB).map(Ok))
+            });
+        }
+        Ok(())
+    }
+
+    fn skips_snapshot(&self, after: LogIndex) -> bool {
         // After a restore, the state may be ahead of the last entry that the core has handed out. A
         // snapshot must not end after that entry, because the core's log would not reach that far.
-        let nothing_new = self.applied.index <= self.snapshot;
-        if nothing_new || self.applied.index > self.handed_out {
+        let skips = self.applied.index <= after || self.applied.index > self.handed_out;
+        if skips {
             self.shared.intake.complete(Completion::SnapshotSkipped);
-            return;
         }
-        let meta = SnapshotMeta { last: self.applied, configuration: self.configuration.clone() };
-        self.snapshot = self.applied.index;
-        let (version, skipped, time) = (self.version, self.skipped, self.time);
-        let header = ImageHeader { version, skipped, time, checksum: self.checksum.value() };
-        let sessions = self.sessions.freeze();
-        let (view, needs) = versions::write_in(version, || self.machine.snapshot());
+        skips
+    }
+
+    /// Starts a task that runs `write`, and passes its result to the driver.
+    fn store(
+        &self,
+        write: impl FnOnce(&dyn Storage) -> Result<Completion, StopReason> + Send + 'static,
+    ) {
         let storage = Arc::clone(&self.shared.storage);
         let intake = Arc::clone(&self.shared.intake);
         let runtime = Arc::clone(&self.shared.runtime);
         let task = async move {
-            let written = {
-                let (meta, told) = (meta.clone(), Arc::clone(&intake));
-                let work = move || {
-                    let place = || " while it wrote a snapshot".to_owned();
-                    let write = || {
-                        check_fields(needs, header)?;
-                        write_snapshot(&*storage, meta, header, sessions, &*view)
-                    };
-                    report_panic(&told, place, write)
-                };
-                blocking(&*runtime, "snapshot", work).await
-            };
-            intake.complete(match written {
-                Ok(Ok(image_bytes)) => Completion::SnapshotTaken { meta, image_bytes },
-                Ok(Err(reason)) => Completion::Stop(reason),
+            let told = Arc::clone(&intake);
+            let place = || " while it wrote a snapshot".to_owned();
+            let work = move || report_panic(&told, place, || write(&*storage));
+            intake.complete(match blocking(&*runtime, "snapshot", work).await {
+                Ok(written) => written.unwrap_or_else(Completion::Stop),
                 Err(lost) => Completion::Stop(StopReason::Machine { problem: lost.to_string() }),
             });
         };
@@ -110,34 +117,53 @@ impl Applier {
     }
 }
 
-/// Writes a snapshot to storage. Returns the size of its image in bytes, once the snapshot is
-/// durable.
+/// Writes a snapshot to storage, and returns once it is durable.
 pub(super) fn write_snapshot(
     storage: &dyn Storage,
     meta: SnapshotMeta,
     header: ImageHeader,
     sessions: FrozenSessions,
     view: &dyn SnapshotView,
-) -> Result<u64, StopReason> {
+) -> Result<Completion, StopReason> {
+    write_image(storage, meta, |image| {
+        header.write_to(image)?;
+        sessions.write_to(image)?;
+        // The frozen copy shares its parts with the session table. While the copy exists, the first
+        // change of a part has to copy that part, so the frozen copy is dropped as early as possible.
+        drop(sessions);
+        let (written, needs) = versions::write_in(header.version, || view.write_to(image));
+        written.map(|()| check_fields(needs, header))
+    })
+}
+
+fn write_image(
+    storage: &dyn Storage,
+    meta: SnapshotMeta,
+    content: impl FnOnce(&mut dyn Write) -> io::Result<Result<(), StopReason>>,
+) -> Result<Completion, StopReason> {
     let last = meta.last;
-    let failed = |error: &dyn std::error::Error| StopReason::Storage {
-        problem: format!("cannot write the snapshot up to {last}: {}", with_causes(error)),
+    let failed = |error: &dyn std::error::Error, is_full: bool| match is_full {
+        true => Ok(Completion::SnapshotLacksRoom),
+        false => Err(StopReason::Storage {
+            problem: format!("cannot write the snapshot up to {last}: {}", with_causes(error)),
+        }),
     };
-    let writer = storage.create_snapshot(meta).map_err(|error| failed(&error))?;
-    let counting = Counting { inner: writer, bytes: 0 };
-    let mut image = BufWriter::with_capacity(IMAGE_BUFFER_BYTES, counting);
-    header.write_to(&mut image).map_err(|error| failed(&error))?;
-    sessions.write_to(&mut image).map_err(|error| failed(&error))?;
-    // The frozen copy shares its parts with the session table. While the copy exists, the first
-    // change of a part has to copy that part, so the frozen copy is dropped as early as possible.
-    drop(sessions);
-    let (written, needs) = versions::write_in(header.version, || view.write_to(&mut image));
-    written.map_err(|error| failed(&error))?;
-    check_fields(needs, header)?;
-    image.flush().map_err(|error| failed(&error))?;
-    let counting = image.into_inner().map_err(|error| failed(error.error()))?;
-    counting.inner.finish().map_err(|error: StorageError| failed(&error))?;
-    Ok(counting.bytes)
+    let inner = match storage.create_snapshot(meta.clone()) {
+        Ok(writer) => writer,
+        Err(error) => return failed(&error, error.is_full()),
+    };
+    let mut image =
+        BufWriter::with_capacity(IMAGE_BUFFER_BYTES, Counting { inner, bytes: 0, is_full: false });
+    let written = content(&mut image).and_then(|checked| image.flush().map(|()| checked));
+    let (Counting { inner, bytes: image_bytes, is_full }, _) = image.into_parts();
+    match written {
+        Ok(checked) => checked?,
+        Err(error) => return failed(&error, is_full),
+    }
+    match inner.finish() {
+        Ok(()) => Ok(Completion::SnapshotTaken { meta, image_bytes }),
+        Err(error) => failed(&error, error.is_full()),
+    }
 }
 
 /// Checks that the state has no field with a value that is missing in the snapshot. `needs` is the

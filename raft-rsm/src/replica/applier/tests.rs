@@ -86,6 +86,8 @@ fn id(index: u64) -> EntryId {
     EntryId::new(Term(1), LogIndex(index))
 }
 
+const SNAPSHOT: Work = Work::Snapshot { after: LogIndex::ZERO };
+
 fn voters() -> Configuration {
     Configuration::new([NodeId(1)], [])
 }
@@ -178,6 +180,7 @@ fn marks(applier: &Applier) -> Vec<Mark> {
         | Completion::SnapshotTaken { .. }
         | Completion::SnapshotSkipped
         | Completion::SnapshotReceived { .. }
+        | Completion::SnapshotLacksRoom
         | Completion::SnapshotSent { .. }
         | Completion::Fetched { .. }
         | Completion::Stop(_) => None,
@@ -236,7 +239,7 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         Proposer::Command(Responder::Local(sender)),
     );
 
-    carry_out(&mut applier, [restore(5), apply(6, &[(6, 6)]), Work::Snapshot, restore(8)]);
+    carry_out(&mut applier, [restore(5), apply(6, &[(6, 6)]), SNAPSHOT, restore(8)]);
     let answer = (&mut answer).now_or_never().expect("answered").expect("not dropped");
     assert_eq!(answer.err(), Some(ProposeError::Maybe(Uncertain::SnapshotPassed)));
     assert_eq!((machine(&applier).value, machine(&applier).restores), (80, 1));
@@ -250,6 +253,7 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         Completion::SnapshotSkipped => 0,
         other @ (Completion::SnapshotTaken { .. }
         | Completion::SnapshotReceived { .. }
+        | Completion::SnapshotLacksRoom
         | Completion::SnapshotSent { .. }
         | Completion::Fetched { .. }
         | Completion::Marked(_)
@@ -263,12 +267,8 @@ fn no_snapshot_is_taken_ahead_of_the_core() {
     let mut applier = applier();
     store(&applier, 8, 80, seconds(8));
     carry_out(&mut applier, [restore(5)]);
-    // The state now ends at entry 8, but the core has handed out only the entries up to 5. This
-    // must prevent a snapshot. Another reason would prevent it too: nothing is new since the
-    // restored snapshot. The next line removes this other reason, by pretending that the last
-    // snapshot ends at entry 5.
-    applier.snapshot = LogIndex(5);
-    carry_out(&mut applier, [Work::Snapshot]);
+    // The state now ends at entry 8, but the core has handed out only the entries up to 5.
+    carry_out(&mut applier, [SNAPSHOT]);
     let completions = completions(&applier);
     assert!(matches!(completions.last(), Some(Completion::SnapshotSkipped)), "{completions:?}");
 }
@@ -338,7 +338,7 @@ fn marks_continue_after_a_restored_snapshot() {
     let expected = marks_of_ten();
     for taken in 1..10 {
         let mut one = applier();
-        carry_out(&mut one, [apply(1, &TEN[..taken]), Work::Snapshot]);
+        carry_out(&mut one, [apply(1, &TEN[..taken]), SNAPSHOT]);
         block_on(one.shared.tasks.ended());
         let last = taken as u64;
         let mut other = applier();
@@ -353,7 +353,7 @@ fn marks_continue_after_a_restored_snapshot() {
 fn disabled_check_makes_no_marks_and_stores_no_checksum() {
     let mut one = applier();
     one.checksum = RunningChecksum::new(0);
-    carry_out(&mut one, [apply(1, &TEN[..4]), Work::Snapshot]);
+    carry_out(&mut one, [apply(1, &TEN[..4]), SNAPSHOT]);
     block_on(one.shared.tasks.ended());
     assert!(marks(&one).is_empty());
     let mut other = applier();
@@ -495,7 +495,7 @@ fn machine_never_sees_the_indexes_that_a_recovery_skips() {
     let begin = Entry::command(id(2), Draft::recovered(SKIPPED).stamp(seconds(0)));
     let begin = Applies { entries: [begin].into_iter().collect(), configuration: voters() };
     carry_out(&mut applier, [apply(1, &[(1, 1)]), Work::Apply(begin), apply(3, &[(1, 1)])]);
-    carry_out(&mut applier, [Work::Snapshot]);
+    carry_out(&mut applier, [SNAPSHOT]);
     block_on(applier.shared.tasks.ended());
     let indexes = |applier: &Applier| -> Vec<u64> {
         machine(applier).advanced.iter().map(|(index, _)| *index).collect()

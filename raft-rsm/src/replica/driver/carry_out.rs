@@ -59,9 +59,10 @@ impl Driver {
     /// This saves a switch between tasks at the end of each write.
     fn write(&mut self, write: Write) {
         let id = write.id;
+        let entry_bytes = write.entries.iter().map(|entry| entry.cost_bytes() as u64).sum();
         let storage = Arc::clone(&self.parts.storage);
         let done = Box::pin(async move { storage.write(write).await });
-        self.writing = Some(Writing { id, done });
+        self.writing = Some(Writing { id, since: self.now, entry_bytes, done });
     }
 
     fn restore(&mut self, meta: SnapshotMeta) {

@@ -67,7 +67,8 @@ impl Driver {
             Completion::SnapshotTaken { meta, image_bytes } => {
                 self.snapshot_taken(meta, image_bytes);
             }
-            Completion::SnapshotSkipped => self.snapshots.skipped(),
+            Completion::SnapshotSkipped => self.snapshots.skipped(self.now),
+            Completion::SnapshotLacksRoom => self.snapshot_lacks_room(),
             Completion::SnapshotReceived { meta, image_bytes } => {
                 self.node.step(Input::SnapshotReceived(meta.clone()));
                 self.snapshots.stored(meta, image_bytes);
@@ -148,7 +149,7 @@ impl Driver {
     }
 
     fn take_checksum(&mut self, checksum: Checksum) -> Result<(), StopReason> {
-        if self.take_version(&checksum) {
+        if self.take_version(&checksum) || self.take_disk_state(&checksum) {
             return Ok(());
         }
         let Checksum { from, to: _, index, checksum } = checksum;
@@ -280,8 +281,14 @@ impl Driver {
             return respond.fail(error);
         }
         let overhead = draft.overhead();
-        match self.node.propose(draft.stamp(time)) {
+        let command = draft.stamp(time);
+        let command_bytes = command.len();
+        if self.lacks_room_for(command_bytes) {
+            return respond.fail(ProposeError::DiskFull);
+        }
+        match self.node.propose(command) {
             Ok(id) => {
+                self.room.accepted(command_bytes);
                 let deadline = self.deadline();
                 self.waiters.add(id, deadline, respond);
             }
@@ -344,6 +351,7 @@ impl Driver {
             return;
         }
         let error = match self.node.read_index() {
+            _ if self.waits_for_room() => QueryError::NotLeader { leader: self.node.leader() },
             Ok(read) => return lock(&self.queries).wait_for_read(read, asked),
             Err(raft_core::ReadError::NoLeader) => QueryError::NotLeader { leader: None },
             // Later versions of the core may have other reasons to refuse a read index.

@@ -112,6 +112,30 @@ impl Driver {
         self.was_member |= is_member;
     }
 
+    /// Reports the nodes that have started from an old copy of their disk, once for each case.
+    pub(super) fn report_forgetful(&mut self) {
+        if self.node.forgetful().eq(self.forgetful.iter().copied()) {
+            return;
+        }
+        let before = std::mem::replace(&mut self.forgetful, self.node.forgetful().collect());
+        for member in self.forgetful.iter().filter(|member| !before.contains(member)) {
+            tracing::error!(
+                node = %self.node.id(), %member,
+                "a member has forgotten entries that it had acknowledged, probably because it runs \
+                 on an old copy of its disk; it does not count or vote until the other voters have \
+                 readmitted it"
+            );
+            self.parts.status.change(|status| {
+                status.forgetful.retain(|id| id != member && status.configuration.contains(*id));
+                status.forgetful.push(*member);
+                false
+            });
+        }
+        if before == [self.node.id()] {
+            tracing::info!(node = %self.node.id(), "readmitted: the node has its entries again");
+        }
+    }
+
     pub(super) fn transfer_leadership(&mut self, to: Option<NodeId>, caller: TransferCaller) {
         let is_chosen = to.is_some();
         match self.node.transfer_leadership(to) {

@@ -26,6 +26,7 @@ use self::refusals::Refusals;
 use self::sending::Pace;
 use self::transfers::Outgoing;
 use super::Parts;
+use crate::codec::image::STUB_BYTES;
 use crate::error::SnapshotError;
 use crate::options::Options;
 use crate::replica::responder::SnapshotCaller;
@@ -41,6 +42,12 @@ pub(super) struct Snapshots {
     image_bytes: u64,
     /// When the snapshot in progress was begun, on the runtime's clock.
     building_since: Duration,
+    /// The node begins no snapshot by itself before this time, because the last attempt was in vain.
+    paused_until: Duration,
+    /// Whether the machine has a database of its own. The newest snapshot is then usually a stub.
+    has_database: bool,
+    /// When a stub may replace the newest snapshot.
+    kept_until: Duration,
     /// The last entry of the snapshot from which the state machine must be restored, and since when
     /// this has been so. `None` if there is no such snapshot.
     restoring: Option<(EntryId, Duration)>,
@@ -63,12 +70,19 @@ pub(super) struct Snapshots {
 
 impl Snapshots {
     /// `newest` is the newest snapshot in storage.
-    pub(super) fn new(options: &Options, newest: Option<SnapshotMeta>) -> Snapshots {
+    pub(super) fn new(
+        options: &Options,
+        newest: Option<SnapshotMeta>,
+        has_database: bool,
+    ) -> Snapshots {
         Snapshots {
             compaction: Compaction::new(options.snapshot_log_bytes),
             newest,
             image_bytes: 0,
             building_since: Duration::ZERO,
+            paused_until: Duration::ZERO,
+            has_database,
+            kept_until: Duration::ZERO,
             restoring: None,
             callers: [Vec::new(), Vec::new()],
             outgoing: BTreeMap::new(),
@@ -134,6 +148,11 @@ impl Snapshots {
 
     pub(super) fn is_restoring(&self) -> bool {
         self.restoring.is_some()
+    }
+
+    /// Whether the newest snapshot is a stub, or may be one because its size is not known.
+    fn lacks_state(&self) -> bool {
+        self.has_database && self.image_bytes <= STUB_BYTES
     }
 
     /// Returns the last entry in the newest snapshot.

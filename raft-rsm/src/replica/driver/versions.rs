@@ -119,7 +119,7 @@ impl Driver {
         self.parts.transport.send(Packet::Checksum(Checksum { from, to, index, checksum }));
     }
 
-    fn other_members(&self) -> Vec<NodeId> {
+    pub(super) fn other_members(&self) -> Vec<NodeId> {
         let members = self.node.configuration().members().into_iter().map(|member| member.id);
         members.filter(|id| *id != self.node.id()).collect()
     }

@@ -151,7 +151,7 @@ impl ImageWriter {
 
 /// Reads an image, and verifies the checksum of each block.
 #[derive(Debug)]
-pub(super) struct ImageReader {
+pub(crate) struct ImageReader {
     file: Arc<dyn File>,
     path: PathBuf,
     meta: SnapshotMeta,
@@ -276,15 +276,7 @@ impl Read for ImageReader {
 
 impl Seek for ImageReader {
     fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
-        let new = match position {
-            SeekFrom::Start(offset) => Some(offset),
-            SeekFrom::Current(offset) => self.position.checked_add_signed(offset),
-            SeekFrom::End(offset) => self.image_bytes.checked_add_signed(offset),
-        };
-        self.position = new.ok_or_else(|| {
-            io::Error::new(io::ErrorKind::InvalidInput, "a position before the start of the image")
-        })?;
-        Ok(self.position)
+        super::seek(&mut self.position, self.image_bytes, position)
     }
 }
 

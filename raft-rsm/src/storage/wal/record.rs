@@ -24,12 +24,12 @@
 
 use bytes::Buf;
 use raft_core::{
-    Configuration, EntryId, HardState, Incarnation, LogIndex, NodeId, SnapshotMeta, Term, TermRuns,
-    Vote, Write,
+    Configuration, EntryId, HardState, Incarnation, LogIndex, NodeId, SnapshotMeta, Term, Vote,
+    Write,
 };
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use super::super::log_state::LogState;
+use super::super::log_state::{LogState, StoredState};
 use crate::codec::entry_codec::{encode_entry, peek_configuration, peek_entry};
 
 pub(super) const HEADER_BYTES: usize = 32;
@@ -156,13 +156,7 @@ pub(super) fn encode_state(
 ) -> Result<(), TooLong> {
     out.resize(HEADER_BYTES, 0);
     out.push(STATE);
-    let stored = StoredState {
-        hard_state: state.hard_state,
-        start: state.start.clone(),
-        runs: state.terms.runs().collect(),
-        configurations: state.configurations.clone(),
-    };
-    encode_postcard(&stored, out)?;
+    encode_postcard(&StoredState::of(state), out)?;
     let mut payload = crc32fast::Hasher::new();
     payload.update(&out[HEADER_BYTES..]);
     let meta_len = out.len() - HEADER_BYTES;
@@ -266,31 +260,10 @@ pub(super) fn check_entry(bytes: &[u8]) -> Result<(EntryId, usize), String> {
     Ok((id, ENTRY_CHECKSUM_BYTES + len))
 }
 
-#[derive(Serialize, Deserialize)]
-struct StoredState {
-    hard_state: HardState,
-    start: SnapshotMeta,
-    runs: Vec<EntryId>,
-    configurations: Vec<(LogIndex, Configuration)>,
-}
-
 fn decode_meta(mut meta: &[u8]) -> Option<Meta> {
     let flags = take(&mut meta, 1)?[0];
     if flags == STATE {
-        let stored: StoredState = postcard::from_bytes(meta).ok()?;
-        let mut terms = TermRuns::new(stored.start.last);
-        for last in stored.runs {
-            let count = last.index.0.checked_sub(terms.last().index.0)?;
-            if count == 0 || !terms.extend(last.term, count) {
-                return None;
-            }
-        }
-        return Some(Meta::State(LogState {
-            hard_state: stored.hard_state,
-            start: stored.start,
-            terms,
-            configurations: stored.configurations,
-        }));
+        return postcard::from_bytes::<StoredState>(meta).ok()?.into_state().map(Meta::State);
     }
     if flags & !(RESET | COMPACT | HARD_STATE) != 0 {
         return None;
@@ -408,7 +381,7 @@ mod tests {
 
     #[test]
     fn encoded_segment_state_is_decoded_unchanged() {
-        let mut terms = TermRuns::new(snapshot(4).last);
+        let mut terms = raft_core::TermRuns::new(snapshot(4).last);
         for term in [2, 2, 5] {
             assert!(terms.push(Term(term)));
         }

@@ -115,7 +115,14 @@ pub(super) fn create(
     })?;
     let header = encode_header(identity, &SegmentHeader { number, first_sequence, salt });
     bytes.splice(..0, header);
-    let file = fs.create(&temporary).map_err(StorageError::io("create", &temporary))?;
+    let file = match fs.create(&temporary) {
+        // An earlier attempt has found the disk full.
+        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+            fs.open(&temporary).and_then(|file| file.set_len(0).map(|()| file))
+        }
+        created => created,
+    };
+    let file = file.map_err(StorageError::io("create", &temporary))?;
     file.write_at(&bytes, 0).map_err(StorageError::io("write", &temporary))?;
     file.sync().map_err(StorageError::io("sync", &temporary))?;
     fs.rename(&temporary, &path).map_err(StorageError::io("rename", &temporary))?;

@@ -119,13 +119,13 @@ fn snapshot_crosses_versions_in_the_form_that_is_in_force() {
     // Version 2 is not in force yet, so version 1 can restore the snapshots of version 2.
     let storage = memory();
     let mut new = applier_of::<2>(Arc::clone(&storage));
-    carry_out(&mut new, [old_commands(), Work::Snapshot]);
+    carry_out(&mut new, [old_commands(), SNAPSHOT]);
     block_on(new.shared.tasks.ended());
     let mut old = applier_of::<1>(Arc::clone(&storage));
     carry_out(&mut old, [restore(6)]);
     assert_eq!((old.version, total(&old)), (0, Some(21)));
     let drafts = vec![Draft::put_in_force(1), add(1, None)];
-    carry_out(&mut new, [entries(7, drafts), Work::Snapshot]);
+    carry_out(&mut new, [entries(7, drafts), SNAPSHOT]);
     block_on(new.shared.tasks.ended());
     let mut old = applier_of::<1>(Arc::clone(&storage));
     carry_out(&mut old, [restore(8)]);
@@ -133,7 +133,7 @@ fn snapshot_crosses_versions_in_the_form_that_is_in_force() {
 
     // Now it is in force, and the snapshot contains the new field.
     let drafts = vec![Draft::put_in_force(2), add(1, Some(4))];
-    carry_out(&mut new, [entries(9, drafts), Work::Snapshot]);
+    carry_out(&mut new, [entries(9, drafts), SNAPSHOT]);
     block_on(new.shared.tasks.ended());
     let mut other = applier_of::<2>(Arc::clone(&storage));
     carry_out(&mut other, [restore(10)]);
@@ -150,7 +150,7 @@ fn snapshot_crosses_versions_in_the_form_that_is_in_force() {
 fn snapshot_with_a_field_of_a_later_version_stops_the_node() {
     for number in [1, 2] {
         let mut new = applier_of::<2>(memory());
-        carry_out(&mut new, [entries(1, vec![add(number, Some(3))]), Work::Snapshot]);
+        carry_out(&mut new, [entries(1, vec![add(number, Some(3))]), SNAPSHOT]);
         block_on(new.shared.tasks.ended());
         let stopped = completions(&new).pop();
         let Some(Completion::Stop(StopReason::Machine { problem })) = stopped else {

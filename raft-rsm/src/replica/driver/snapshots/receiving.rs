@@ -23,6 +23,7 @@ use crate::error::{StopReason, with_causes};
 use crate::replica::intake::{Completion, Intake};
 use crate::replica::watch::lock;
 use crate::runtime::blocking;
+use crate::storage::fs::is_full;
 use crate::storage::{SnapshotWriter, StorageError};
 use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::{Runtime, Storage, Transport};
@@ -41,6 +42,9 @@ const ALIVE_EACH: Duration = Duration::from_secs(1);
 
 /// A transfer is given up if no chunk has arrived for this long.
 const STALE_AFTER: Duration = Duration::from_secs(10);
+
+/// After a snapshot did not fit on the disk, the receiver refuses all snapshots for this long.
+const FULL_PAUSE: Duration = Duration::from_secs(2);
 
 /// The queue of chunks from the driver to the receiver.
 #[derive(Debug, Default)]
@@ -161,6 +165,8 @@ struct Over {
     finished: Option<Name>,
     given_up: Option<Name>,
     too_long: Option<Name>,
+    /// No transfer begins before this time, because the disk was full.
+    full_until: Duration,
 }
 
 /// Identifies a transfer.
@@ -170,8 +176,13 @@ struct Name {
     transfer: u64,
 }
 
-/// The disk has failed, so the receiver ends.
-struct Ended;
+/// Why a transfer has ended early.
+enum Ended {
+    /// The disk has failed, so the receiver ends too.
+    Failed,
+    /// The snapshot does not fit on the disk.
+    Full,
+}
 
 impl Receiving {
     /// Runs until the queue is closed or the disk fails.
@@ -183,10 +194,19 @@ impl Receiving {
             match self.chunks.next(timeout).await {
                 // A damaged chunk is handled like a lost one: the sender repeats it.
                 Event::Chunk(chunk) if !chunk.is_sound() => self.count_damaged(&chunk),
-                Event::Chunk(chunk) => match self.take(chunk, incoming, &mut over).await {
-                    Ok(still) => incoming = still,
-                    Err(Ended) => return,
-                },
+                Event::Chunk(chunk) => {
+                    let (name, image_bytes) =
+                        (Name { from: chunk.from, transfer: chunk.transfer }, chunk.image_bytes);
+                    match self.take(chunk, incoming.take(), &mut over).await {
+                        Ok(still) => incoming = still,
+                        Err(Ended::Failed) => return,
+                        Err(Ended::Full) => {
+                            tracing::warn!(node = %self.id, image_bytes, "the disk has no room for the leader's snapshot; free some space");
+                            over.full_until = self.runtime.now().saturating_add(FULL_PAUSE);
+                            self.respond(name, SnapshotStatus::Refused);
+                        }
+                    }
+                }
                 Event::Timeout => {
                     over.given_up = incoming.take().map(|stale| stale.name).or(over.given_up);
                 }
@@ -275,6 +295,9 @@ impl Receiving {
         chunk: &SnapshotChunk,
         now: Duration,
     ) -> Result<Incoming, Ended> {
+        if self.storage.room_bytes().await.is_some_and(|room| room < chunk.image_bytes) {
+            return Err(Ended::Full);
+        }
         let storage = Arc::clone(&self.storage);
         let meta = chunk.meta.clone();
         let work = move || storage.create_snapshot(meta);
@@ -355,12 +378,15 @@ impl Receiving {
     ) -> Result<T, Ended> {
         let problem = match result {
             Ok(Ok(value)) => return Ok(value),
-            Ok(Err(error)) => error.into().0,
+            Ok(Err(error)) => match error.into() {
+                ReceiveError { is_full: true, .. } => return Err(Ended::Full),
+                ReceiveError { problem, .. } => problem,
+            },
             Err(lost) => lost,
         };
         let problem = format!("cannot write a snapshot from the leader: {problem}");
         self.intake.complete(Completion::Stop(StopReason::Storage { problem }));
-        Err(Ended)
+        Err(Ended::Failed)
     }
 
     fn respond(&self, name: Name, status: SnapshotStatus) {
@@ -381,20 +407,25 @@ fn may_begin(
     over: &Over,
     now: Duration,
 ) -> bool {
-    over.given_up != Some(name) && other.is_none_or(|other| other.yields_to(chunk, now))
+    now >= over.full_until
+        && over.given_up != Some(name)
+        && other.is_none_or(|other| other.yields_to(chunk, now))
 }
 
-struct ReceiveError(String);
+struct ReceiveError {
+    problem: String,
+    is_full: bool,
+}
 
 impl From<StorageError> for ReceiveError {
     fn from(error: StorageError) -> ReceiveError {
-        ReceiveError(with_causes(&error))
+        ReceiveError { problem: with_causes(&error), is_full: error.is_full() }
     }
 }
 
 impl From<std::io::Error> for ReceiveError {
     fn from(error: std::io::Error) -> ReceiveError {
-        ReceiveError(with_causes(&error))
+        ReceiveError { problem: with_causes(&error), is_full: is_full(&error) }
     }
 }
 

@@ -19,6 +19,7 @@ use raft_core::{NodeId, SnapshotMeta};
 
 pub(crate) use self::pace::Pace;
 use self::window::{Lost, Window};
+use crate::codec::image::STUB_BYTES;
 use crate::error::{StopReason, with_causes};
 use crate::replica::intake::TransferResult;
 use crate::replica::watch::lock;
@@ -97,6 +98,8 @@ pub(crate) struct Sending {
     pub(crate) to: NodeId,
     pub(crate) transfer: u64,
     pub(crate) chunk_bytes: usize,
+    /// Whether the newest snapshot can be a stub.
+    pub(crate) has_database: bool,
     pub(crate) answers: Arc<Answers>,
     pub(crate) pace: Arc<Pace>,
     pub(crate) storage: Arc<dyn Storage>,
@@ -113,7 +116,10 @@ impl Sending {
         let storage = Arc::clone(&self.storage);
         let opened = blocking(&*self.runtime, "open snapshot", move || storage.open_snapshot());
         let Ok(opened) = opened.await else { return Ok(TransferResult::Failed) };
-        let Some(reader) = opened? else { return Ok(TransferResult::Failed) };
+        // A stub may have replaced the snapshot since the driver began this transfer.
+        let reader =
+            opened?.filter(|reader| !self.has_database || reader.len_bytes() != STUB_BYTES);
+        let Some(reader) = reader else { return Ok(TransferResult::Failed) };
         let meta = reader.meta().clone();
         self.send_all(reader, &meta).await.map_err(|error| StopReason::Storage {
             problem: format!(

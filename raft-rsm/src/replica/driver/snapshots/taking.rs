@@ -3,17 +3,30 @@
 //! `Driver::begin_snapshot_if_due` begins a snapshot when the log has grown enough
 //! (`compaction.rs`) or when a caller has asked for one. The applier then takes the snapshot
 //! (`applier/snapshot.rs`).
+//!
+//! A machine with a database of its own saves its state there, and the snapshot is only a stub. It
+//! writes a whole snapshot for a caller or a follower. A stub replaces this snapshot a little later,
+//! because the node would have to verify it at each start.
 
 use std::time::Duration;
 
-use raft_core::{Input, SnapshotMeta};
+use raft_core::{Input, LogIndex, SnapshotMeta};
 
 use super::Snapshots;
 use super::compaction::LogExtent;
+use crate::codec::image::STUB_BYTES;
 use crate::error::SnapshotError;
 use crate::replica::driver::Driver;
 use crate::replica::responder::SnapshotCaller;
 use crate::replica::work_queue::Work;
+
+/// The pause after a snapshot that did not fit on the disk.
+const FULL_PAUSE: Duration = Duration::from_secs(2);
+/// How long a whole snapshot stays after it was written or sent, if the machine has a database. In
+/// this time, a follower gets the entries after the snapshot, or a backup begins.
+const KEPT: Duration = Duration::from_secs(60);
+/// The shortest time between two attempts to replace a whole snapshot by a stub.
+const REPLACE_AGAIN: Duration = Duration::from_secs(1);
 
 impl Driver {
     /// Begins a snapshot if the log has grown enough or a caller has asked for one. Only one
@@ -25,17 +38,42 @@ impl Driver {
             applied: self.applied,
             last: self.node.last().index,
         };
-        if self.snapshots.begin_if_due(&log, self.now) {
-            self.work.push(Work::Snapshot);
+        match self.snapshots.begin_if_due(&log, self.now) {
+            // An attempt would take the last room from the log. A caller may know that the state
+            // has shrunk, so its attempt is made.
+            Some(Work::Snapshot { .. })
+                if self.snapshots.callers[0].is_empty()
+                    && self.room.left_bytes() < self.snapshots.image_bytes =>
+            {
+                self.snapshot_lacks_room();
+            }
+            Some(work) => self.work.push(work),
+            None => {}
+        }
+    }
+
+    /// Records that the snapshot in progress does not fit on the disk.
+    pub(crate) fn snapshot_lacks_room(&mut self) {
+        tracing::warn!(node = %self.node.id(), "the disk has no room for a snapshot, so the log grows; free some space");
+        let snapshots = &mut self.snapshots;
+        let took = self.now.saturating_sub(snapshots.building_since);
+        snapshots.paused_until = self.now.saturating_add(FULL_PAUSE).saturating_add(took);
+        snapshots.compaction.skipped();
+        for (caller, _) in snapshots.callers[0].drain(..) {
+            caller.answer(Err(SnapshotError::DiskFull));
         }
     }
 
     /// Records that the snapshot in progress is durable.
     pub(crate) fn snapshot_taken(&mut self, meta: SnapshotMeta, image_bytes: u64) {
         let took = self.now.saturating_sub(self.snapshots.building_since);
-        tracing::info!(
-            node = %self.node.id(), last = %meta.last, image_bytes, ?took, "took a snapshot"
-        );
+        let (node, last) = (self.node.id(), meta.last);
+        if image_bytes == STUB_BYTES {
+            tracing::debug!(%node, %last, ?took, "saved the state");
+        } else {
+            tracing::info!(%node, %last, image_bytes, ?took, "took a snapshot");
+            self.snapshots.kept_until = self.now.saturating_add(KEPT).saturating_add(took);
+        }
         self.node.step(Input::SnapshotTaken(meta.clone()));
         self.snapshots.taken(meta, image_bytes);
     }
@@ -49,15 +87,34 @@ impl Snapshots {
         self.callers[1].push((caller, deadline));
     }
 
-    fn begin_if_due(&mut self, log: &LogExtent, now: Duration) -> bool {
-        let is_wanted = !self.callers[1].is_empty();
-        if self.compaction.is_building() || !(is_wanted || self.compaction.is_due(log)) {
-            return false;
+    fn begin_if_due(&mut self, log: &LogExtent, now: Duration) -> Option<Work> {
+        if !self.outgoing.is_empty() {
+            self.kept_until = now.saturating_add(KEPT);
         }
+        let is_wanted = !self.callers[1].is_empty();
+        if self.compaction.is_building() || (now < self.paused_until && !is_wanted) {
+            return None;
+        }
+        let is_replaceable = self.newest.is_some()
+            && self.image_bytes != STUB_BYTES
+            && now >= self.kept_until
+            && self.waiting.is_empty()
+            && log.applied >= log.snapshot;
+        let work = if !self.has_database {
+            (is_wanted || self.compaction.is_due(log))
+                .then_some(Work::Snapshot { after: log.snapshot })?
+        } else if is_wanted || (self.lacks_state() && !self.waiting.is_empty()) {
+            Work::Snapshot { after: LogIndex::ZERO }
+        } else if self.compaction.is_due(log) || is_replaceable {
+            self.kept_until = now.saturating_add(REPLACE_AGAIN);
+            Work::Save
+        } else {
+            return None;
+        };
         self.callers.swap(0, 1);
         self.compaction.building(log);
         self.building_since = now;
-        true
+        Some(work)
     }
 
     /// Records that the snapshot in progress is durable.
@@ -70,10 +127,15 @@ impl Snapshots {
     }
 
     /// Records that no snapshot was taken, because there was nothing new to store.
-    pub(crate) fn skipped(&mut self) {
+    pub(crate) fn skipped(&mut self, now: Duration) {
         self.compaction.skipped();
+        if self.has_database {
+            // The database may be ahead of the entries that are known to be committed.
+            self.paused_until = now.saturating_add(REPLACE_AGAIN);
+        }
+        let newest = self.newest.as_ref().filter(|_| !self.lacks_state());
         for (caller, _) in self.callers[0].drain(..) {
-            caller.answer(match &self.newest {
+            caller.answer(match newest {
                 Some(meta) => Ok(meta.last),
                 None => Err(SnapshotError::NothingApplied),
             });

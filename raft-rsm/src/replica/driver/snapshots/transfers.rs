@@ -75,7 +75,9 @@ impl Driver {
         };
         for _ in 0..self.snapshots.waiting.len() {
             let snapshots = &mut self.snapshots;
-            if snapshots.outgoing.len() >= self.options.snapshots_sending_max {
+            if snapshots.outgoing.len() >= self.options.snapshots_sending_max
+                || snapshots.lacks_state()
+            {
                 break;
             }
             let Some(to) = snapshots.waiting.pop_front() else { break };
@@ -102,6 +104,7 @@ impl Driver {
             to,
             transfer,
             chunk_bytes: self.options.snapshot_chunk_bytes,
+            has_database: self.snapshots.has_database,
             answers: Arc::clone(&answers),
             pace: Arc::clone(&self.snapshots.pace),
             storage: Arc::clone(&self.parts.storage),

@@ -225,6 +225,7 @@ fn transfer(bytes: u64, pace: Pace, network: impl FnMut(&Packet) -> Fate + Send 
     writer.finish().unwrap();
     let answers = Arc::new(Answers::default());
     let sending = Sending {
+        has_database: false,
         from: SENDER,
         to: RECEIVER,
         transfer: 1,

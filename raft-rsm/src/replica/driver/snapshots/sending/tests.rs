@@ -93,6 +93,7 @@ fn transfer(
         chunks: AtomicU64::new(0),
     });
     let sending = Sending {
+        has_database: false,
         from: NodeId(1),
         to: NodeId(2),
         transfer: 1,

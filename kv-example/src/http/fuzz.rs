@@ -1,0 +1,55 @@
+//! The check behind the target `http` in the workspace's folder `fuzz`. The module exists only in
+//! tests and under `cargo fuzz`.
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::HeaderValue;
+
+use super::origins::{Origin, Origins};
+use super::{condition, head, key, tags, transactions, watches, write};
+
+const HEADERS: [&str; 5] = ["host", "origin", "if-match", "if-none-match", "idempotency-key"];
+
+/// Passes the input to each parser of this server: as a key, as a position of a watch, as a body, and
+/// line by line as the values of headers. No parser may panic, and keys and positions must survive a
+/// round trip. hyper parses the request itself.
+pub fn http(input: &[u8]) {
+    if let Ok(text) = std::str::from_utf8(input) {
+        if let Ok(key) = key::decode(text) {
+            let encoded: String = key.bytes().map(|byte| format!("%{byte:02X}")).collect();
+            assert_eq!(key::decode(&encoded).ok(), Some(key));
+        }
+        if let Ok(place) = watches::place(text, "from") {
+            assert_eq!(watches::place(&watches::id(place), "from").ok(), Some(place));
+        }
+        let _ = text.parse::<Origin>();
+    }
+    let _ = serde_json::from_slice(input).map(transactions::transaction);
+
+    let mut request = Request::new(Body::empty());
+    for (name, line) in HEADERS.into_iter().cycle().zip(input.split(|byte| *byte == b'\n')) {
+        if let Ok(value) = HeaderValue::from_bytes(line.trim_ascii())
+            && !line.is_empty()
+        {
+            request.headers_mut().append(name, value);
+        }
+    }
+    let headers = request.headers();
+    let _ = tags::precondition(headers, &HeaderValue::from_static("\"7\""));
+    let errors = [
+        head::check(&request).err(),
+        Origins::default().check(headers).err(),
+        condition::condition(headers).err(),
+        write::idempotency_key(headers).err(),
+    ];
+    assert!(errors.iter().flatten().all(|error| error.on_the_wire().starts_with(b"HTTP/1.1 4")));
+}
+
+#[test]
+fn http_seeds_find_no_fault() {
+    for seed in
+        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/seeds/http")).unwrap()
+    {
+        http(&std::fs::read(seed.unwrap().path()).unwrap());
+    }
+}

@@ -1,0 +1,191 @@
+//! Stores the image of a snapshot in chunks. redb runs one write transaction at a time, so each
+//! chunk has its own, and the log can write in between.
+
+use std::io::{self, Read, Seek, SeekFrom};
+use std::ops::RangeBounds;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raft_core::SnapshotMeta;
+use redb::{
+    Database, Error, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition,
+    WriteTransaction,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{HEAD, Head, Shared, begin, damaged, failed, seal, unseal};
+use crate::storage::snapshots::seek;
+use crate::storage::{SnapshotReader, SnapshotWriter, StorageError};
+
+/// The key is the number of the image, and the offset of the chunk in the image.
+const CHUNKS: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("chunks");
+/// A little less than 1 MiB, because redb rounds the size of a row up to a power of two.
+const CHUNK_BYTES: usize = 1023 * 1024;
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Image {
+    pub(super) meta: SnapshotMeta,
+    number: u64,
+    bytes: u64,
+}
+
+fn remove(transaction: &WriteTransaction, keys: impl RangeBounds<(u64, u64)>) -> Result<(), Error> {
+    let mut chunks = transaction.open_table(CHUNKS)?;
+    let keys = chunks.range(keys)?.map(|row| row.map(|(key, _)| key.value()));
+    for key in keys.collect::<Result<Vec<_>, _>>()? {
+        chunks.remove(key)?;
+    }
+    Ok(())
+}
+
+impl Image {
+    fn remove(&self, transaction: &WriteTransaction) -> Result<(), Error> {
+        remove(transaction, (self.number, 0)..=(self.number, u64::MAX))
+    }
+}
+
+/// Removes all images except `newest`. Returns the number for the next image.
+pub(super) fn remove_unfinished(database: &Database, newest: Option<&Image>) -> Result<u64, Error> {
+    let (kept, transaction) = (newest.map_or(0, |image| image.number), begin(database)?);
+    remove(&transaction, ..(kept, 0))?;
+    remove(&transaction, (kept, u64::MAX)..)?;
+    transaction.commit()?;
+    Ok(kept.saturating_add(1))
+}
+
+pub(super) struct Writer {
+    shared: Arc<Shared>,
+    /// The part of the image that is in the database.
+    image: Image,
+    chunk: Vec<u8>,
+    is_newest: bool,
+}
+
+impl Writer {
+    pub(super) fn new(shared: Arc<Shared>, meta: SnapshotMeta) -> Writer {
+        let image =
+            Image { meta, number: shared.next_image.fetch_add(1, Ordering::Relaxed), bytes: 0 };
+        Writer { shared, image, chunk: Vec::new(), is_newest: false }
+    }
+
+    fn store_chunk(&mut self) -> Result<(), Error> {
+        let transaction = begin(&self.shared.database)?;
+        let key = (self.image.number, self.image.bytes);
+        transaction.open_table(CHUNKS)?.insert(key, seal(&mut self.chunk.clone()))?;
+        transaction.commit()?;
+        self.image.bytes += self.chunk.len() as u64;
+        self.chunk.clear();
+        Ok(())
+    }
+
+    fn publish(&mut self) -> Result<(), Error> {
+        self.store_chunk()?;
+        let transaction = begin(&self.shared.database)?;
+        let mut head = Head::read(&transaction.open_table(HEAD)?)?;
+        match head.snapshot.replace(self.image.clone()) {
+            Some(other) if other.meta.last.index > self.image.meta.last.index => return Ok(()),
+            Some(older) => older.remove(&transaction)?,
+            None => {}
+        }
+        // A failed commit may have taken effect, so the chunks must stay.
+        self.is_newest = true;
+        head.commit(transaction)
+    }
+}
+
+impl io::Write for Writer {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        if self.chunk.len() == CHUNK_BYTES {
+            self.store_chunk().map_err(io::Error::other)?;
+        }
+        self.chunk.write(&data[..data.len().min(CHUNK_BYTES - self.chunk.len())])
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl SnapshotWriter for Writer {
+    fn finish(mut self: Box<Self>) -> Result<(), StorageError> {
+        self.publish().map_err(failed("write", &self.shared.path))
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if !self.is_newest {
+            // After an error, the next start removes the chunks.
+            let _ = begin(&self.shared.database).and_then(|transaction| {
+                self.image.remove(&transaction)?;
+                Ok(transaction.commit()?)
+            });
+        }
+    }
+}
+
+pub(super) fn open(shared: &Arc<Shared>) -> Result<Option<Box<dyn SnapshotReader>>, Error> {
+    let transaction = shared.database.begin_read()?;
+    let Some(image) = Head::read(&transaction.open_table(HEAD)?)?.snapshot else { return Ok(None) };
+    let chunks = transaction.open_table(CHUNKS)?;
+    Ok(Some(Box::new(Reader {
+        chunks,
+        _shared: Arc::clone(shared),
+        image,
+        position: 0,
+        chunk: None,
+    })))
+}
+
+struct Reader {
+    /// The table as it was when the snapshot was opened.
+    chunks: ReadOnlyTable<(u64, u64), &'static [u8]>,
+    /// Keeps the database open.
+    _shared: Arc<Shared>,
+    image: Image,
+    position: u64,
+    /// The chunk that was read last, with its offset.
+    chunk: Option<(u64, Vec<u8>)>,
+}
+
+impl Reader {
+    fn load(&self, offset: u64) -> Result<Vec<u8>, Error> {
+        let value = self.chunks.get((self.image.number, offset))?;
+        value
+            .and_then(|value| Some(unseal(value.value())?.to_vec()))
+            .ok_or_else(|| damaged("the snapshot"))
+    }
+}
+
+impl Read for Reader {
+    fn read(&mut self, data: &mut [u8]) -> io::Result<usize> {
+        if self.position >= self.image.bytes {
+            return Ok(0);
+        }
+        let within = self.position % CHUNK_BYTES as u64;
+        let offset = self.position - within;
+        let chunk = match self.chunk.take() {
+            Some((same, chunk)) if same == offset => chunk,
+            Some(_) | None => self.load(offset).map_err(io::Error::other)?,
+        };
+        let mut rest = io::Cursor::new(&self.chunk.insert((offset, chunk)).1);
+        rest.set_position(within);
+        rest.read(data).inspect(|read| self.position += *read as u64)
+    }
+}
+
+impl Seek for Reader {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        seek(&mut self.position, self.image.bytes, to)
+    }
+}
+
+impl SnapshotReader for Reader {
+    fn meta(&self) -> &SnapshotMeta {
+        &self.image.meta
+    }
+
+    fn len_bytes(&self) -> u64 {
+        self.image.bytes
+    }
+}

@@ -1,0 +1,104 @@
+//! Tests of [`RedbStorage`] on a real disk.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft_rsm::raft_core::{Configuration, NodeId};
+use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::storage::{RedbStorage, Storage, StorageError};
+use raft_rsm::testing::storage::StorageUnderTest;
+use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
+use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, block_on, with_causes};
+
+use crate::cluster::{Command, Counter};
+use crate::storage_stand::InlineRuntime;
+
+struct Database {
+    _dir: tempfile::TempDir,
+    path: PathBuf,
+    /// Keeps the database open, so that it has no clean shutdown before a crash.
+    open: Option<Arc<RedbStorage>>,
+}
+
+fn database() -> Database {
+    let dir = tempfile::tempdir().unwrap();
+    Database { path: dir.path().join("raft.redb"), _dir: dir, open: None }
+}
+
+fn create(path: &Path, members: Configuration) -> Result<RedbStorage, StorageError> {
+    block_on(RedbStorage::create(
+        path,
+        ClusterId(7),
+        NodeId(1),
+        members,
+        Arc::new(InlineRuntime::default()),
+    ))
+}
+
+fn open(path: &Path, node: u64) -> Result<RedbStorage, StorageError> {
+    block_on(RedbStorage::open(path, NodeId(node), Arc::new(InlineRuntime::default())))
+}
+
+impl StorageUnderTest for Database {
+    fn create(&mut self, configuration: Configuration) -> Arc<dyn Storage> {
+        self.open.insert(Arc::new(create(&self.path, configuration).unwrap())).clone()
+    }
+
+    fn crash(&mut self) -> Arc<dyn Storage> {
+        let content = fs::read(&self.path).unwrap();
+        fs::remove_file(&self.path).unwrap();
+        fs::write(&self.path, content).unwrap();
+        self.open.insert(Arc::new(open(&self.path, 1).unwrap())).clone()
+    }
+}
+
+raft_rsm::storage_conformance!(database());
+
+/// Runs a node for one command, a snapshot of several chunks, and one more command.
+fn run_node(storage: Arc<dyn Storage>) -> u64 {
+    let runtime = Arc::new(ThreadRuntime::new());
+    let network = MemoryNetwork::new(runtime.clone(), MemoryOptions::default());
+    let mut options = Options::new(NodeId(1));
+    options.core.limits.command_bytes_max = 2_000_000;
+    let transport = network.transport(NodeId(1));
+    block_on(async {
+        let raft = Raft::start(options, Counter::default(), storage, transport, runtime.clone())
+            .await
+            .unwrap();
+        let client = Client::<Counter>::new(network.connector(), runtime, ClientOptions::default());
+        client.propose(&Command::Inc).await.unwrap();
+        raft.propose(Command::Pad(b"padding".repeat(200_000))).await.unwrap();
+        raft.snapshot().await.unwrap();
+        let value = raft.propose(Command::Inc).await.unwrap();
+        raft.shutdown().await;
+        value
+    })
+}
+
+#[test]
+fn node_survives_a_crash_and_notices_damage() {
+    let mut database = database();
+    assert_eq!(run_node(database.create(Configuration::new([NodeId(1)], []).unnamed())), 2);
+    assert_eq!(run_node(database.crash()), 4);
+
+    database.open = None;
+    let mut content = fs::read(&database.path).unwrap();
+    content.chunks_mut(8).filter(|part| part == b"paddingp").for_each(|part| part[0] ^= 1);
+    fs::write(&database.path, content).unwrap();
+    let mut image = open(&database.path, 1).unwrap().open_snapshot().unwrap().unwrap();
+    assert!(image.read_to_end(&mut Vec::new()).unwrap_err().to_string().contains("damaged"));
+}
+
+#[test]
+fn missing_used_or_foreign_database_is_refused() {
+    let Database { _dir, path, .. } = database();
+    assert!(open(&path, 1).is_err() && !path.exists());
+    let storage = create(&path, Configuration::default()).unwrap();
+    assert!(matches!(open(&path, 1), Err(StorageError::InUse { .. })));
+    let identity = storage.identity();
+    drop(storage);
+    assert!(create(&path, Configuration::default()).is_err());
+    assert!(with_causes(&open(&path, 2).unwrap_err()).contains("belongs to node 1"));
+    assert_eq!(open(&path, 1).unwrap().identity(), identity);
+}
