@@ -24,17 +24,22 @@ const WRITERS: usize = 64;
 /// The size of a batch in the log, with all headers.
 const BATCH_BYTES: usize = 33 + WRITERS * (28 + COMMAND.len());
 const ROUNDS: usize = 21;
-const BATCHES_PER_ROUND: usize = 200;
+/// A round fills one file of the log, so it includes the preparation of the next file.
+const BATCHES_PER_ROUND: usize = (16_usize << 20).div_ceil(BATCH_BYTES);
 
-/// Runs blocking work on the caller's thread, like the writes to the bare file.
+/// Runs the measured work on the caller's thread, like that with the bare file.
 struct Inline(ThreadRuntime);
 
 impl Runtime for Inline {
     fn spawn(&self, name: &str, task: BoxFuture<'static, ()>) {
         self.0.spawn(name, task);
     }
-    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
-        work();
+    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
+        if ["write", "open storage"].contains(&name) {
+            work()
+        } else {
+            self.0.spawn_blocking(name, work)
+        }
     }
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         self.0.sleep(duration)

@@ -31,6 +31,7 @@ impl Node {
         }
         if !self.matches(previous) {
             let hint = self.log.terms().last_at_most(previous.index.previous(), previous.term);
+            self.notice_own_loss(hint.index);
             let outcome = AppendOutcome::Rejected { previous: previous.index, hint };
             let answer = self.envelope(from, Message::AppendResponse(outcome));
             self.answers.push(answer);
@@ -58,8 +59,10 @@ impl Node {
             let answer = self.envelope(from, Message::HeartbeatResponse { round, received });
             self.answers.push(answer);
         }
-        if self.notice_own_loss(commit) {
-            let outcome = AppendOutcome::Rejected { previous: commit, hint: self.log.last() };
+        self.follower.counted = self.follower.counted.max(commit);
+        if self.notice_own_loss(self.log.last().index) {
+            let outcome =
+                AppendOutcome::Rejected { previous: self.follower.counted, hint: self.log.last() };
             let answer = self.envelope(from, Message::AppendResponse(outcome));
             self.answers.push(answer);
         }

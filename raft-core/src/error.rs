@@ -73,6 +73,9 @@ pub enum RestoreError {
     /// The options are invalid. The text gives the reason.
     #[error("{0}")]
     Options(&'static str),
+    /// The log or the snapshot ends at an index that no cluster can reach.
+    #[error("the log or the snapshot ends at the impossible index {0}")]
+    ImpossibleIndex(LogIndex),
 }
 
 /// Why a command was not appended. The command has no effect later either, so the caller may

@@ -140,6 +140,10 @@ impl Restored {
         }
         let (last, commit) = (terms.last(), hard_state.commit);
         let snapshot = snapshot.as_ref().map_or(EntryId::ZERO, |meta| meta.last);
+        let end = last.index.max(snapshot.index);
+        if end.0 >= u64::MAX / 2 {
+            return Err(RestoreError::ImpossibleIndex(end));
+        }
         if start.last.index > snapshot.index {
             return Err(RestoreError::Gap { start: start.last, snapshot });
         }

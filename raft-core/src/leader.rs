@@ -172,6 +172,7 @@ impl Node {
         leader.heartbeat_due = now.saturating_add(interval);
         leader.heartbeat_now = true;
         leader.peers.retain(|peer| peer.leaving.is_none_or(|leaving| leaving.until > now));
+        self.readmit();
         if self.options.check_quorum && self.quorum_heard_at().saturating_add(timeout) <= now {
             // No quorum has responded for an election timeout, so the other nodes may have elected
             // a new leader (diss. §6.2).
@@ -288,9 +289,6 @@ impl Node {
         peer.heard_at = now;
         peer.answered = peer.answered.max(Some(round));
         peer.heartbeat_answered(round, received);
-        if peer.is_excluded() {
-            self.readmit();
-        }
     }
 
     /// Commits the entries that are durable at a quorum (§5.3). The quorum does not have to include

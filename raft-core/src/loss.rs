@@ -82,17 +82,18 @@ impl Node {
         peers.map(|peer| peer.id).chain(self.has_forgotten.then_some(self.options.id))
     }
 
-    /// Checks whether this follower has forgotten entries. `commit` is the commit index in a
-    /// heartbeat, which covers only entries that the follower has acknowledged.
-    pub(crate) fn notice_own_loss(&mut self, commit: LogIndex) -> bool {
+    /// Checks whether this follower has forgotten entries, given that its log matches the leader's at
+    /// most up to `matching`.
+    pub(crate) fn notice_own_loss(&mut self, matching: LogIndex) -> bool {
+        let counted = self.follower.counted;
         // A node with a new disk also gets the heartbeats for its earlier incarnation. A node under
         // repair may have lost the configuration that names it.
         let is_own = |member| self.configurations.is_own(member);
-        let has_forgotten = commit > self.log.last().index
+        let has_forgotten = counted > matching
             && (self.lost().is_some() || self.configuration().every_incarnation().any(is_own));
         if has_forgotten {
             self.has_forgotten = true;
-            self.last_before_damage = self.last_before_damage.max(EntryId::new(self.term, commit));
+            self.last_before_damage = self.last_before_damage.max(EntryId::new(self.term, counted));
         }
         has_forgotten
     }
@@ -123,7 +124,7 @@ impl Node {
             .peers
             .iter()
             .filter(|peer| !peer.is_excluded() && configuration.is_voter(peer.id));
-        let held_by_all = remaining.map(|peer| peer.matched).fold(self.disk.durable(), Ord::min);
+        let held_by_all = remaining.map(|peer| peer.matched).fold(self.log.last().index, Ord::min);
         for peer in &mut leader.peers {
             if let Trust::Excluded(entry) = peer.trust
                 && entry <= self.commit.max(held_by_all)

@@ -51,6 +51,8 @@ impl Node {
         // can let that time end without an election of this node.
         self.election_timeout = silence + silence / 2;
         self.election_deadline = NOW + self.election_timeout;
+        // The disks of the model forget nothing.
+        self.follower.counted = crate::LogIndex::ZERO;
         let interval = self.options.heartbeat_interval;
         let has_lease = self.options.lease.is_some();
         let mut fetches = self.applying.awaits_fetch();

@@ -130,6 +130,9 @@ pub(crate) struct Follower {
     pub(crate) verified: LogIndex,
     /// The greatest index that this node has acknowledged to the current leader.
     pub(crate) claimed: LogIndex,
+    /// The greatest commit index in a heartbeat of the current leader. It covers only entries that
+    /// this node has acknowledged, perhaps before a restart.
+    pub(crate) counted: LogIndex,
     /// The follower must send an acknowledgement once all entries up to this index are durable,
     /// even if it acknowledged them before.
     pub(crate) owed: Option<LogIndex>,

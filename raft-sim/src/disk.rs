@@ -41,7 +41,7 @@ use crate::event::Crash;
 use crate::random::Random;
 
 /// The names of the blocking work that needs the disk. All other work takes no disk time.
-const DISK_WORK: [&str; 8] = [
+const DISK_WORK: [&str; 9] = [
     "load",
     "open snapshot",
     "open storage",
@@ -49,6 +49,7 @@ const DISK_WORK: [&str; 8] = [
     "read snapshot",
     "receive snapshot",
     "snapshot",
+    "spare segment",
     "write",
 ];
 

@@ -117,6 +117,21 @@ fn cluster_serves_what_it_can_while_disks_fill_up() {
 }
 
 #[test]
+fn voter_that_is_down_does_not_replace_a_full_one() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.leader();
+    let full = leader % 3 + 1;
+    let Some(disk) = SmallDisk::of(&mut cluster, full) else { return };
+    cluster.run(&["put", "key", "value"]).ok();
+    cluster.kill(6 - leader - full);
+    disk.fill();
+    wait_until_refused(&cluster);
+    cluster.kill(leader);
+    cluster.restart(leader);
+    assert_eq!(cluster.run(&["get", "key"]).ok().text(), "value\n");
+}
+
+#[test]
 fn read_only_disk_is_refused() {
     let mut cluster = Cluster::start(1, &[]);
     let Some(disk) = SmallDisk::of(&mut cluster, 1) else { return };

@@ -157,12 +157,13 @@ fn backup_needs_a_whole_snapshot_and_no_database() {
     let back_up = || Inspection::back_up(&nodes.path("1"), &nodes.path("backup"));
     assert!(back_up().unwrap_err().to_string().contains("ask the node for a snapshot"));
     block_on(raft.snapshot()).unwrap();
+    nodes.add(15..60);
     back_up().unwrap();
     block_on(raft.shutdown());
 
     fs::remove_file(nodes.path("1.redb")).unwrap();
     let raft = nodes.start(1, Begin::Again).unwrap();
-    wait_for_blobs(&raft, 15);
+    wait_for_blobs(&raft, 60);
     block_on(raft.shutdown());
 }
 

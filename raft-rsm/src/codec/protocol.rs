@@ -207,9 +207,9 @@ impl From<SnapshotError> for Failure {
         match error {
             SnapshotError::Busy => Failure::Busy,
             SnapshotError::Stopped => Failure::Stopped,
-            SnapshotError::NothingApplied | SnapshotError::DiskFull | SnapshotError::TimedOut => {
-                Failure::Snapshot(error)
-            }
+            // Clients of 0.1.0 do not know this variant.
+            SnapshotError::DiskFull => Failure::NotAdmitted { problem: error.to_string() },
+            SnapshotError::NothingApplied | SnapshotError::TimedOut => Failure::Snapshot(error),
         }
     }
 }

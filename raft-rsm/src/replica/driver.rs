@@ -447,7 +447,8 @@ impl Driver {
     async fn end(&mut self) {
         let transport = Arc::clone(&self.parts.transport);
         let tasks = self.tasks.clone();
-        let writing = self.writing.take();
+        let waits_for_room = self.waits_for_room();
+        let writing = self.writing.take().filter(|_| !waits_for_room);
         let mut ended = Box::pin(async move {
             transport.shutdown().await;
             if let Some(writing) = writing {

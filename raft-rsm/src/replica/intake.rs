@@ -80,8 +80,8 @@ pub(crate) enum Completion {
     SnapshotTaken { meta: SnapshotMeta, image_bytes: u64 },
     /// No snapshot was taken, because there was nothing new to store.
     SnapshotSkipped,
-    /// The snapshot did not fit on the disk, and was discarded.
-    SnapshotLacksRoom,
+    /// The snapshot did not fit on the disk, and was discarded after this many bytes.
+    SnapshotLacksRoom { written_bytes: u64 },
     /// A snapshot from the leader is durable.
     SnapshotReceived { meta: SnapshotMeta, image_bytes: u64 },
     /// A snapshot transfer to a follower has ended.

@@ -33,9 +33,9 @@ pub struct FileStorageOptions {
     /// The id of the node.
     pub node: NodeId,
     /// The length in bytes after which the log continues in a new file. The default is 16 MiB. A
-    /// compaction removes only whole files, so the log may occupy up to two files more than its
-    /// entries need. A node keeps a sixteenth of this length, at most 4 MiB, as a reserve for a
-    /// full disk.
+    /// compaction removes only whole files, and a node with enough room prepares the next file in
+    /// advance. So the log may occupy up to three files more than its entries need. A node also
+    /// keeps a sixteenth of this length, at most 4 MiB, as a reserve for a full disk.
     pub segment_bytes: u64,
     /// The log's file is extended by this many zero bytes at a time. The default is 256 KiB. A
     /// write that extends the file takes longer to become durable. With 0, each write extends the
@@ -302,7 +302,7 @@ impl Storage for FileStorage {
         self.blocking("load", |inner| {
             // Only a node calls this method. A program that uses the storage without a node may have
             // a runtime without tasks and timers.
-            inner.wal.start_mark_syncs();
+            inner.wal.start_work_beside();
             inner.load()
         })
         .await

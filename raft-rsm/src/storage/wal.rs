@@ -4,6 +4,7 @@
 //!
 //! - `record.rs`: the binary form of a record
 //! - `segment.rs`: the binary form of a segment, and its creation
+//! - `spare.rs`: prepares the file of the next segment
 //! - `positions.rs`: the position of each entry on the disk
 //! - `reader.rs`: reads entries
 //! - `mark.rs`: the file that names the last synced record
@@ -18,6 +19,7 @@ mod record;
 mod recovery;
 mod salvage;
 mod segment;
+mod spare;
 mod window;
 
 use std::path::{Path, PathBuf};
@@ -31,6 +33,7 @@ use self::record::{TooLong, encode_write};
 pub(super) use self::recovery::Replay;
 use self::segment::NewSegment;
 pub(super) use self::segment::read_up_to;
+use self::spare::Spare;
 use super::StorageError;
 use super::data_dir::Owner;
 use super::fs::{File, FileSystem, is_full};
@@ -83,6 +86,9 @@ struct Writer {
     allocated: u64,
     next_sequence: u64,
     mark: MarkFile,
+    /// Whether the log may work on other threads between two writes.
+    works_beside: bool,
+    spare: Option<Spare>,
     /// Set while a write runs. If the write fails or panics, this stays set, and every later write
     /// is refused.
     failed: bool,
@@ -103,7 +109,7 @@ impl Wal {
         identity: &Identity,
         state: &LogState,
     ) -> Result<(), StorageError> {
-        segment::create(fs, runtime, dir, identity, (1, 1), state).map(|_| ())
+        segment::create(fs, runtime, dir, identity, (1, 1), state, None).map(|_| ())
     }
 
     pub(super) fn open(
@@ -134,6 +140,8 @@ impl Wal {
             allocated,
             next_sequence: mark.sequence + 1,
             mark: MarkFile::open(fs.as_ref(), &dir, owner.identity.incarnation, mark)?,
+            works_beside: false,
+            spare: None,
             failed: false,
             is_torn: false,
             buffer: Vec::new(),
@@ -143,9 +151,12 @@ impl Wal {
         Ok(Wal { reader, runtime, options, writer: Mutex::new(writer) })
     }
 
-    /// Starts the task that syncs the mark. Without it, the operating system chooses the time.
-    pub(super) fn start_mark_syncs(&self) {
-        lock(&self.writer).mark.start_syncs(&self.runtime);
+    /// Starts the task that syncs the mark, and allows spare files. Without the task, the operating
+    /// system chooses the time of the sync.
+    pub(super) fn start_work_beside(&self) {
+        let mut writer = lock(&self.writer);
+        writer.mark.start_syncs(&self.runtime);
+        writer.works_beside = true;
     }
 
     pub(super) fn state(&self) -> Result<LogState, StorageError> {
@@ -205,9 +216,26 @@ impl Wal {
         if write.reset.is_some() || write.compact.is_some() {
             self.remove_dead_segments(writer)?;
         }
+        self.begin_spare_if_due(writer, bytes);
         then(writer.state.terms.last())?;
         writer.failed = false;
         Ok(Attempt::Durable)
+    }
+
+    fn begin_spare_if_due(&self, writer: &mut Writer, record_bytes: u64) {
+        let WalOptions { segment_bytes, preallocate_bytes } = self.options;
+        if writer.works_beside
+            && writer.spare.is_none()
+            && writer.end >= segment_bytes / 2
+            && record_bytes <= preallocate_bytes / PREALLOCATE_RECORDS_MIN
+        {
+            writer.spare = Some(Spare::begin(
+                &*self.reader.fs,
+                &*self.runtime,
+                &self.reader.dir,
+                segment_bytes,
+            ));
+        }
     }
 
     fn roll_if_due(&self, writer: &mut Writer) -> Result<(), StorageError> {
@@ -222,14 +250,15 @@ impl Wal {
             &self.reader.owner.identity,
             (number, writer.next_sequence),
             &writer.state,
+            Spare::take(&mut writer.spare),
         )?;
+        writer.allocated = file.len_bytes().map_err(StorageError::io("read", &path))?;
         writer.next_sequence += 1;
         writer.file = file;
         writer.path = path;
         writer.segment = number;
         writer.salt = salt;
         writer.end = end;
-        writer.allocated = end;
         Ok(())
     }
 

@@ -4,12 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_rsm::raft_core::{Configuration, NodeId};
+use raft_rsm::raft_core::{Configuration, Entry, NodeId};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::{RedbStorage, Storage, StorageError};
 use raft_rsm::testing::storage::StorageUnderTest;
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, block_on, with_causes};
+use redb::TableDefinition;
 
 use crate::cluster::{Command, Counter};
 use crate::storage_stand::InlineRuntime;
@@ -101,4 +102,39 @@ fn missing_used_or_foreign_database_is_refused() {
     assert!(create(&path, Configuration::default()).is_err());
     assert!(with_causes(&open(&path, 2).unwrap_err()).contains("belongs to node 1"));
     assert_eq!(open(&path, 1).unwrap().identity(), identity);
+}
+
+#[test]
+fn rows_of_format_1_are_read() {
+    let Database { _dir, path, .. } = database();
+    let sealed = |parts: &[&[u8]]| {
+        [parts.concat(), crc32fast::hash(&parts.concat()).to_le_bytes().into()].concat()
+    };
+    let (identity, hard_state, start, runs) = ([7, 1, 5], [2, 0, 4], [1, 3, 0, 0, 0], [1, 2, 4]);
+    let head = sealed(&[&identity, &hard_state, &start, &runs, &[0, 29, 1], &start, &[6, 5]]);
+    let entry = sealed(&[[2_u64, 4, 0x101].map(u64::to_le_bytes).as_flattened(), b"x"]);
+    let raw = redb::Database::create(&path).unwrap();
+    let rows = raw.begin_write().unwrap();
+    rows.open_table(TableDefinition::<u32, &[u8]>::new("head")).unwrap().insert(1, &*head).unwrap();
+    rows.open_table(TableDefinition::<u64, &[u8]>::new("entries"))
+        .unwrap()
+        .insert(4, &*entry)
+        .unwrap();
+    rows.open_table(TableDefinition::<(u64, u64), &[u8]>::new("chunks"))
+        .unwrap()
+        .insert((6, 0), &*sealed(&[b"image"]))
+        .unwrap();
+    rows.commit().unwrap();
+    drop(raw);
+
+    let storage = open(&path, 1).unwrap();
+    let last = block_on(storage.load()).unwrap().terms.last();
+    assert_eq!(
+        block_on(storage.read(last.index, last.index, 1)).unwrap(),
+        Some(vec![Entry::command(last, "x")])
+    );
+    assert_eq!(
+        std::io::read_to_string(storage.open_snapshot().unwrap().unwrap()).unwrap(),
+        "image"
+    );
 }

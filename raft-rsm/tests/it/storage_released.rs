@@ -1,5 +1,6 @@
 //! Nodes of different releases use the same files. [`write_all_formats`], compiled with the library
-//! of release 0.1.0, wrote the folder `storage_released/0.1.0`.
+//! of release 0.1.0, wrote the folder `storage_released/0.1.0`. The folder `additions` has the
+//! files of later formats for the same data.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -109,6 +110,10 @@ fn storage_reads_and_writes_the_files_of_release_0_1_0() {
     let (written, copied) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let storage = write_all_formats(written.path());
     // The release ignores this file.
+    assert_eq!(
+        files(written.path())["synced"],
+        include_bytes!("storage_released/additions/synced")
+    );
     fs::remove_file(written.path().join("synced")).unwrap();
     assert!(files(written.path()) == files(&released), "the formats differ");
 
@@ -120,4 +125,16 @@ fn storage_reads_and_writes_the_files_of_release_0_1_0() {
     let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
     let opened = block_on(FileStorage::open(options(copied.path()), fs, runtime)).unwrap();
     assert_eq!(contents(&opened), contents(&storage));
+}
+
+#[test]
+fn storage_continues_the_repair_in_identity_format_3() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(write_all_formats(dir.path()));
+    fs::write(dir.path().join("identity"), include_bytes!("storage_released/additions/identity"))
+        .unwrap();
+    let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
+    let opened = block_on(FileStorage::open(options(dir.path()), fs, runtime)).unwrap();
+    let (restored, lost) = block_on(opened.load_partial()).unwrap();
+    assert_eq!((restored.hard_state.term, lost), (Term(9), Some(id(5, 20))));
 }

@@ -1,5 +1,6 @@
 mod contents;
 mod faults;
+mod full;
 mod names;
 mod storage;
 

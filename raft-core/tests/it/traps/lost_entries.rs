@@ -130,3 +130,30 @@ fn late_rejection_does_not_exclude_a_follower() {
     cluster.run(1_000);
     assert_eq!(cluster.at(1).node.last(), last);
 }
+
+#[test]
+fn old_copy_with_longer_log_of_earlier_term_is_noticed() {
+    let mut node = Replica::with_log(&[1; 9], 1, 1);
+    node.receive_in(2, 2, heartbeat(3, 1));
+    node.receive(2, append(id(2, 3), vec![], 3));
+    node.tick(10_000);
+    node.receive_in(3, 3, Message::RequestVote { last: id(2, 2), transfer: false });
+    node.persist_all();
+    assert_eq!((node.node.lost(), node.sent_to(3)), (Some(id(2, 3)), vec![DENIED]));
+}
+
+#[test]
+fn leader_readmits_all_followers_if_all_forget() {
+    let mut cluster = Cluster::of(3);
+    let copies = [2, 3].map(|id| (id, cluster.at(id).disk.clone()));
+    cluster.elect(1);
+    let command = cluster.at(1).propose("acknowledged");
+    cluster.run(300);
+    for (id, copy) in copies {
+        cluster.kill(id);
+        cluster.at(id).disk = copy;
+        cluster.restart(id);
+    }
+    cluster.run(10_000);
+    assert!((1..=3).all(|id| cluster.at(id).applied_ids().contains(&command)));
+}

@@ -25,7 +25,7 @@ pub(crate) struct Bookmark {
 }
 
 impl Bookmark {
-    /// Decodes the bookmark of a machine, and checks that it belongs to this log.
+    /// Decodes the bookmark of a machine, and checks that the log reaches its entry.
     pub(crate) fn open(
         saved: &[u8],
         own_version: u32,
@@ -111,5 +111,21 @@ impl Applier {
                 with_causes(&error)
             ),
         })
+    }
+}
+
+#[test]
+fn stored_bookmark_opens_unless_a_bit_has_flipped() {
+    let saved = *include_bytes!("../../../tests/it/storage_released/additions/bookmark");
+    let last = EntryId::new(raft_core::Term(2), raft_core::LogIndex(9));
+    let open = |saved: &[u8]| {
+        Bookmark::open(saved, 1, &Restored::first_start(Configuration::default()), Some(last))
+    };
+    let Bookmark { meta, state } = open(&saved).unwrap();
+    assert_eq!((meta.last, state.unwrap().0.time.as_nanos()), (last, 5));
+    for at in 0..saved.len() {
+        let mut damaged = saved;
+        damaged[at] ^= 1;
+        assert!(open(&damaged).is_err());
     }
 }

@@ -142,15 +142,15 @@ fn write_image(
     content: impl FnOnce(&mut dyn Write) -> io::Result<Result<(), StopReason>>,
 ) -> Result<Completion, StopReason> {
     let last = meta.last;
-    let failed = |error: &dyn std::error::Error, is_full: bool| match is_full {
-        true => Ok(Completion::SnapshotLacksRoom),
+    let failed = |error: &dyn std::error::Error, is_full: bool, written_bytes| match is_full {
+        true => Ok(Completion::SnapshotLacksRoom { written_bytes }),
         false => Err(StopReason::Storage {
             problem: format!("cannot write the snapshot up to {last}: {}", with_causes(error)),
         }),
     };
     let inner = match storage.create_snapshot(meta.clone()) {
         Ok(writer) => writer,
-        Err(error) => return failed(&error, error.is_full()),
+        Err(error) => return failed(&error, error.is_full(), 0),
     };
     let mut image =
         BufWriter::with_capacity(IMAGE_BUFFER_BYTES, Counting { inner, bytes: 0, is_full: false });
@@ -158,11 +158,11 @@ fn write_image(
     let (Counting { inner, bytes: image_bytes, is_full }, _) = image.into_parts();
     match written {
         Ok(checked) => checked?,
-        Err(error) => return failed(&error, is_full),
+        Err(error) => return failed(&error, is_full, image_bytes),
     }
     match inner.finish() {
         Ok(()) => Ok(Completion::SnapshotTaken { meta, image_bytes }),
-        Err(error) => failed(&error, error.is_full()),
+        Err(error) => failed(&error, error.is_full(), image_bytes),
     }
 }
 

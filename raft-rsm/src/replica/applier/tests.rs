@@ -180,7 +180,7 @@ fn marks(applier: &Applier) -> Vec<Mark> {
         | Completion::SnapshotTaken { .. }
         | Completion::SnapshotSkipped
         | Completion::SnapshotReceived { .. }
-        | Completion::SnapshotLacksRoom
+        | Completion::SnapshotLacksRoom { .. }
         | Completion::SnapshotSent { .. }
         | Completion::Fetched { .. }
         | Completion::Stop(_) => None,
@@ -253,7 +253,7 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         Completion::SnapshotSkipped => 0,
         other @ (Completion::SnapshotTaken { .. }
         | Completion::SnapshotReceived { .. }
-        | Completion::SnapshotLacksRoom
+        | Completion::SnapshotLacksRoom { .. }
         | Completion::SnapshotSent { .. }
         | Completion::Fetched { .. }
         | Completion::Marked(_)

@@ -68,7 +68,9 @@ impl Driver {
                 self.snapshot_taken(meta, image_bytes);
             }
             Completion::SnapshotSkipped => self.snapshots.skipped(self.now),
-            Completion::SnapshotLacksRoom => self.snapshot_lacks_room(),
+            Completion::SnapshotLacksRoom { written_bytes } => {
+                self.snapshot_lacks_room(written_bytes)
+            }
             Completion::SnapshotReceived { meta, image_bytes } => {
                 self.node.step(Input::SnapshotReceived(meta.clone()));
                 self.snapshots.stored(meta, image_bytes);
@@ -351,7 +353,10 @@ impl Driver {
             return;
         }
         let error = match self.node.read_index() {
-            _ if self.waits_for_room() => QueryError::NotLeader { leader: self.node.leader() },
+            // This node could not apply the entries up to the read index.
+            _ if self.waits_for_room() && self.node.durable() < self.node.commit() => {
+                QueryError::NotLeader { leader: self.node.leader() }
+            }
             Ok(read) => return lock(&self.queries).wait_for_read(read, asked),
             Err(raft_core::ReadError::NoLeader) => QueryError::NotLeader { leader: None },
             // Later versions of the core may have other reasons to refuse a read index.

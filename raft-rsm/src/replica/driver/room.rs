@@ -44,6 +44,9 @@ pub(super) struct Room {
     pub(super) is_full: bool,
     /// The members with full disks, each with the time at which its report expires.
     full_peers: BTreeMap<NodeId, Duration>,
+    /// When each member has last responded to this leader. A silent voter cannot replace a full one.
+    heard_at: BTreeMap<NodeId, Duration>,
+    leads_since: Duration,
     transfer_at: Duration,
 }
 
@@ -79,11 +82,13 @@ impl Driver {
     /// Measures the room if that is due, and acts on a full disk.
     pub(super) fn watch_room(&mut self) {
         let (room, now, node) = (&mut self.room, self.now, self.node.id());
-        let Some(measured_bytes) = room.measured_bytes else { return };
         let leads = self.node.role() == Role::Leader;
         if !leads {
-            room.unwritten_bytes = 0;
+            (room.unwritten_bytes, room.leads_since) = (0, now);
+            room.heard_at.clear();
         }
+        room.full_peers.retain(|_, until| *until > now);
+        let Some(measured_bytes) = room.measured_bytes else { return };
         let is_due = room.measuring.is_none()
             && (now >= room.measure_at || room.written_bytes > measured_bytes / MEASURE_EACH_PART);
         if is_due {
@@ -130,18 +135,26 @@ impl Driver {
         if packet.index != DISK_STATE {
             return false;
         }
-        self.room.full_peers.retain(|id, until| *id != packet.from && *until > self.now);
+        self.room.full_peers.remove(&packet.from);
         if packet.checksum != 0 && self.node.configuration().contains(packet.from) {
             self.room.full_peers.insert(packet.from, self.now.saturating_add(REPORT_LASTS));
         }
         true
     }
 
-    fn has_room(&self, id: NodeId) -> bool {
-        match id == self.node.id() {
-            true => !self.room.is_full,
-            false => self.room.full_peers.get(&id).is_none_or(|until| *until <= self.now),
+    pub(super) fn heard_response(&mut self, from: NodeId) {
+        if self.node.configuration().contains(from) {
+            self.room.heard_at.insert(from, self.now);
         }
+    }
+
+    fn has_room(&self, id: NodeId) -> bool {
+        if id == self.node.id() {
+            return !self.room.is_full;
+        }
+        let heard_at = self.room.heard_at.get(&id).unwrap_or(&self.room.leads_since);
+        !self.room.full_peers.contains_key(&id)
+            && self.now.saturating_sub(*heard_at) < self.options.core.election_timeout
     }
 
     fn quorum_has_room(&self) -> bool {
@@ -172,12 +185,9 @@ impl Driver {
         lacks_room && self.node.transferring().is_none()
     }
 
-    /// Whether this follower cannot apply committed entries, because a write waits for room.
+    /// Whether the write in progress waits for room.
     pub(super) fn waits_for_room(&self) -> bool {
         let overdue = self.now.saturating_sub(self.options.core.election_timeout);
-        self.room.is_full
-            && self.node.role() == Role::Follower
-            && self.node.durable() < self.node.commit()
-            && self.writing.as_ref().is_some_and(|writing| writing.since < overdue)
+        self.room.is_full && self.writing.as_ref().is_some_and(|writing| writing.since < overdue)
     }
 }

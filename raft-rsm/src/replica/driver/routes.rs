@@ -115,6 +115,9 @@ impl Driver {
         if let Some(inquiry) = &mut self.operations.inquiry {
             inquiry.hear(envelope.from, envelope.incarnation);
         }
+        if let Message::HeartbeatResponse { .. } = envelope.message {
+            self.heard_response(envelope.from);
+        }
         let shown = Routes::lead_shown_by(&envelope);
         self.node.step(Input::Receive(envelope));
         if let Some((term, (id, _))) = shown

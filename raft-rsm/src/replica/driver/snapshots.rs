@@ -48,6 +48,10 @@ pub(super) struct Snapshots {
     has_database: bool,
     /// When a stub may replace the newest snapshot.
     kept_until: Duration,
+    /// Before this time, not even a long log lets a stub replace the snapshot that a caller wanted.
+    promised_until: Duration,
+    /// The size at which the last snapshot has filled the disk, in bytes. 0 if it has fitted.
+    unfit_bytes: u64,
     /// The last entry of the snapshot from which the state machine must be restored, and since when
     /// this has been so. `None` if there is no such snapshot.
     restoring: Option<(EntryId, Duration)>,
@@ -83,6 +87,8 @@ impl Snapshots {
             paused_until: Duration::ZERO,
             has_database,
             kept_until: Duration::ZERO,
+            promised_until: Duration::ZERO,
+            unfit_bytes: 0,
             restoring: None,
             callers: [Vec::new(), Vec::new()],
             outgoing: BTreeMap::new(),

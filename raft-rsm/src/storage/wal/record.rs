@@ -30,7 +30,7 @@ use raft_core::{
 use serde::Serialize;
 
 use super::super::log_state::{LogState, StoredState};
-use crate::codec::entry_codec::{encode_entry, peek_configuration, peek_entry};
+use crate::codec::entry_codec::{ENTRY_HEADER_BYTES, encode_entry, peek_configuration, peek_entry};
 
 pub(super) const HEADER_BYTES: usize = 32;
 pub(super) const ENTRY_CHECKSUM_BYTES: usize = 4;
@@ -71,7 +71,9 @@ impl Header {
             entries: rest.get_u32_le(),
             payload_checksum: rest.get_u32_le(),
         };
-        (header.meta_len <= header.payload_len).then_some(header)
+        // No log has this many records, and further ones could not be numbered.
+        let is_possible = header.sequence < u64::MAX / 2;
+        (is_possible && header.meta_len <= header.payload_len).then_some(header)
     }
 
     fn encode(&self, salt: u64) -> [u8; HEADER_BYTES] {
@@ -218,16 +220,21 @@ pub(super) fn decode_record(header: &Header, bytes: &[u8]) -> Result<Record, (u6
     let meta = bytes
         .get(HEADER_BYTES..entries_offset)
         .ok_or_else(|| at(HEADER_BYTES, "the record ends within its meta"))?;
-    let mut payload = crc32fast::Hasher::new();
+    // Each new hasher asks for the features of the processor, and a clone does not.
+    let new_hasher = crc32fast::Hasher::new();
+    let mut payload = new_hasher.clone();
     payload.update(meta);
-    let mut entries = Vec::new();
+    let count = (header.entries as usize).min(bytes.len() / ENTRY_HEADER_BYTES);
+    let (mut entries, mut offsets) = (Vec::with_capacity(count), Vec::with_capacity(count));
+    // One long piece has its checksum sooner than many short ones.
+    let mut checksums = Vec::with_capacity(count * ENTRY_CHECKSUM_BYTES);
     let mut configurations = Vec::new();
-    let mut offsets = Vec::new();
     let mut offset = entries_offset;
     while offset < bytes.len() {
         let rest = &bytes[offset..];
-        let (id, len) = check_entry(rest).map_err(|problem| (offset as u64, problem))?;
-        payload.update(&rest[..ENTRY_CHECKSUM_BYTES]);
+        let (id, len) = check_entry_with(new_hasher.clone(), rest)
+            .map_err(|problem| (offset as u64, problem))?;
+        checksums.extend_from_slice(&rest[..ENTRY_CHECKSUM_BYTES]);
         let configuration = peek_configuration(&rest[ENTRY_CHECKSUM_BYTES..len])
             .map_err(|error| at(offset, &error.to_string()))?;
         configurations.extend(configuration.map(|configuration| (id.index, configuration)));
@@ -235,6 +242,7 @@ pub(super) fn decode_record(header: &Header, bytes: &[u8]) -> Result<Record, (u6
         offsets.push(u32::try_from(offset).map_err(|_| at(offset, "the record is too long"))?);
         offset += len;
     }
+    payload.update(&checksums);
     if entries.len() as u64 != u64::from(header.entries)
         || payload.finalize() != header.payload_checksum
     {
@@ -250,11 +258,20 @@ pub(super) fn decode_record(header: &Header, bytes: &[u8]) -> Result<Record, (u6
 /// # Errors
 /// A description of the damage.
 pub(super) fn check_entry(bytes: &[u8]) -> Result<(EntryId, usize), String> {
+    check_entry_with(crc32fast::Hasher::new(), bytes)
+}
+
+#[inline]
+fn check_entry_with(
+    mut hasher: crc32fast::Hasher,
+    bytes: &[u8],
+) -> Result<(EntryId, usize), String> {
     let Some((checksum, entry)) = bytes.split_first_chunk::<ENTRY_CHECKSUM_BYTES>() else {
         return Err("the record ends within an entry".to_owned());
     };
     let (id, len) = peek_entry(entry).map_err(|error| error.to_string())?;
-    if crc32fast::hash(&entry[..len]) != u32::from_le_bytes(*checksum) {
+    hasher.update(&entry[..len]);
+    if hasher.finalize() != u32::from_le_bytes(*checksum) {
         return Err(format!("the checksum of entry {id} is wrong"));
     }
     Ok((id, ENTRY_CHECKSUM_BYTES + len))

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use raft_core::LogIndex;
+use raft_core::{EntryId, LogIndex};
 
 use super::super::data_dir::Owner;
 use super::super::fs::{File, FileSystem};
@@ -297,8 +297,9 @@ impl Replay {
             }
             state.truncate(*first)?;
         }
-        for id in entries {
-            state.append(id)?;
+        for run in entries.chunk_by(|one, next| *next == EntryId::new(one.term, one.index.next())) {
+            state.append(run[0])?;
+            state.terms.extend(run[0].term, run.len() as u64 - 1);
         }
         for (index, configuration) in configurations {
             state.configure(index, configuration);

@@ -93,7 +93,23 @@ pub(super) fn remove(fs: &dyn FileSystem, dir: &Path, number: u64) -> Result<(),
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
 }
 
-/// Creates a segment that begins with `state`. The segment and its name are durable when this
+pub(super) fn temporary_path(dir: &Path, number: u64) -> PathBuf {
+    path(dir, number).with_extension(&TEMPORARY_SUFFIX[1..])
+}
+
+/// Creates a file, or empties the one that a failed attempt has left.
+pub(super) fn create_empty(fs: &dyn FileSystem, path: &Path) -> std::io::Result<Arc<dyn File>> {
+    match fs.create(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+            fs.open(path).and_then(|file| file.set_len(0).map(|()| file))
+        }
+        created => created,
+    }
+}
+
+/// Creates a segment that begins with `state`, in the file `spare` if there is one.
+///
+/// The segment and its name are durable when this
 /// function returns. A crash leaves a complete segment or none.
 ///
 /// # Errors
@@ -105,9 +121,9 @@ pub(super) fn create(
     identity: &Identity,
     (number, first_sequence): (u64, u64),
     state: &LogState,
+    spare: Option<(Arc<dyn File>, PathBuf)>,
 ) -> Result<NewSegment, StorageError> {
     let path = path(dir, number);
-    let temporary = path.with_extension(&TEMPORARY_SUFFIX[1..]);
     let salt = runtime.random();
     let mut bytes = Vec::new();
     encode_state(state, first_sequence, salt, &mut bytes).map_err(|TooLong| {
@@ -115,14 +131,16 @@ pub(super) fn create(
     })?;
     let header = encode_header(identity, &SegmentHeader { number, first_sequence, salt });
     bytes.splice(..0, header);
-    let file = match fs.create(&temporary) {
-        // An earlier attempt has found the disk full.
-        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
-            fs.open(&temporary).and_then(|file| file.set_len(0).map(|()| file))
+    let (file, temporary) = match spare {
+        Some(spare) => spare,
+        None => {
+            let temporary = temporary_path(dir, number);
+            (
+                create_empty(fs, &temporary).map_err(StorageError::io("create", &temporary))?,
+                temporary,
+            )
         }
-        created => created,
     };
-    let file = file.map_err(StorageError::io("create", &temporary))?;
     file.write_at(&bytes, 0).map_err(StorageError::io("write", &temporary))?;
     file.sync().map_err(StorageError::io("sync", &temporary))?;
     fs.rename(&temporary, &path).map_err(StorageError::io("rename", &temporary))?;

@@ -63,7 +63,8 @@ impl<'a> Window<'a> {
     pub(super) fn is_zero_from(&mut self, mut offset: u64) -> Result<bool, StorageError> {
         while offset < self.file_bytes {
             let bytes = (self.file_bytes - offset).min(WINDOW_BYTES as u64);
-            if self.read(offset, bytes)?.iter().any(|byte| *byte != 0) {
+            // Unlike `any`, this loop compiles to vector instructions.
+            if self.read(offset, bytes)?.iter().fold(0, |all, byte| all | byte) != 0 {
                 return Ok(false);
             }
             offset += bytes;

@@ -43,9 +43,10 @@ impl Driver {
             // has shrunk, so its attempt is made.
             Some(Work::Snapshot { .. })
                 if self.snapshots.callers[0].is_empty()
-                    && self.room.left_bytes() < self.snapshots.image_bytes =>
+                    && self.room.left_bytes()
+                        < self.snapshots.image_bytes.max(self.snapshots.unfit_bytes) =>
             {
-                self.snapshot_lacks_room();
+                self.snapshot_lacks_room(self.snapshots.unfit_bytes);
             }
             Some(work) => self.work.push(work),
             None => {}
@@ -53,11 +54,12 @@ impl Driver {
     }
 
     /// Records that the snapshot in progress does not fit on the disk.
-    pub(crate) fn snapshot_lacks_room(&mut self) {
+    pub(crate) fn snapshot_lacks_room(&mut self, unfit_bytes: u64) {
         tracing::warn!(node = %self.node.id(), "the disk has no room for a snapshot, so the log grows; free some space");
         let snapshots = &mut self.snapshots;
         let took = self.now.saturating_sub(snapshots.building_since);
         snapshots.paused_until = self.now.saturating_add(FULL_PAUSE).saturating_add(took);
+        snapshots.unfit_bytes = unfit_bytes;
         snapshots.compaction.skipped();
         for (caller, _) in snapshots.callers[0].drain(..) {
             caller.answer(Err(SnapshotError::DiskFull));
@@ -73,6 +75,10 @@ impl Driver {
         } else {
             tracing::info!(%node, %last, image_bytes, ?took, "took a snapshot");
             self.snapshots.kept_until = self.now.saturating_add(KEPT).saturating_add(took);
+            self.snapshots.unfit_bytes = 0;
+            if !self.snapshots.callers[0].is_empty() {
+                self.snapshots.promised_until = self.snapshots.kept_until;
+            }
         }
         self.node.step(Input::SnapshotTaken(meta.clone()));
         self.snapshots.taken(meta, image_bytes);
@@ -105,7 +111,7 @@ impl Snapshots {
                 .then_some(Work::Snapshot { after: log.snapshot })?
         } else if is_wanted || (self.lacks_state() && !self.waiting.is_empty()) {
             Work::Snapshot { after: LogIndex::ZERO }
-        } else if self.compaction.is_due(log) || is_replaceable {
+        } else if now >= self.promised_until && (self.compaction.is_due(log) || is_replaceable) {
             self.kept_until = now.saturating_add(REPLACE_AGAIN);
             Work::Save
         } else {

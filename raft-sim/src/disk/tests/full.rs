@@ -1,0 +1,101 @@
+//! The `FileStorage` of a node, with its reserve and its spare files, crashes at each change of a disk.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::executor::block_on;
+use futures::future::BoxFuture;
+use raft_rsm::raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, Term, Write, WriteId};
+use raft_rsm::storage::{FileStorage, FileStorageOptions, Storage};
+use raft_rsm::{ClusterId, Runtime};
+
+use super::super::Disk;
+use crate::event::Crash;
+use crate::random::Random;
+
+const WRITES: usize = 40;
+
+/// Gives the disk a few more bytes whenever the storage waits.
+struct Stingy(Disk);
+
+impl Runtime for Stingy {
+    fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
+
+    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+
+    fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+        self.0.set_capacity_bytes(Some(self.0.used_bytes() + 37));
+        Box::pin(async {})
+    }
+
+    fn now(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn random(&self) -> u64 {
+        7
+    }
+}
+
+/// Returns the disk if all writes were complete before the crash.
+fn crash_after(changes: u32, segment_bytes: u64, is_full: bool) -> Option<Disk> {
+    let disk = Disk::new(Random::new(changes.into()));
+    let runtime = Arc::new(Stingy(disk.clone()));
+    let options = FileStorageOptions {
+        segment_bytes,
+        ..FileStorageOptions::new("/data", ClusterId(7), NodeId(1))
+    };
+    let storage = block_on(FileStorage::create(
+        options.clone(),
+        Configuration::default(),
+        disk.mount(),
+        runtime.clone(),
+    ))
+    .unwrap();
+    block_on(storage.load_partial()).unwrap();
+    assert!(block_on(storage.room_bytes()) > Some(0));
+    disk.set_full(is_full);
+    disk.cut_within_work(changes, Crash::PowerLost);
+
+    let entry =
+        |index| Entry::command(EntryId::new(Term(1), LogIndex(index)), format!("command {index}"));
+    let entries: Vec<Entry> = (1..).take(WRITES).map(entry).collect();
+    let append = |entry: &&Entry| {
+        let entries = vec![(*entry).clone()].into();
+        block_on(storage.write(Write {
+            id: WriteId(0),
+            reset: None,
+            compact: None,
+            entries,
+            hard_state: None,
+        }))
+        .is_ok()
+    };
+    let acknowledged = entries.iter().take_while(append).count();
+    assert!(acknowledged == WRITES || disk.was_cut().is_some(), "a write has failed");
+    disk.end_life(Crash::PowerLost);
+
+    let storage = block_on(FileStorage::open(options, disk.mount(), runtime)).unwrap();
+    let found = block_on(storage.read(LogIndex(1), LogIndex(WRITES as u64), usize::MAX))
+        .unwrap()
+        .unwrap_or_default();
+    assert!(entries.starts_with(&found) && found.len() >= acknowledged, "after {changes} changes");
+    (acknowledged == WRITES).then_some(disk)
+}
+
+#[test]
+fn writes_that_wait_for_room_survive_each_crash() {
+    for segment_bytes in [1, 600] {
+        let disk = (0..).find_map(|changes| crash_after(changes, segment_bytes, true)).unwrap();
+        assert!(disk.counters().full > WRITES as u64);
+    }
+}
+
+#[test]
+fn writes_into_spare_files_survive_each_crash() {
+    let disk = (0..).find_map(|changes| crash_after(changes, 600, false)).unwrap();
+    assert!(disk.read_file(Path::new("/data/log/00000000000000000005.log")).is_some());
+}
