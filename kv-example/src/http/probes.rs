@@ -44,6 +44,12 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
     if status.lost.is_some() {
         return Err(HttpError::unavailable("repairing", "the node is replacing lost entries"));
     }
+    if status.disk_full && status.durable < status.commit {
+        return Err(HttpError::unavailable(
+            "disk-full",
+            "the node has no room for committed entries",
+        ));
+    }
     let Some(leader) = status.leader else {
         return Err(HttpError::unavailable("no-leader", "no leader is known"));
     };

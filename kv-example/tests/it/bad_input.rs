@@ -140,6 +140,16 @@ fn directory_of_another_node_is_refused() {
 }
 
 #[test]
+fn directory_of_another_cluster_is_refused() {
+    let (other, mut cluster) = (stopped(), Cluster::start(3, &[]));
+    cluster.kill(1);
+    let before = files(&other.data(1));
+    node("1", &cluster.members, &other.data(1), false)
+        .fails(2, &["belongs to cluster", "check the path"]);
+    assert!(files(&other.data(1)) == before);
+}
+
+#[test]
 fn directory_in_use_is_refused() {
     let mut cluster = Cluster::start(1, &[]);
     let data = cluster.data(1);

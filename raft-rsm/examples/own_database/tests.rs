@@ -5,6 +5,7 @@
 use std::fs;
 use std::net::TcpListener;
 use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use raft_rsm::storage::Inspection;
@@ -17,15 +18,19 @@ struct Nodes {
     dir: tempfile::TempDir,
     cluster: Cluster,
     client: Client<Blobs>,
+    /// One cluster runs at a time. Otherwise another test could take the port of a stopped node.
+    _turn: MutexGuard<'static, ()>,
 }
 
 impl Nodes {
     fn new(count: u64) -> Nodes {
+        static TURN: Mutex<()> = Mutex::new(());
+        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let ports: Vec<_> = (0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         let members =
             (1..).zip(&ports).map(|(id, port)| format!("{id}={}", port.local_addr().unwrap()));
         let cluster = members.collect::<Vec<_>>().join(",").parse().unwrap();
-        Nodes { dir: tempfile::tempdir().unwrap(), client: connect(&cluster), cluster }
+        Nodes { dir: tempfile::tempdir().unwrap(), client: connect(&cluster), cluster, _turn }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -175,9 +180,12 @@ fn database_and_log_are_useless_without_each_other() {
     wait_for_stub(&raft);
     block_on(raft.shutdown());
 
-    let other = Nodes::new(1);
-    fs::rename(nodes.path("1.redb"), other.path("1.redb")).unwrap();
-    assert!(other.start(1, Begin::Anew).unwrap_err().to_string().contains("the log does not have"));
+    let rename = |from, to| fs::rename(nodes.path(from), nodes.path(to)).unwrap();
+    rename("1", "log");
+    assert!(nodes.start(1, Begin::Anew).unwrap_err().to_string().contains("the log does not have"));
+    for (from, to) in [("1", "empty log"), ("log", "1"), ("1.redb", "database")] {
+        rename(from, to);
+    }
     let reason = block_on(nodes.start(1, Begin::Again).unwrap().stopped());
     assert!(reason.to_string().contains("missing or older"), "{reason}");
 }

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use super::ClientError;
 use crate::StateMachine;
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
-use crate::error::{DISK_FULL, ProposeError};
+use crate::error::{DISK_FULL, ProposeError, SnapshotError};
 use crate::status::Status;
 use crate::transport::{CallError, Connector};
 use crate::versions::FIRST;
@@ -141,6 +141,9 @@ fn failed(node: NodeId, failure: Failure) -> Try {
             Try::Maybe { reason: format!("node {node} could not answer in time"), is_answer: true }
         }
         Failure::NotAdmitted { problem } if problem == DISK_FULL => Try::NoRoom(problem),
+        Failure::NotAdmitted { problem } if problem == SnapshotError::DiskFull.to_string() => {
+            Try::Fatal(ClientError::Snapshot(SnapshotError::DiskFull))
+        }
         Failure::NotAdmitted { problem } => {
             Try::Fatal(ClientError::NotAdmitted { reason: problem })
         }

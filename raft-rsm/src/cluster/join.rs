@@ -1,4 +1,4 @@
-//! The requests of a node to the other nodes before its first start.
+//! The requests of a node to the other nodes before it starts.
 //!
 //! A node that joins a running cluster asks for the id of the cluster. So the operator does not
 //! have to copy the id, and cannot copy a wrong one. A node of a new cluster asks whether another
@@ -76,6 +76,19 @@ pub async fn cluster_to_join(
         Some(other) => Err(JoinError::Disagreement { one, other }),
         None => Ok(one.1),
     }
+}
+
+/// Returns the cluster to which a majority of the nodes in `cluster` belong, without the node `own`.
+pub(crate) async fn cluster_of_majority(
+    connector: &dyn Connector,
+    cluster: &Cluster,
+    own: NodeId,
+    patience: Duration,
+) -> Option<ClusterId> {
+    let others = cluster.addresses().filter(|(id, _)| *id != own);
+    let answers = join_all(others.map(|(_, address)| connector.identify(address, patience))).await;
+    let ids = || answers.iter().flatten().map(|identity| identity.cluster);
+    ids().find(|id| ids().filter(|other| other == id).count() * 2 > answers.len() + 1)
 }
 
 /// Asks the nodes of `cluster` whether they know an incarnation of the node `own`. If one does,

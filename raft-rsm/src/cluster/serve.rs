@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raft_core::{Configuration, NodeId};
 
-use crate::cluster::join::known_already;
+use crate::cluster::join::{cluster_of_majority, known_already};
 use crate::cluster::repair;
 use crate::runtime::ThreadRuntime;
 #[cfg(feature = "tokio")]
@@ -69,7 +69,8 @@ impl Begin {
     /// nodes of `connector`, for up to ten seconds, whether a voter has its entries. If so, it
     /// removes the damaged data, and gets the entries from the leader once it runs
     /// ([`crate::Status::lost`]). This usually causes an election. Without such a voter, the start
-    /// fails with [`StorageError::Damaged`], and the directory is unchanged.
+    /// fails with [`StorageError::Damaged`], and the directory is unchanged. The start also fails if
+    /// a majority of the nodes in `cluster` answers for another cluster than that of the directory.
     ///
     /// # Errors
     /// For [`Begin::Anew`] and [`Begin::Join`], an unfinished data directory may remain. A second
@@ -78,13 +79,21 @@ impl Begin {
     pub async fn storage(
         self,
         cluster: &Cluster,
-        options: FileStorageOptions,
+        mut options: FileStorageOptions,
         connector: &dyn Connector,
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, ServeError> {
         if self != Begin::Again {
             FileStorage::check_new(&options, &fs, &*runtime).await?;
+        } else if options.cluster.is_none()
+            && FileStorage::cluster_of(&options, &fs, &*runtime)
+                .await
+                .is_some_and(|id| id != cluster.default_id())
+        {
+            // Either the members have changed since the first start, or this is the wrong directory.
+            options.cluster =
+                cluster_of_majority(connector, cluster, options.node, RAN_BEFORE_WAIT).await;
         }
         let (members, id) = match (self, options.cluster) {
             (Begin::Again, _) => return Ok(repair::open(options, connector, fs, runtime).await?),

@@ -202,6 +202,18 @@ impl FileStorage {
         blocking(runtime, "check new storage", work).await.map_err(|_| StorageError::Stopped)?
     }
 
+    /// Returns the cluster to which the directory belongs, if its identity can be read.
+    pub(crate) async fn cluster_of(
+        options: &FileStorageOptions,
+        fs: &Arc<dyn FileSystem>,
+        runtime: &dyn Runtime,
+    ) -> Option<ClusterId> {
+        let (path, fs) = (options.dir.join(data_dir::IDENTITY), Arc::clone(fs));
+        let owner =
+            blocking(runtime, "read identity", move || data_dir::read_identity(&*fs, &path)).await;
+        Some(owner.ok()?.ok()?.identity.cluster)
+    }
+
     /// Opens the data directory of a node that ran before. Reads the log, removes a torn record at
     /// its end, and removes the unfinished files that a crash left.
     ///
@@ -256,8 +268,12 @@ impl FileStorage {
         let wal = open_log(&dir, replay, options, fs, runtime)?;
         let (lost, dir) = (Mutex::new(dir.owner.lost), Arc::new(dir));
         let snapshots = Arc::new(Snapshots::open(Arc::clone(fs), Arc::clone(&dir))?);
-        let reserve =
-            Arc::new(Reserve::new(Arc::clone(fs), dir.path.clone(), options.segment_bytes));
+        let reserve = Arc::new(Reserve::new(
+            Arc::clone(fs),
+            dir.path.clone(),
+            Arc::clone(&wal.spare),
+            options.segment_bytes,
+        ));
         let inner = Arc::new(Inner { wal, snapshots, fs: Arc::clone(fs), lost, dir });
         Ok(FileStorage { inner, reserve, runtime: Arc::clone(runtime) })
     }

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use super::fs::{File, FileSystem, is_full};
+use super::wal::Spare;
 use crate::replica::watch::lock;
 
 const NAME: &str = "reserve";
@@ -15,6 +16,8 @@ const NAME: &str = "reserve";
 pub(super) struct Reserve {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
+    /// The prepared file of the log, which is given up before the reserve.
+    spare: Arc<Spare>,
     /// The size of the whole reserve, in bytes.
     bytes: u64,
     state: Mutex<State>,
@@ -30,9 +33,14 @@ struct State {
 }
 
 impl Reserve {
-    pub(super) fn new(fs: Arc<dyn FileSystem>, dir: PathBuf, segment_bytes: u64) -> Reserve {
+    pub(super) fn new(
+        fs: Arc<dyn FileSystem>,
+        dir: PathBuf,
+        spare: Arc<Spare>,
+        segment_bytes: u64,
+    ) -> Reserve {
         let bytes = (segment_bytes / 16).clamp(1024, 4 * 1024 * 1024);
-        Reserve { fs, dir, bytes, state: Mutex::default() }
+        Reserve { fs, dir, spare, bytes, state: Mutex::default() }
     }
 
     pub(super) fn is_watched(&self) -> bool {
@@ -46,6 +54,9 @@ impl Reserve {
         // The margin is for the zeroes that the log writes ahead, and for the file system's own data.
         let room =
             || self.fs.available_bytes(&self.dir).unwrap_or(u64::MAX).saturating_sub(self.bytes);
+        if room() < 16 * self.bytes {
+            self.spare.discard();
+        }
         // After another error, the node works without a reserve: the log may still be writable.
         if state.is_needed || self.fill(&mut state, room).is_err_and(|error| is_full(&error)) {
             return 0;
@@ -72,6 +83,9 @@ impl Reserve {
     /// Frees a part of the reserve for a write that has found the disk full. Returns `false` if
     /// nothing is left. The part is small, because other programs can take the space too.
     pub(super) fn release(&self) -> bool {
+        if self.spare.discard() {
+            return true;
+        }
         let mut state = lock(&self.state);
         state.is_needed = true;
         let Some(file) = &state.file else { return false };

@@ -33,7 +33,7 @@ use self::record::{TooLong, encode_write};
 pub(super) use self::recovery::Replay;
 use self::segment::NewSegment;
 pub(super) use self::segment::read_up_to;
-use self::spare::Spare;
+pub(super) use self::spare::Spare;
 use super::StorageError;
 use super::data_dir::Owner;
 use super::fs::{File, FileSystem, is_full};
@@ -67,6 +67,7 @@ pub(super) enum Attempt {
 
 pub(super) struct Wal {
     pub(super) reader: LogReader,
+    pub(super) spare: Arc<Spare>,
     runtime: Arc<dyn Runtime>,
     options: WalOptions,
     /// The data that writes need. It is locked during a whole write, including the sync.
@@ -88,7 +89,6 @@ struct Writer {
     mark: MarkFile,
     /// Whether the log may work on other threads between two writes.
     works_beside: bool,
-    spare: Option<Spare>,
     /// Set while a write runs. If the write fails or panics, this stays set, and every later write
     /// is refused.
     failed: bool,
@@ -141,14 +141,13 @@ impl Wal {
             next_sequence: mark.sequence + 1,
             mark: MarkFile::open(fs.as_ref(), &dir, owner.identity.incarnation, mark)?,
             works_beside: false,
-            spare: None,
             failed: false,
             is_torn: false,
             buffer: Vec::new(),
             offsets: Vec::new(),
             zeroes: vec![0; usize::try_from(options.preallocate_bytes).unwrap_or(0)],
         };
-        Ok(Wal { reader, runtime, options, writer: Mutex::new(writer) })
+        Ok(Wal { reader, spare: Arc::default(), runtime, options, writer: Mutex::new(writer) })
     }
 
     /// Starts the task that syncs the mark, and allows spare files. Without the task, the operating
@@ -222,19 +221,13 @@ impl Wal {
         Ok(Attempt::Durable)
     }
 
-    fn begin_spare_if_due(&self, writer: &mut Writer, record_bytes: u64) {
+    fn begin_spare_if_due(&self, writer: &Writer, record_bytes: u64) {
         let WalOptions { segment_bytes, preallocate_bytes } = self.options;
         if writer.works_beside
-            && writer.spare.is_none()
             && writer.end >= segment_bytes / 2
             && record_bytes <= preallocate_bytes / PREALLOCATE_RECORDS_MIN
         {
-            writer.spare = Some(Spare::begin(
-                &*self.reader.fs,
-                &*self.runtime,
-                &self.reader.dir,
-                segment_bytes,
-            ));
+            self.spare.begin(&*self.reader.fs, &*self.runtime, &self.reader.dir, segment_bytes);
         }
     }
 
@@ -250,7 +243,7 @@ impl Wal {
             &self.reader.owner.identity,
             (number, writer.next_sequence),
             &writer.state,
-            Spare::take(&mut writer.spare),
+            self.spare.take(),
         )?;
         writer.allocated = file.len_bytes().map_err(StorageError::io("read", &path))?;
         writer.next_sequence += 1;

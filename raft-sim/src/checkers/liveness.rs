@@ -11,7 +11,7 @@ use crate::event::Event;
 
 /// The longest time that the cluster is allowed to take to elect a leader after all faults have
 /// ended, in virtual time. An operation must be answered if it begins at least this long after all
-/// faults have ended, and after all members have caught up.
+/// faults have ended, unless a node catches up meanwhile.
 pub const LEADER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Checks how long clients wait, and how long the cluster has no leader.
@@ -25,9 +25,9 @@ pub struct Liveness {
     healed_at: Option<Duration>,
     /// The commit index at `healed_at`.
     healed_commit: LogIndex,
-    /// When all members had applied the log up to `healed_commit`. Until then, a member that applies
-    /// its log again after a restart may answer queries too late.
-    caught_up_at: Option<Duration>,
+    /// When a node last applied an entry up to `healed_commit`. A node that applies its log again
+    /// after a restart may answer queries too late. A node that is stuck excuses nothing.
+    catching_up_at: Option<Duration>,
     led_since: bool,
 }
 
@@ -41,7 +41,7 @@ impl Liveness {
             since: BTreeSet::new(),
             healed_at: None,
             healed_commit: LogIndex::ZERO,
-            caught_up_at: None,
+            catching_up_at: None,
             led_since: false,
         }
     }
@@ -51,7 +51,7 @@ impl Liveness {
         self.since.remove(&(since, client));
         let has_recovered =
             self.healed_at.is_some_and(|at| since >= at.saturating_add(LEADER_WITHIN))
-                && self.caught_up_at.is_some_and(|at| since >= at);
+                && self.catching_up_at.is_none_or(|at| since >= at);
         if answered || !has_recovered {
             return Ok(());
         }
@@ -83,11 +83,6 @@ impl Liveness {
     }
 }
 
-/// Whether all members run and have applied the log up to `index`.
-fn have_applied(view: &View, index: LogIndex) -> bool {
-    view.members().iter().all(|(_, node)| node.is_running && node.applied >= index)
-}
-
 /// Whether a running leader has the latest term of all running members. A leader of an earlier term
 /// does not count.
 fn is_led(view: &View) -> bool {
@@ -114,15 +109,19 @@ impl Checker for Liveness {
             }
             Event::Healed => {
                 (self.healed_at, self.healed_commit) = (Some(now), before.commit());
-                (self.caught_up_at, self.led_since) = (None, false);
+                (self.catching_up_at, self.led_since) = (None, false);
+            }
+            Event::Progress { node, applied, .. }
+                if before
+                    .node(*node)
+                    .is_some_and(|node| node.applied < self.healed_commit.min(*applied)) =>
+            {
+                self.catching_up_at = Some(now);
             }
             _ => {}
         }
         if self.healed_at.is_some() {
             self.led_since = self.led_since || is_led(before);
-            if self.caught_up_at.is_none() && have_applied(before, self.healed_commit) {
-                self.caught_up_at = Some(now);
-            }
         }
         self.check_leader(now)
     }
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn liveness_expects_answers_when_all_members_have_caught_up() {
+    fn liveness_expects_answers_unless_a_node_catches_up() {
         let last = super::super::told::entry(1, 1);
         let lags = [
             (0, started(1)),
@@ -246,11 +245,14 @@ mod tests {
             (0, commits(1, 1, last)),
             (1, Event::Healed),
             (6, began()),
-            (7, ended(false)),
         ];
-        assert_eq!(check(&[&lags[..], &[(8, commits(2, 1, last))]].concat()), Ok(()));
-        let caught_up = [(8, commits(2, 1, last)), (9, began()), (10, ended(false))];
-        assert_caught(check(&[&lags[..], &caught_up].concat()), "client 1 was not answered");
+        let (catches_up, fails) = (|at| (at, commits(2, 1, last)), |at| (at, ended(false)));
+        assert_eq!(check(&[&lags[..], &[catches_up(7), fails(8)]].concat()), Ok(()));
+        for rest in
+            [&[fails(7), catches_up(8)][..], &[catches_up(7), fails(8), (9, began()), fails(10)]]
+        {
+            assert_caught(check(&[&lags[..], rest].concat()), "client 1 was not answered");
+        }
     }
 
     fn configured(id: u64, configuration: Configuration) -> Event {

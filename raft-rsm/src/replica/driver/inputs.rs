@@ -355,7 +355,9 @@ impl Driver {
         let error = match self.node.read_index() {
             // This node could not apply the entries up to the read index.
             _ if self.waits_for_room() && self.node.durable() < self.node.commit() => {
-                QueryError::NotLeader { leader: self.node.leader() }
+                QueryError::NotLeader {
+                    leader: self.node.leader().filter(|id| *id != self.node.id()),
+                }
             }
             Ok(read) => return lock(&self.queries).wait_for_read(read, asked),
             Err(raft_core::ReadError::NoLeader) => QueryError::NotLeader { leader: None },

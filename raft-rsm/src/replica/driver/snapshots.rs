@@ -52,6 +52,8 @@ pub(super) struct Snapshots {
     promised_until: Duration,
     /// The size at which the last snapshot has filled the disk, in bytes. 0 if it has fitted.
     unfit_bytes: u64,
+    /// From this time on, the node tries a snapshot that seems too large: the state may have shrunk.
+    try_at: Duration,
     /// The last entry of the snapshot from which the state machine must be restored, and since when
     /// this has been so. `None` if there is no such snapshot.
     restoring: Option<(EntryId, Duration)>,
@@ -89,6 +91,7 @@ impl Snapshots {
             kept_until: Duration::ZERO,
             promised_until: Duration::ZERO,
             unfit_bytes: 0,
+            try_at: Duration::ZERO,
             restoring: None,
             callers: [Vec::new(), Vec::new()],
             outgoing: BTreeMap::new(),

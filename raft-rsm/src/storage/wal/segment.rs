@@ -29,6 +29,7 @@ use super::super::data_dir::Owner;
 use super::super::fs::{File, FileSystem};
 use super::super::log_state::LogState;
 use super::record::{TooLong, encode_state};
+use super::spare::Filled;
 use crate::cluster::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::Runtime;
 
@@ -121,7 +122,7 @@ pub(super) fn create(
     identity: &Identity,
     (number, first_sequence): (u64, u64),
     state: &LogState,
-    spare: Option<(Arc<dyn File>, PathBuf)>,
+    spare: Option<Filled>,
 ) -> Result<NewSegment, StorageError> {
     let path = path(dir, number);
     let salt = runtime.random();

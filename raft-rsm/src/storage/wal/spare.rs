@@ -4,12 +4,12 @@
 //! they take about a quarter of its time.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use futures::channel::oneshot;
 
 use super::super::fs::{File, FileSystem};
-use super::segment;
+use super::{lock, segment};
 use crate::runtime::Runtime;
 
 /// Each piece of this size has its own sync, so that no sync of the log waits long for the disk.
@@ -17,17 +17,22 @@ const PIECE_BYTES: usize = 1024 * 1024;
 /// A disk with room for fewer segments gets no spare file.
 const ROOM_SEGMENTS_MIN: u64 = 8;
 
+/// A file of zeroes, with its path.
+pub(super) type Filled = (Arc<dyn File>, PathBuf);
+
 /// A temporary file, which each start removes. After any error, the log works without it.
-pub(super) struct Spare(oneshot::Receiver<(Arc<dyn File>, PathBuf)>);
+#[derive(Default)]
+pub(in super::super) struct Spare(Mutex<Option<oneshot::Receiver<Filled>>>);
 
 impl Spare {
-    pub(super) fn begin(
-        fs: &dyn FileSystem,
-        runtime: &dyn Runtime,
-        dir: &Path,
-        bytes: u64,
-    ) -> Spare {
-        let (done, spare) = oneshot::channel();
+    /// Begins to fill a file, unless the result of an earlier call was not taken yet.
+    pub(super) fn begin(&self, fs: &dyn FileSystem, runtime: &dyn Runtime, dir: &Path, bytes: u64) {
+        let mut spare = lock(&self.0);
+        if spare.is_some() {
+            return;
+        }
+        let (done, filled) = oneshot::channel();
+        *spare = Some(filled);
         // No segment has the number 0. The other thread uses no names, so it may outlive the lock of
         // the directory.
         let path = segment::temporary_path(dir, 0);
@@ -49,13 +54,23 @@ impl Spare {
             };
             runtime.spawn_blocking("spare segment", Box::new(fill));
         }
-        Spare(spare)
     }
 
-    /// Returns the file if it is ready. Leaves `spare` in place only if it is still being filled.
-    pub(super) fn take(spare: &mut Option<Spare>) -> Option<(Arc<dyn File>, PathBuf)> {
-        let ended = spare.as_mut()?.0.try_recv().transpose()?;
-        *spare = None;
-        ended.ok()
+    /// Returns the file if it is ready.
+    pub(super) fn take(&self) -> Option<Filled> {
+        take(&mut lock(&self.0))
     }
+
+    /// Frees the space of the file if it is ready, and returns whether it was.
+    pub(in super::super) fn discard(&self) -> bool {
+        // The lock keeps `begin` from using the same file meanwhile.
+        let mut spare = lock(&self.0);
+        take(&mut spare).is_some_and(|(file, _)| file.set_len(0).is_ok())
+    }
+}
+
+fn take(spare: &mut Option<oneshot::Receiver<Filled>>) -> Option<Filled> {
+    let ended = spare.as_mut()?.try_recv().transpose()?;
+    *spare = None;
+    ended.ok()
 }

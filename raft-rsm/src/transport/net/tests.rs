@@ -257,7 +257,7 @@ fn new_handshake_replaces_oldest_one_at_limit(shell: &Shell) {
     let node = Node::start(shell, ONE, TcpLimits { handshakes_max: 2, ..limits() });
     let (oldest, waiting) = (Raw::new(&node), [Raw::new(&node), Raw::new(&node)]);
     assert_closed(oldest.stream);
-    assert_eq!(node.counters().refused_busy, 1);
+    wait_until(|| node.counters().refused_busy == 1);
     for mut raw in waiting {
         assert_eq!(raw.shake_hands(CLIENT).verdict, Ok(()));
     }

@@ -15,6 +15,7 @@ use crate::event::Crash;
 use crate::random::Random;
 
 const WRITES: usize = 40;
+const SPARE: &str = "/data/log/00000000000000000000.tmp";
 
 /// Gives the disk a few more bytes whenever the storage waits.
 struct Stingy(Disk);
@@ -63,7 +64,10 @@ fn crash_after(changes: u32, segment_bytes: u64, is_full: bool) -> Option<Disk> 
     let entry =
         |index| Entry::command(EntryId::new(Term(1), LogIndex(index)), format!("command {index}"));
     let entries: Vec<Entry> = (1..).take(WRITES).map(entry).collect();
+    let spare = || disk.read_file(Path::new(SPARE)).map(|file| file.len());
+    let mut spares = Vec::new();
     let append = |entry: &&Entry| {
+        spares.push(spare());
         let entries = vec![(*entry).clone()].into();
         block_on(storage.write(Write {
             id: WriteId(0),
@@ -76,6 +80,18 @@ fn crash_after(changes: u32, segment_bytes: u64, is_full: bool) -> Option<Disk> 
     };
     let acknowledged = entries.iter().take_while(append).count();
     assert!(acknowledged == WRITES || disk.was_cut().is_some(), "a write has failed");
+    let is_complete = disk.was_cut().is_none();
+    if is_complete && !is_full {
+        assert!(
+            spares.windows(2).any(|pair| pair == [Some(600), None]),
+            "a spare file became a segment"
+        );
+        assert_eq!(spare(), Some(600));
+        disk.heal();
+        disk.set_full(true);
+        block_on(storage.room_bytes());
+        assert_eq!(spare(), Some(0), "a full disk gets its space");
+    }
     disk.end_life(Crash::PowerLost);
 
     let storage = block_on(FileStorage::open(options, disk.mount(), runtime)).unwrap();
@@ -83,7 +99,7 @@ fn crash_after(changes: u32, segment_bytes: u64, is_full: bool) -> Option<Disk> 
         .unwrap()
         .unwrap_or_default();
     assert!(entries.starts_with(&found) && found.len() >= acknowledged, "after {changes} changes");
-    (acknowledged == WRITES).then_some(disk)
+    is_complete.then_some(disk)
 }
 
 #[test]
@@ -97,5 +113,5 @@ fn writes_that_wait_for_room_survive_each_crash() {
 #[test]
 fn writes_into_spare_files_survive_each_crash() {
     let disk = (0..).find_map(|changes| crash_after(changes, 600, false)).unwrap();
-    assert!(disk.read_file(Path::new("/data/log/00000000000000000005.log")).is_some());
+    assert_eq!(disk.read_file(Path::new(SPARE)), None, "a start removes the spare file");
 }

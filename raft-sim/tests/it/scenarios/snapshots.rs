@@ -261,7 +261,9 @@ fn snapshot_transfer_of_a_minute_causes_no_election() {
 
 /// The temporary files of unfinished snapshots.
 fn unfinished(stand: &Stand<Ledger>, id: NodeId) -> Vec<PathBuf> {
-    let is_unfinished = |path: &PathBuf| path.extension().is_some_and(|end| end == "tmp");
+    let is_unfinished = |path: &PathBuf| {
+        path.starts_with("/data/snapshots") && path.extension().is_some_and(|end| end == "tmp")
+    };
     stand.cluster.disk(id).files().into_iter().filter(is_unfinished).collect()
 }
 

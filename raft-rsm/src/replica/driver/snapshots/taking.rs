@@ -22,6 +22,8 @@ use crate::replica::work_queue::Work;
 
 /// The pause after a snapshot that did not fit on the disk.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
+/// The shortest time between two attempts of a snapshot that seems too large for the disk.
+const TRY_EACH: Duration = Duration::from_secs(30);
 /// How long a whole snapshot stays after it was written or sent, if the machine has a database. In
 /// this time, a follower gets the entries after the snapshot, or a backup begins.
 const KEPT: Duration = Duration::from_secs(60);
@@ -39,16 +41,19 @@ impl Driver {
             last: self.node.last().index,
         };
         match self.snapshots.begin_if_due(&log, self.now) {
-            // An attempt would take the last room from the log. A caller may know that the state
-            // has shrunk, so its attempt is made.
+            // An attempt would take the last room from the log.
             Some(Work::Snapshot { .. })
                 if self.snapshots.callers[0].is_empty()
+                    && self.now < self.snapshots.try_at
                     && self.room.left_bytes()
                         < self.snapshots.image_bytes.max(self.snapshots.unfit_bytes) =>
             {
                 self.snapshot_lacks_room(self.snapshots.unfit_bytes);
             }
-            Some(work) => self.work.push(work),
+            Some(work) => {
+                self.snapshots.try_at = self.now.saturating_add(TRY_EACH);
+                self.work.push(work);
+            }
             None => {}
         }
     }
@@ -59,6 +64,7 @@ impl Driver {
         let snapshots = &mut self.snapshots;
         let took = self.now.saturating_sub(snapshots.building_since);
         snapshots.paused_until = self.now.saturating_add(FULL_PAUSE).saturating_add(took);
+        snapshots.try_at = snapshots.try_at.saturating_add(took.saturating_mul(10));
         snapshots.unfit_bytes = unfit_bytes;
         snapshots.compaction.skipped();
         for (caller, _) in snapshots.callers[0].drain(..) {
