@@ -183,7 +183,8 @@ pub trait SnapshotView: Send + 'static {
     /// need little memory.
     ///
     /// # Errors
-    /// Writing to `image` failed. If the disk is full, the node tries again later. Otherwise it stops.
+    /// Writing to `image` failed. If the disk is full, the node tries again later. Otherwise it
+    /// stops.
     fn write_to(&self, image: &mut dyn io::Write) -> io::Result<()>;
 }
 

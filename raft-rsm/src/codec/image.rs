@@ -9,7 +9,8 @@
 //!
 //! The table of sessions (`sessions/image.rs`) follows the header.
 //!
-//! A *stub* is an image of the single byte 255. It stands for the state in the machine's own database.
+//! A *stub* is an image of the single byte 255. It stands for the state in the machine's own
+//! database.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;

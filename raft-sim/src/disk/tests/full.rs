@@ -1,4 +1,5 @@
-//! The `FileStorage` of a node, with its reserve and its spare files, crashes at each change of a disk.
+//! The `FileStorage` of a node, with its reserve and its spare files, crashes at each change of a
+//! disk.
 
 use std::path::Path;
 use std::sync::Arc;
