@@ -1,6 +1,6 @@
 //! Tests of a cluster whose state machines have databases of their own.
 
-#![allow(clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 use std::fs;
 use std::net::TcpListener;
@@ -80,6 +80,14 @@ fn wait_for_stub(raft: &Raft<Blobs>) {
     eventually(|| raft.status().snapshot_bytes == 1);
 }
 
+fn node_with_saved_state() -> (Nodes, Raft<Blobs>) {
+    let nodes = Nodes::new(1);
+    let raft = nodes.start(1, Begin::Anew).unwrap();
+    nodes.add(0..15);
+    wait_for_stub(&raft);
+    (nodes, raft)
+}
+
 #[test]
 fn machine_passes_the_conformance_test() {
     check_database(
@@ -155,10 +163,7 @@ fn database_ahead_of_its_stub_applies_no_entry_twice() {
 
 #[test]
 fn backup_needs_a_whole_snapshot_and_no_database() {
-    let nodes = Nodes::new(1);
-    let raft = nodes.start(1, Begin::Anew).unwrap();
-    nodes.add(0..15);
-    wait_for_stub(&raft);
+    let (nodes, raft) = node_with_saved_state();
     let back_up = || Inspection::back_up(&nodes.path("1"), &nodes.path("backup"));
     assert!(back_up().unwrap_err().to_string().contains("ask the node for a snapshot"));
     block_on(raft.snapshot()).unwrap();
@@ -173,11 +178,8 @@ fn backup_needs_a_whole_snapshot_and_no_database() {
 }
 
 #[test]
-fn database_and_log_are_useless_without_each_other() {
-    let nodes = Nodes::new(1);
-    let raft = nodes.start(1, Begin::Anew).unwrap();
-    nodes.add(0..15);
-    wait_for_stub(&raft);
+fn node_refuses_missing_log_or_missing_database() {
+    let (nodes, raft) = node_with_saved_state();
     block_on(raft.shutdown());
 
     let rename = |from, to| fs::rename(nodes.path(from), nodes.path(to)).unwrap();

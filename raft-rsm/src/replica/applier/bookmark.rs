@@ -7,7 +7,7 @@
 
 use std::io::{self, Read};
 
-use raft_core::{Configuration, EntryId, Restored, SnapshotMeta};
+use raft_core::{EntryId, Restored, SnapshotMeta};
 
 use super::Applier;
 use crate::codec::image::ImageHeader;
@@ -18,11 +18,8 @@ use crate::versions;
 
 const CHECKSUM_BYTES: usize = 4;
 
-pub(crate) struct Bookmark {
-    meta: SnapshotMeta,
-    /// `None` for a new database.
-    state: Option<(ImageHeader, Sessions)>,
-}
+/// The decoded bookmark, or `None` for a new database.
+pub(crate) struct Bookmark(Option<(SnapshotMeta, ImageHeader, Sessions)>);
 
 impl Bookmark {
     /// Decodes the bookmark of a machine, and checks that the log reaches its entry.
@@ -33,15 +30,15 @@ impl Bookmark {
         lost: Option<EntryId>,
     ) -> Result<Bookmark, String> {
         if saved.is_empty() {
-            let meta = SnapshotMeta::new(EntryId::ZERO, Configuration::default());
-            return Ok(Bookmark { meta, state: None });
+            return Ok(Bookmark(None));
         }
         let (meta, mut rest): (SnapshotMeta, _) = saved
             .split_first_chunk::<CHECKSUM_BYTES>()
             .filter(|(checksum, rest)| crc32fast::hash(rest).to_le_bytes() == **checksum)
             .and_then(|(_, rest)| postcard::take_from_bytes(rest).ok())
             .ok_or("its bookmark is damaged; let the node join again with an empty disk")?;
-        let state = read_state(&mut rest, own_version).map_err(|error| with_causes(&error))?;
+        let (header, sessions) =
+            read_state(&mut rest, own_version).map_err(|error| with_causes(&error))?;
         let elsewhere = log.snapshot.as_ref().map(|snapshot| snapshot.last).max(lost);
         if !log.terms.contains(meta.last) && Some(meta.last) > elsewhere {
             let EntryId { term, index } = meta.last;
@@ -49,7 +46,7 @@ impl Bookmark {
                 "it contains entry {index} of term {term}, which the log does not have; keep or delete the database and the data directory together"
             ));
         }
-        Ok(Bookmark { meta, state: Some(state) })
+        Ok(Bookmark(Some((meta, header, sessions))))
     }
 }
 
@@ -64,9 +61,9 @@ pub(crate) fn read_state(from: &mut dyn Read, own: u32) -> io::Result<(ImageHead
 
 impl Applier {
     /// Continues from the state in the machine's own database.
-    pub(crate) fn continue_from(&mut self, Bookmark { meta, state }: Bookmark) {
+    pub(crate) fn continue_from(&mut self, Bookmark(saved): Bookmark) {
         self.has_database = true;
-        if let Some((header, sessions)) = state {
+        if let Some((meta, header, sessions)) = saved {
             self.set_state(meta, header, sessions);
         }
     }
@@ -119,10 +116,15 @@ fn stored_bookmark_opens_unless_a_bit_has_flipped() {
     let saved = *include_bytes!("../../../tests/it/storage_released/additions/bookmark");
     let last = EntryId::new(raft_core::Term(2), raft_core::LogIndex(9));
     let open = |saved: &[u8]| {
-        Bookmark::open(saved, 1, &Restored::first_start(Configuration::default()), Some(last))
+        Bookmark::open(
+            saved,
+            1,
+            &Restored::first_start(raft_core::Configuration::default()),
+            Some(last),
+        )
     };
-    let Bookmark { meta, state } = open(&saved).unwrap();
-    assert_eq!((meta.last, state.unwrap().0.time.as_nanos()), (last, 5));
+    let (meta, header, _) = open(&saved).unwrap().0.unwrap();
+    assert_eq!((meta.last, header.time.as_nanos()), (last, 5));
     for at in 0..saved.len() {
         let mut damaged = saved;
         damaged[at] ^= 1;
