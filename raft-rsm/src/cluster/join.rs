@@ -78,7 +78,8 @@ pub async fn cluster_to_join(
     }
 }
 
-/// Returns the cluster to which a majority of the nodes in `cluster` belong, without the node `own`.
+/// Returns the cluster to which a majority of the nodes in `cluster` belong. The node `own` is not
+/// asked, and never belongs to the majority.
 pub(crate) async fn cluster_of_majority(
     connector: &dyn Connector,
     cluster: &Cluster,

@@ -51,13 +51,15 @@ impl Reserve {
     pub(super) fn room_bytes(&self) -> u64 {
         let mut state = lock(&self.state);
         state.is_watched = true;
-        // The margin is for the zeroes that the log writes ahead, and for the file system's own data.
+        // The room excludes a margin of the reserve's size: the log writes zeroes ahead, and the file
+        // system needs space too.
         let room =
             || self.fs.available_bytes(&self.dir).unwrap_or(u64::MAX).saturating_sub(self.bytes);
+        // This is about the size of one log file.
         if room() < 16 * self.bytes {
             self.spare.discard();
         }
-        // After another error, the node works without a reserve: the log may still be writable.
+        // If `fill` fails for another reason than a full disk, the node works without a reserve.
         if state.is_needed || self.fill(&mut state, room).is_err_and(|error| is_full(&error)) {
             return 0;
         }
@@ -93,7 +95,7 @@ impl Reserve {
         held > 0 && file.set_len(held.saturating_sub(self.bytes / 16)).is_ok()
     }
 
-    /// Records that the write of [`Reserve::release`] has succeeded.
+    /// Records that the write has succeeded for which [`Reserve::release`] was called.
     pub(super) fn was_enough(&self) {
         lock(&self.state).is_needed = false;
     }

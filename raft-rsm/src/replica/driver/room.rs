@@ -19,8 +19,8 @@ use crate::transport::{Checksum, Packet};
 /// log reaches the index, and nodes of 0.1.0 ignore the packet.
 const DISK_STATE: LogIndex = LogIndex(u64::MAX - 2);
 const MEASURE_EACH: Duration = Duration::from_millis(500);
-/// The node also measures when it has written this part of the room. Snapshots and other programs
-/// use the same disk.
+/// The node also measures when it has written the measured room divided by this number, because
+/// snapshots and other programs use the same disk.
 const MEASURE_EACH_PART: u64 = 8;
 /// How long the report of a full disk is valid. A node repeats its report after each measurement.
 const REPORT_LASTS: Duration = Duration::from_secs(2);
@@ -44,7 +44,7 @@ pub(super) struct Room {
     pub(super) is_full: bool,
     /// The members with full disks, each with the time at which its report expires.
     full_peers: BTreeMap<NodeId, Duration>,
-    /// When each member has last responded to this leader. A silent voter cannot replace a full one.
+    /// When each member has last responded to this leader. A silent member counts as one without room.
     heard_at: BTreeMap<NodeId, Duration>,
     leads_since: Duration,
     transfer_at: Duration,

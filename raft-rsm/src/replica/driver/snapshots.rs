@@ -42,13 +42,14 @@ pub(super) struct Snapshots {
     image_bytes: u64,
     /// When the snapshot in progress was begun, on the runtime's clock.
     building_since: Duration,
-    /// The node begins no snapshot by itself before this time, because the last attempt was in vain.
+    /// The node begins no snapshot by itself before this time, because the last attempt has
+    /// stored nothing.
     paused_until: Duration,
     /// Whether the machine has a database of its own. The newest snapshot is then usually a stub.
     has_database: bool,
     /// When a stub may replace the newest snapshot.
     kept_until: Duration,
-    /// Before this time, not even a long log lets a stub replace the snapshot that a caller wanted.
+    /// A snapshot that a caller has requested stays until this time, however long the log grows.
     promised_until: Duration,
     /// The size at which the last snapshot has filled the disk, in bytes. 0 if it has fitted.
     unfit_bytes: u64,

@@ -110,8 +110,8 @@ pub(super) fn create_empty(fs: &dyn FileSystem, path: &Path) -> std::io::Result<
 
 /// Creates a segment that begins with `state`, in the file `spare` if there is one.
 ///
-/// The segment and its name are durable when this
-/// function returns. A crash leaves a complete segment or none.
+/// The segment and its name are durable when this function returns. A crash leaves a complete
+/// segment or none.
 ///
 /// # Errors
 /// After an error, a temporary file or the complete segment may remain.

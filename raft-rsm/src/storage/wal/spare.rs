@@ -33,8 +33,8 @@ impl Spare {
         }
         let (done, filled) = oneshot::channel();
         *spare = Some(filled);
-        // No segment has the number 0. The other thread uses no names, so it may outlive the lock of
-        // the directory.
+        // No segment has the number 0. The other thread uses only the open file, so it does no harm
+        // if it outlives the lock of the directory.
         let path = segment::temporary_path(dir, 0);
         if fs.available_bytes(dir).is_some_and(|room| room / ROOM_SEGMENTS_MIN >= bytes)
             && let Ok(file) = segment::create_empty(fs, &path)

@@ -41,7 +41,7 @@ impl Driver {
             last: self.node.last().index,
         };
         match self.snapshots.begin_if_due(&log, self.now) {
-            // An attempt would take the last room from the log.
+            // The snapshot probably does not fit, and an attempt would leave no room for the log.
             Some(Work::Snapshot { .. })
                 if self.snapshots.callers[0].is_empty()
                     && self.now < self.snapshots.try_at
@@ -64,6 +64,7 @@ impl Driver {
         let snapshots = &mut self.snapshots;
         let took = self.now.saturating_sub(snapshots.building_since);
         snapshots.paused_until = self.now.saturating_add(FULL_PAUSE).saturating_add(took);
+        // The node spends at most a tenth of its time on attempts that fail.
         snapshots.try_at = snapshots.try_at.saturating_add(took.saturating_mul(10));
         snapshots.unfit_bytes = unfit_bytes;
         snapshots.compaction.skipped();
