@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::{
-    Configuration, Effects, EntryId, Envelope, Input, Node, NodeId, Options, Payload, RestoreError,
-    Restored, Role, SnapshotMeta,
+    Configuration, Effects, EntryId, Input, Node, NodeId, Options, Payload, RestoreError, Restored,
+    Role, SnapshotMeta,
 };
 
 /// A cluster of three nodes. The first node is the leader.
@@ -20,7 +20,6 @@ use raft_core::{
 pub struct CoreCluster {
     servers: Vec<Server>,
     effects: Effects,
-    in_flight: Vec<Envelope>,
 }
 
 #[derive(Debug)]
@@ -51,7 +50,16 @@ impl CoreCluster {
     /// # Errors
     /// The options are invalid. This does not happen in practice.
     pub fn elected() -> Result<CoreCluster, RestoreError> {
-        let configuration = Configuration::new((1..=3).map(NodeId), []);
+        CoreCluster::of(3)
+    }
+
+    /// Creates this many nodes, at least one, and elects the first one.
+    ///
+    /// # Errors
+    /// The options are invalid. This does not happen in practice.
+    pub fn of(nodes: u64) -> Result<CoreCluster, RestoreError> {
+        let ids = 1..=nodes.max(1);
+        let configuration = Configuration::new(ids.clone().map(NodeId), []);
         let server = |id| {
             let mut options = Options::new(NodeId(id));
             options.limits.kept_entries_max = 4096;
@@ -59,9 +67,8 @@ impl CoreCluster {
             let node = Node::new(options, Restored::first_start(configuration.clone()))?;
             Ok(Server { node, counter: Counter::default(), snapshot: 0, has_input: true })
         };
-        let servers = (1..=3).map(server).collect::<Result<_, _>>()?;
-        let mut cluster =
-            CoreCluster { servers, effects: Effects::default(), in_flight: Vec::new() };
+        let servers = ids.map(server).collect::<Result<_, _>>()?;
+        let mut cluster = CoreCluster { servers, effects: Effects::default() };
         let mut now = Duration::ZERO;
         while cluster.servers[0].node.role() != Role::Leader {
             now += Duration::from_millis(10);
@@ -96,25 +103,26 @@ impl CoreCluster {
     }
 
     fn settle(&mut self) {
-        loop {
-            let mut at_rest = true;
-            for server in &mut self.servers {
-                if std::mem::take(&mut server.has_input) {
-                    server.drain(&mut self.effects);
-                    self.in_flight.append(&mut self.effects.messages);
-                    at_rest = false;
+        let mut at_rest = false;
+        while !std::mem::replace(&mut at_rest, true) {
+            for from in 0..self.servers.len() {
+                while std::mem::take(&mut self.servers[from].has_input) {
+                    self.servers[from].drain(&mut self.effects);
+                    if !self.effects.messages.is_empty() {
+                        self.deliver();
+                        at_rest = false;
+                    }
                 }
             }
-            if at_rest {
-                return;
-            }
-            for envelope in self.in_flight.drain(..) {
-                let to = self.servers.iter_mut().find(|server| server.node.id() == envelope.to);
-                if let Some(server) = to {
-                    server.node.step(Input::Receive(envelope));
-                    server.has_input = true;
-                }
-            }
+        }
+    }
+
+    fn deliver(&mut self) {
+        self.effects.messages.reverse();
+        while let Some(envelope) = self.effects.messages.pop() {
+            let to = usize::try_from(envelope.to.0 - 1).unwrap_or(usize::MAX);
+            self.servers[to].node.step(Input::Receive(envelope));
+            self.servers[to].has_input = true;
         }
     }
 }
@@ -158,12 +166,11 @@ impl Counter {
 /// Returns `count` commands of `bytes` bytes. Each has its own buffer, like a command from a
 /// client.
 pub fn commands(count: usize, bytes: usize) -> impl Iterator<Item = Bytes> {
-    let template = vec![7; bytes];
+    let mut template = vec![7; bytes];
     (0..count).map(move |i| {
-        let mut command = template.clone();
-        if let Some(first) = command.first_mut() {
+        if let Some(first) = template.first_mut() {
             *first = i.to_le_bytes()[0];
         }
-        Bytes::from(command)
+        Bytes::copy_from_slice(&template)
     })
 }

@@ -25,19 +25,11 @@ impl Node {
         if !self.hear_leader(from) {
             return;
         }
-        if self.contradicts_commit(previous) {
-            self.counters.conflicts_with_committed += 1;
-            return;
-        }
-        if !self.matches(previous) {
-            let hint = self.log.terms().last_at_most(previous.index.previous(), previous.term);
-            self.notice_own_loss(hint.index);
-            let outcome = AppendOutcome::Rejected { previous: previous.index, hint };
-            let answer = self.envelope(from, Message::AppendResponse(outcome));
-            self.answers.push(answer);
-            return;
-        }
-        let Some(verified) = self.take_entries(previous, entries) else { return };
+        let verified = match previous == self.log.last() {
+            true => Some(self.extend_log(entries)),
+            false => self.merge_entries(from, previous, entries),
+        };
+        let Some(verified) = verified else { return };
         self.follower.verified = self.follower.verified.max(verified);
         self.follower.owed = self.follower.owed.max(Some(verified));
         self.commit_to(commit.min(verified));
@@ -114,16 +106,32 @@ impl Node {
     }
 
     /// Appends those of `entries` that the log lacks. Returns the index up to which the log is then
-    /// known to match the leader's, or `None` if the entries contradict a committed one.
-    fn take_entries(&mut self, previous: EntryId, entries: Entries) -> Option<LogIndex> {
+    /// known to match the leader's. Returns `None` if the log lacks `previous`, or if the entries
+    /// contradict a committed one.
+    #[cold]
+    fn merge_entries(
+        &mut self,
+        from: NodeId,
+        previous: EntryId,
+        entries: Entries,
+    ) -> Option<LogIndex> {
+        if self.contradicts_commit(previous) {
+            self.counters.conflicts_with_committed += 1;
+            return None;
+        }
+        if !self.matches(previous) {
+            let hint = self.log.terms().last_at_most(previous.index.previous(), previous.term);
+            self.notice_own_loss(hint.index);
+            let outcome = AppendOutcome::Rejected { previous: previous.index, hint };
+            let answer = self.envelope(from, Message::AppendResponse(outcome));
+            self.answers.push(answer);
+            return None;
+        }
         let start = self.log.start().index;
         // Compacted entries are committed, so the leader has them too. The logs match up to `held`.
         let held = previous.index.max(start);
         let here = |entry: &Entry| entry.id.index < start || self.log.terms().contains(entry.id);
-        let known = match previous == self.log.last() {
-            true => 0,
-            false => entries.iter().take_while(|entry| here(entry)).count(),
-        };
+        let known = entries.iter().take_while(|entry| here(entry)).count();
         // An old or repeated message contains no new entries. It must not truncate the log.
         let Some(first) = entries.get(known).map(|entry| entry.id.index) else {
             return Some(entries.last().map_or(held, |entry| held.max(entry.id.index)));
@@ -143,6 +151,12 @@ impl Node {
             // Copy the new entries: a slice would keep all of the message's entries in memory.
             known => entries[known..].iter().cloned().collect(),
         };
+        Some(self.extend_log(new))
+    }
+
+    /// Appends entries that follow the last one, as many as fit. Returns the new last index.
+    #[inline(always)]
+    fn extend_log(&mut self, new: Entries) -> LogIndex {
         let (fitting, bytes) = self.fitting(&new);
         let new = match fitting < new.len() {
             true => {
@@ -151,9 +165,11 @@ impl Node {
             }
             false => new,
         };
-        self.take_configurations(&new);
+        if !new.is_plain() {
+            self.take_configurations(&new);
+        }
         self.log.append(new, bytes);
-        Some(self.log.last().index)
+        self.log.last().index
     }
 
     /// Records the configurations among `entries`. A configuration is in force as soon as it is in
@@ -169,6 +185,7 @@ impl Node {
     /// Returns how many of `entries` fit into the tail (the part of the log that is in memory), and
     /// the total cost in bytes of those that fit. First removes durable entries from the tail as
     /// far as needed. If the tail is then empty, at least one entry fits, whatever its cost.
+    #[inline(always)]
     fn fitting(&mut self, entries: &Entries) -> (usize, usize) {
         let bytes_max = self.options.limits.tail_bytes_max;
         let bytes = entries.cost_bytes();
@@ -187,13 +204,16 @@ impl Node {
 
 /// Whether the entries follow `previous` without a gap, and their terms never decrease and never
 /// exceed `term`, the term of the leader.
-fn is_sound(previous: EntryId, entries: &[Entry], term: Term) -> bool {
+fn is_sound(previous: EntryId, entries: &Entries, term: Term) -> bool {
     let mut before = previous;
     for entry in entries {
         if Some(entry.id.index.0) != before.index.0.checked_add(1) || entry.id.term < before.term {
             return false;
         }
         before = entry.id;
+        if entries.is_plain() {
+            break;
+        }
     }
     before.term <= term
 }

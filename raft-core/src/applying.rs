@@ -53,6 +53,7 @@ impl Applying {
     }
 
     /// Records that the state machine has applied all entries up to `index`.
+    #[inline]
     pub(crate) fn applied(&mut self, index: LogIndex) {
         while let Some((last, entries, bytes)) = self.batches.front().copied() {
             if last > index {
@@ -113,6 +114,7 @@ impl Node {
 
     /// Returns the committed entries from `first` on if the driver has read them from disk.
     /// Otherwise asks the driver to read them, and returns `None`.
+    #[cold]
     fn fetched_applies(
         &mut self,
         first: LogIndex,
@@ -152,6 +154,7 @@ impl Node {
     }
 
     /// Handles the driver's answer to a fetch.
+    #[cold]
     pub(crate) fn fetched(&mut self, id: FetchId, result: Fetched) {
         let for_applies = matches!(self.applying.fetch, ApplyFetch::Asked(asked) if asked == id);
         let first = match for_applies {

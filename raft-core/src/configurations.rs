@@ -18,10 +18,11 @@ pub(crate) struct Configurations {
     /// The configurations in the log after its start, each with the index of its entry, in
     /// ascending order.
     entries: Vec<(LogIndex, Configuration)>,
-    /// The results of `is_known` and `is_settled`. They are needed for each message and each call
-    /// of `Node::drain`, so `changed` computes them once for each change of the configurations.
+    /// The results of `is_known`, `is_settled` and `has_vote`. Each message and each call of
+    /// `Node::drain` needs them, so `changed` computes them once for each change.
     known: bool,
     settled: bool,
+    votes: bool,
 }
 
 impl Configurations {
@@ -31,7 +32,7 @@ impl Configurations {
         entries: Vec<(LogIndex, Configuration)>,
     ) -> Configurations {
         let mut configurations =
-            Configurations { own, start, entries, known: false, settled: false };
+            Configurations { own, start, entries, known: false, settled: false, votes: false };
         configurations.changed();
         configurations
     }
@@ -41,9 +42,11 @@ impl Configurations {
         let named = self.start.member(id).and_then(|member| member.incarnation);
         self.known = named == Some(incarnation);
         let latest = self.latest();
+        let votes = latest.voters().iter().chain(latest.outgoing()).any(|voter| self.is_own(voter));
         self.settled = !latest.is_joint()
             && latest.names_all_incarnations()
             && latest.without_learning_voters().is_none();
+        self.votes = votes;
     }
 
     /// Writes this node's incarnation into the configuration at the start of the log, if that
@@ -74,6 +77,11 @@ impl Configurations {
     /// that is to replace a voter with the same id.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled
+    }
+
+    /// Whether this node is a voter in the latest configuration.
+    pub(crate) fn has_vote(&self) -> bool {
+        self.votes
     }
 
     fn with_own(&self, configuration: &Configuration) -> Configuration {

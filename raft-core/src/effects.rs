@@ -39,6 +39,7 @@ pub struct Effects {
 
 impl Effects {
     /// Removes all effects, and keeps the allocated memory for the next drain.
+    #[cold]
     pub(crate) fn clear(&mut self) {
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } = self;
         *write = None;
@@ -53,6 +54,7 @@ impl Effects {
 
     /// Returns whether there is nothing to do.
     #[must_use]
+    #[inline]
     pub fn is_empty(&self) -> bool {
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } = self;
         write.is_none()

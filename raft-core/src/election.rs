@@ -101,7 +101,7 @@ impl Node {
         let votes = |configuration: &Configuration| self.has_vote_in(configuration);
         // `since` includes the latest configuration too. That one is checked first, because it
         // usually gives the answer.
-        (votes(self.configuration()) || self.configurations.since(self.commit).any(votes))
+        (self.configurations.has_vote() || self.configurations.since(self.commit).any(votes))
             && self.can_campaign()
     }
 
@@ -243,6 +243,7 @@ impl Node {
     }
 
     /// Counts the candidate's vote for itself, if that vote is durable.
+    #[cold]
     pub(crate) fn own_vote_may_count(&mut self) {
         let (term, own, own_vote) = (self.term, self.as_speaker(), self.own_vote());
         if let RoleState::Candidate(votes) = &mut self.role
@@ -275,10 +276,8 @@ impl Node {
     }
 
     /// Sends vote requests to the voters that have not answered.
+    #[cold]
     pub(crate) fn drain_election(&mut self, effects: &mut Effects) {
-        if !matches!(self.role, RoleState::PreCandidate(_) | RoleState::Candidate(_)) {
-            return;
-        }
         let (id, own_vote) = (self.options.id, self.own_vote());
         let campaign = self.term.next();
         let last = self.log.last();
@@ -304,6 +303,7 @@ impl Node {
 
     /// Answers a [`Message::PreVote`]. The message does not change this node's term, and does not
     /// restart its election timer.
+    #[cold]
     pub(crate) fn receive_pre_vote(&mut self, from: NodeId, campaign: Term, last: EntryId) {
         let own = (self.log.last(), self.options.id);
         let mut granted = campaign > self.term
@@ -348,6 +348,7 @@ impl Node {
     /// Counts the answer to this node's pre-vote request. The request names the term that follows
     /// this node's current term (`campaign`), and the answer repeats it. The sender's own term does
     /// not matter, since a pre-vote changes no term.
+    #[cold]
     pub(crate) fn receive_pre_vote_response(
         &mut self,
         from: Speaker,
@@ -390,6 +391,7 @@ impl Node {
     /// configuration before a change, the other as a voter of the configuration after it. The node
     /// also votes for a candidate that is not a voter in the configuration that the node knows,
     /// since the candidate may know a newer configuration.
+    #[cold]
     pub(crate) fn receive_request_vote(&mut self, from: Speaker, last: EntryId) {
         let asked = Vote { candidate: from.id, incarnation: from.incarnation };
         let free = match self.vote {
@@ -448,9 +450,9 @@ impl Node {
     }
 
     /// Sends a granted vote once the vote is durable.
+    #[cold]
     pub(crate) fn drain_vote(&mut self, effects: &mut Effects) {
         if let Some(vote) = self.vote
-            && self.follower.vote_owed
             && self.disk.holds_vote(self.term, vote)
         {
             self.follower.vote_owed = false;
@@ -460,6 +462,7 @@ impl Node {
         }
     }
 
+    #[cold]
     pub(crate) fn receive_vote_response(
         &mut self,
         from: Speaker,
@@ -526,6 +529,7 @@ impl Node {
     }
 
     /// Enters a later term, and resets the state that belongs to the previous one.
+    #[cold]
     pub(crate) fn enter_term(&mut self, term: Term) {
         debug_assert!(term > self.term, "terms only grow (§5.1)");
         self.term = term;
@@ -566,6 +570,7 @@ impl Node {
     }
 
     /// Follows `from`, unless another node leads the current term.
+    #[cold]
     fn follow(&mut self, from: NodeId) -> bool {
         let leads = matches!(self.role, RoleState::Leader(_));
         if leads || self.leader.is_some_and(|leader| leader != from) {

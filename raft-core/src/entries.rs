@@ -4,9 +4,10 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
 use core::hash::{Hash, Hasher};
+use core::num::NonZeroUsize;
 use core::ops::{Deref, Range};
 
-use crate::Entry;
+use crate::{Entry, Payload};
 
 /// A run of log entries with shared ownership. The log, the write to disk and the messages to all
 /// followers share one copy of the entries. Cloning or slicing a run copies no entry.
@@ -16,6 +17,8 @@ use crate::Entry;
 pub struct Entries {
     shared: Option<Arc<[Entry]>>,
     range: Range<usize>,
+    /// The result of [`Entries::cost_bytes`], if the run is known to be [plain](Entries::is_plain).
+    plain_bytes: Option<NonZeroUsize>,
 }
 
 impl Entries {
@@ -37,19 +40,45 @@ impl Entries {
             "the range is out of bounds"
         );
         let start = self.range.start;
-        Entries { shared: self.shared.clone(), range: start + range.start..start + range.end }
+        let plain_bytes = self.plain_bytes.filter(|_| range.len() == self.range.len());
+        Entries {
+            shared: self.shared.clone(),
+            range: start + range.start..start + range.end,
+            plain_bytes,
+        }
     }
 
     /// Returns the sum of [`Entry::cost_bytes`] of all entries.
     #[must_use]
+    #[inline]
     pub fn cost_bytes(&self) -> usize {
-        self.iter().map(Entry::cost_bytes).sum()
+        self.plain_bytes.map_or_else(|| self.iter().map(Entry::cost_bytes).sum(), NonZeroUsize::get)
     }
+
+    /// Whether the run is known to consist of commands of one term, without a gap. Most runs do, and
+    /// the node then needs to look only at their first entry.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.plain_bytes.is_some()
+    }
+}
+
+fn plain_bytes(entries: &[Entry]) -> Option<NonZeroUsize> {
+    let (mut next, mut bytes) = (entries.first()?.id, 0);
+    for entry in entries {
+        let Payload::Command(command) = &entry.payload else { return None };
+        if entry.id != next {
+            return None;
+        }
+        next.index.0 = next.index.0.checked_add(1)?;
+        bytes += Entry::OVERHEAD_BYTES + command.len();
+    }
+    NonZeroUsize::new(bytes)
 }
 
 impl Deref for Entries {
     type Target = [Entry];
 
+    #[inline]
     fn deref(&self) -> &[Entry] {
         self.shared.as_ref().map_or(&[], |shared| &shared[self.range.clone()])
     }
@@ -58,7 +87,11 @@ impl Deref for Entries {
 impl FromIterator<Entry> for Entries {
     fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Entries {
         let shared: Arc<[Entry]> = entries.into_iter().collect();
-        Entries { range: 0..shared.len(), shared: Some(shared).filter(|shared| !shared.is_empty()) }
+        Entries {
+            range: 0..shared.len(),
+            plain_bytes: plain_bytes(&shared),
+            shared: Some(shared).filter(|shared| !shared.is_empty()),
+        }
     }
 }
 

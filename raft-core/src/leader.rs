@@ -111,7 +111,12 @@ impl Uncommitted {
         self.bytes += cost;
     }
 
+    #[inline(never)]
     pub(crate) fn committed(&mut self, index: LogIndex) {
+        if index.0.saturating_sub(self.before.0) == self.costs_bytes.len() as u64 {
+            self.costs_bytes.clear();
+            (self.before, self.bytes) = (self.before.max(index), 0);
+        }
         while self.before < index {
             let Some(cost) = self.costs_bytes.pop_front() else { break };
             self.bytes -= cost;
@@ -306,10 +311,8 @@ impl Node {
 
     /// Sends heartbeats. Also sends entries to each peer, in as few messages as possible, as far as
     /// the limits for unacknowledged messages allow.
+    #[inline(never)]
     pub(crate) fn drain_leader(&mut self, effects: &mut Effects) {
-        if !matches!(self.role, RoleState::Leader(_)) {
-            return;
-        }
         self.confirm_rounds(effects);
         let (now, may_read) = (self.now(), self.own_term_is_committed());
         let is_meant = self.configurations.is_known();
@@ -343,7 +346,9 @@ impl Node {
                 peer.at_heartbeat.get_or_insert((round, peer.matched, peer.next));
                 sender.heartbeat(peer, Some(round));
             }
-            sender.entries(peer);
+            if !peer.has_been_sent(sender.log.last().index) {
+                sender.entries(peer);
+            }
             if peer.commit_sent < peer.matched.min(self.commit) {
                 // No AppendEntries has carried the new commit index, so a heartbeat carries it.
                 sender.heartbeat(peer, None);
@@ -354,8 +359,12 @@ impl Node {
             // once.
             self.confirm_rounds(effects);
         }
-        self.drain_transfer(effects);
-        self.retire_if_removed(effects);
+        if self.transferring().is_some() {
+            self.drain_transfer(effects);
+        }
+        if !self.configurations.has_vote() {
+            self.retire(effects);
+        }
     }
 
     /// Whether an entry of this leader's own term is committed. As long as none is, the leader
@@ -461,6 +470,9 @@ impl Sender<'_> {
             }
             peer.sent(self.round, end, bytes);
             sent = true;
+            if end == self.log.last().index {
+                break;
+            }
         }
         // The peer must acknowledge the entries up to `asked` again. If entries were just sent, the
         // peer's response to them does this. Otherwise an empty message asks for a response.
@@ -493,6 +505,7 @@ impl Sender<'_> {
     }
 
     /// Sends one AppendEntries. Returns `false` if the entry at `previous` is compacted.
+    #[inline(always)]
     fn append(&mut self, peer: &mut Progress, previous: LogIndex, entries: Entries) -> bool {
         let Some(term) = self.log.terms().term(previous) else { return false };
         let end = entries.last().map_or(previous, |entry| entry.id.index);
@@ -504,6 +517,7 @@ impl Sender<'_> {
 
     /// Returns the entries from `peer.next` up to at most `last` if the driver has read them from
     /// disk. Otherwise asks the driver to read them, and returns `None`.
+    #[cold]
     fn fetched(&mut self, peer: &mut Progress, last: LogIndex) -> Option<Entries> {
         match core::mem::replace(&mut peer.fetch, PeerFetch::None) {
             PeerFetch::Found(entries) => return Some(entries),

@@ -26,6 +26,7 @@ pub(crate) struct Log {
 #[derive(Clone, Debug)]
 struct Run {
     first: LogIndex,
+    last: LogIndex,
     /// Never empty.
     entries: Entries,
     cost_bytes: usize,
@@ -34,11 +35,7 @@ struct Run {
 impl Run {
     fn new(entries: Entries, cost_bytes: usize) -> Option<Run> {
         let first = entries.first()?.id.index;
-        Some(Run { first, entries, cost_bytes })
-    }
-
-    fn last(&self) -> LogIndex {
-        LogIndex(self.first.0 + self.entries.len() as u64 - 1)
+        Some(Run { first, last: LogIndex(first.0 + entries.len() as u64 - 1), entries, cost_bytes })
     }
 
     /// Returns the position within this run of the entry at the log index `index`, which must not
@@ -75,9 +72,12 @@ impl Log {
     /// after the last entry.
     pub(crate) fn tail_first(&self) -> LogIndex {
         let first = self.runs.front().map(|run| run.first);
-        first.or(self.open.first().map(|entry| entry.id.index)).unwrap_or(self.last().index.next())
+        first.unwrap_or_else(|| {
+            self.open.first().map_or(self.last().index.next(), |entry| entry.id.index)
+        })
     }
 
+    #[inline(always)]
     pub(crate) fn push(&mut self, term: Term, payload: Payload) -> EntryId {
         let appended = self.terms.push(term);
         assert!(appended, "terms never decrease along a log (§5.3)");
@@ -89,7 +89,7 @@ impl Log {
     }
 
     /// Turns the entries that were pushed since the last call into a run. [`Log::entries`] and
-    /// [`Log::cost_bytes`] see only entries in runs.
+    /// [`Log::back_from`] see only entries in runs.
     #[inline]
     pub(crate) fn seal(&mut self) {
         if !self.open.is_empty() {
@@ -110,15 +110,20 @@ impl Log {
 
     /// Appends `entries`, which must follow the last entry. `bytes` is the sum of their
     /// [`Entry::cost_bytes`], the size that counts towards the limits.
+    #[inline(always)]
     pub(crate) fn append(&mut self, entries: Entries, bytes: usize) {
         self.seal();
-        for same_term in entries.chunk_by(|a, b| a.id.term == b.id.term) {
-            let appended = self.terms.extend(same_term[0].id.term, same_term.len() as u64);
-            assert!(appended, "terms never decrease along a log (§5.3)");
-        }
+        let mut extend =
+            |same_term: &[Entry]| self.terms.extend(same_term[0].id.term, same_term.len() as u64);
+        let appended = match entries.is_plain() {
+            true => extend(&entries),
+            false => entries.chunk_by(|a, b| a.id.term == b.id.term).all(extend),
+        };
+        assert!(appended, "terms never decrease along a log (§5.3)");
         self.push_run(entries, bytes);
     }
 
+    #[inline]
     fn push_run(&mut self, entries: Entries, bytes: usize) {
         if let Some(run) = Run::new(entries, bytes) {
             self.tail_bytes += bytes;
@@ -146,7 +151,7 @@ impl Log {
     pub(crate) fn compact(&mut self, index: LogIndex) {
         self.seal();
         self.terms.compact(index);
-        while self.runs.front().is_some_and(|run| run.last() <= index) {
+        while self.runs.front().is_some_and(|run| run.last <= index) {
             self.pop_front();
         }
         const KEPT_RUNS: usize = 64;
@@ -162,9 +167,17 @@ impl Log {
 
     /// Removes the oldest runs from memory until [`Log::tail_bytes`] is at most `bytes_max`. Keeps
     /// each run that has entries after `durable`, since these entries are not on disk yet.
+    #[inline]
     pub(crate) fn evict(&mut self, durable: LogIndex, bytes_max: usize) {
+        if self.tail_bytes() > bytes_max {
+            self.evict_runs(durable, bytes_max);
+        }
+    }
+
+    #[inline(never)]
+    fn evict_runs(&mut self, durable: LogIndex, bytes_max: usize) {
         while self.tail_bytes() > bytes_max
-            && self.runs.front().is_some_and(|run| run.last() <= durable)
+            && self.runs.front().is_some_and(|run| run.last <= durable)
         {
             self.pop_front();
         }
@@ -173,6 +186,7 @@ impl Log {
     /// Returns the entries from `first` to `last`, and the sum of their [`Entry::cost_bytes`].
     /// Returns fewer entries if the limits require it, but at least one. The entry at `first` must
     /// be in memory.
+    #[inline(always)]
     pub(crate) fn entries(
         &self,
         first: LogIndex,
@@ -181,6 +195,26 @@ impl Log {
         bytes_max: usize,
     ) -> (Entries, usize) {
         debug_assert!(self.open.is_empty(), "`seal` was not called");
+        match self.runs.back() {
+            Some(newest)
+                if (newest.first, newest.last) == (first, last)
+                    && last.0 - first.0 < entries_max as u64
+                    && newest.cost_bytes <= bytes_max =>
+            {
+                (newest.entries.clone(), newest.cost_bytes)
+            }
+            Some(_) | None => self.gather(first, last, entries_max, bytes_max),
+        }
+    }
+
+    #[inline(never)]
+    fn gather(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        entries_max: usize,
+        bytes_max: usize,
+    ) -> (Entries, usize) {
         let count =
             usize::try_from(last.0 - first.0 + 1).unwrap_or(usize::MAX).min(entries_max.max(1));
         let at = match self.runs.back() {
@@ -206,11 +240,11 @@ impl Log {
         (gathered.into(), bytes)
     }
 
-    /// Returns [`Entry::cost_bytes`] of the entry at `index`, if the entry is in memory.
-    pub(crate) fn cost_bytes(&self, index: LogIndex) -> Option<usize> {
-        let at = self.runs.partition_point(|run| run.first <= index).checked_sub(1)?;
-        let run = self.runs.get(at)?;
-        run.entries.get(run.position(index)).map(Entry::cost_bytes)
+    /// Returns the entries in memory from `last` back to the oldest one.
+    pub(crate) fn back_from(&self, last: LogIndex) -> impl Iterator<Item = &Entry> {
+        let runs = self.runs.range(..self.runs.partition_point(|run| run.first <= last));
+        runs.rev()
+            .flat_map(move |run| run.entries[..=run.position(last.min(run.last))].iter().rev())
     }
 
     fn pop_front(&mut self) {

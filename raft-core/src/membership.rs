@@ -149,11 +149,9 @@ impl Node {
 
     /// Takes the next step of a change of membership, once the previous step is committed. An
     /// earlier leader may have started the change.
+    #[cold]
     pub(crate) fn advance_membership(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
-        if leader.change.is_none() && self.configurations.is_settled() {
-            return;
-        }
         if leader.has_told_successor() {
             // The leader has told its successor to campaign. If the leader now appended a
             // configuration, the successor would not have this entry, and nodes that have it would

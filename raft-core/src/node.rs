@@ -369,6 +369,7 @@ impl Node {
     /// # Panics
     /// Panics if an invariant of this crate is broken. No input can cause that: it is a defect of
     /// this crate.
+    #[inline(always)]
     pub fn step(&mut self, input: Input) {
         if self.stopped {
             return;
@@ -399,6 +400,7 @@ impl Node {
     /// # Errors
     /// Returns an error if the command was not appended. It has no effect later either, so the
     /// caller may propose it again, at any node.
+    #[inline]
     pub fn propose(&mut self, command: Bytes) -> Result<EntryId, ProposeError> {
         let RoleState::Leader(leader) = &mut self.role else {
             return Err(ProposeError::NotLeader { leader: self.leader });
@@ -426,31 +428,48 @@ impl Node {
 
     /// Replaces the content of `effects` with everything that the driver has to do since the last
     /// drain. The memory that `effects` has allocated is reused.
+    #[inline]
     pub fn drain(&mut self, effects: &mut Effects) {
-        effects.clear();
-        if !core::mem::take(&mut self.has_news) {
-            return;
+        if !effects.is_empty() {
+            effects.clear();
         }
+        if core::mem::take(&mut self.has_news) {
+            self.drain_news(effects);
+        }
+    }
+
+    fn drain_news(&mut self, effects: &mut Effects) {
         if self.stopped {
             self.drain_refusals(effects);
             return;
         }
-        self.advance_membership();
+        if self.changes_members() {
+            self.advance_membership();
+        }
         self.log.seal();
         self.drain_answers(effects);
-        self.drain_vote(effects);
-        self.drain_acknowledgement(effects);
-        self.drain_election(effects);
-        self.drain_leader(effects);
-        // If this leader has stepped down during this drain, it has refused the reads of its
-        // followers. This second call sends the refusals.
-        self.drain_answers(effects);
+        if self.follower.vote_owed {
+            self.drain_vote(effects);
+        }
+        match self.role {
+            RoleState::Follower => self.drain_acknowledgement(effects),
+            RoleState::PreCandidate(_) | RoleState::Candidate(_) => self.drain_election(effects),
+            RoleState::Leader(_) => {
+                self.drain_leader(effects);
+                // If this leader has just stepped down, it has refused the reads of its followers.
+                self.drain_answers(effects);
+            }
+        }
         self.drain_reads(effects);
         self.drain_applies(effects);
         self.drain_write(effects);
         if self.change_done.is_some() {
             effects.change = self.change_done.take();
         }
+    }
+
+    fn changes_members(&self) -> bool {
+        matches!(&self.role, RoleState::Leader(leader) if leader.change.is_some() || !self.configurations.is_settled())
     }
 
     fn drain_answers(&mut self, effects: &mut Effects) {
@@ -460,6 +479,7 @@ impl Node {
     }
 
     /// Reports, after the node has stopped, that all pending requests have failed.
+    #[cold]
     fn drain_refusals(&mut self, effects: &mut Effects) {
         self.reads.refuse_all(&mut self.reads_done);
         effects.reads.append(&mut self.reads_done);
@@ -501,12 +521,14 @@ impl Node {
     /// Whether `input` may have an effect. If not, the next drain has nothing to do. Most ticks
     /// have no effect: the driver sends one in each round of its loop, although usually no timer
     /// has expired.
+    #[inline(always)]
     fn is_news(&self, input: &Input) -> bool {
         match input {
             Input::Tick(now) => *now >= self.next_tick(),
             Input::Applied(_) => self.applying.handed_out < self.commit,
+            // A leader's write is usually durable before a quorum has answered. `persisted` decides.
+            Input::Persisted(_) => self.role() != Role::Leader,
             Input::Receive(_)
-            | Input::Persisted(_)
             | Input::SnapshotTaken(_)
             | Input::SnapshotReceived(_)
             | Input::SnapshotSent { .. }
@@ -570,8 +592,14 @@ impl Node {
             RoleState::Leader(_) if self.disk.durable() > self.commit => self.advance_commit(),
             RoleState::Leader(_) | RoleState::Follower | RoleState::PreCandidate(_) => {}
         }
+        self.has_news = self.has_news
+            || self.applying.handed_out < self.commit
+            || self.applying.restore.is_some()
+            || self.disk.wants_write(self.hard_state(), self.log.last().index)
+            || self.changes_members();
     }
 
+    #[cold]
     fn disconnected(&mut self, peer: NodeId) {
         if let Some(leader) = self.leader_state() {
             if let Some(progress) = leader.progress_mut(peer) {
@@ -582,6 +610,7 @@ impl Node {
         }
     }
 
+    #[inline(always)]
     fn assert_invariants(&self) {
         assert!(self.commit <= self.log.last().index, "a commit index lies within the log (§5.3)");
         assert!(

@@ -199,6 +199,11 @@ impl Progress {
         }
     }
 
+    /// Whether the leader has sent the peer all entries up to `last`, and has nothing to ask it.
+    pub(crate) fn has_been_sent(&self, last: LogIndex) -> bool {
+        self.next > last && self.state == ProgressState::Replicate && self.ask.is_none()
+    }
+
     /// Whether the leader may send another AppendEntries to the peer.
     pub(crate) fn may_send(&self, limits: &Limits) -> bool {
         match self.state {

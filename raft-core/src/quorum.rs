@@ -13,6 +13,19 @@ pub(crate) enum Tally {
 /// Returns the greatest value that a majority of `voters` has reached. `None` if there are no
 /// voters.
 fn majority_value<T: Ord + Copy>(voters: &[Member], value: impl Fn(&Member) -> T) -> Option<T> {
+    match voters {
+        [a, b, c] => {
+            let (a, b, c) = (value(a), value(b), value(c));
+            Some(c.clamp(a.min(b), a.max(b)))
+        }
+        _ => sorted_majority_value(voters, value),
+    }
+}
+
+fn sorted_majority_value<T: Ord + Copy>(
+    voters: &[Member],
+    value: impl Fn(&Member) -> T,
+) -> Option<T> {
     /// Up to this number of voters, the function sorts the values in an array on the stack. Most
     /// clusters are smaller.
     const SORTED_MAX: usize = 9;

@@ -174,9 +174,10 @@ impl FollowerReads {
 
     /// Refuses the reads that have passed their deadline.
     pub(crate) fn time_out(&mut self, now: Duration, done: &mut Vec<Read>) {
-        let late = self.pending.partition_point(|read| read.deadline <= now);
-        let late = self.pending.drain(..late);
-        done.extend(late.map(|read| Read { id: read.id, index: Err(ReadRefused::TimedOut) }));
+        while let Some(read) = self.pending.front().filter(|read| read.deadline <= now) {
+            done.push(Read { id: read.id, index: Err(ReadRefused::TimedOut) });
+            self.pending.pop_front();
+        }
     }
 
     /// Refuses all reads, because no response will come.
@@ -243,6 +244,7 @@ impl Node {
     }
 
     /// Handles a follower's request for a read index.
+    #[inline(never)]
     pub(crate) fn receive_read_index(&mut self, from: NodeId, context: u64) {
         let pending_max = self.options.limits.reads_pending_max;
         match &mut self.role {
@@ -256,6 +258,7 @@ impl Node {
         }
     }
 
+    #[inline(never)]
     pub(crate) fn receive_read_index_response(
         &mut self,
         from: NodeId,
@@ -279,11 +282,15 @@ impl Node {
     /// responses show that this node was the leader when the round started.
     pub(crate) fn confirm_rounds(&mut self, effects: &mut Effects) {
         let RoleState::Leader(leader) = &self.role else { return };
+        if !leader.reads.confirming.is_empty() || self.options.lease.is_some() {
+            self.confirm_answered_round(effects);
+        }
+    }
+
+    fn confirm_answered_round(&mut self, effects: &mut Effects) {
+        let RoleState::Leader(leader) = &self.role else { return };
         let lease =
             self.options.lease.map(|lease| Lease::length(lease, self.options.election_timeout));
-        if leader.reads.confirming.is_empty() && lease.is_none() {
-            return;
-        }
         let own = Some(leader.round);
         let Some(round) = self.quorum_of(leader, own, None, |peer| peer.answered).flatten() else {
             return;

@@ -80,6 +80,7 @@ impl Node {
     /// leader, but the sender is not a member. The sender may have been removed (diss. §4.2.3), or
     /// replaced and started again. If the leader did not ignore the message, the sender's higher
     /// term would depose it.
+    #[cold]
     fn comes_from_outside(&self, from: Speaker, message: &Message) -> bool {
         match message {
             Message::PreVoteResponse { .. }
@@ -105,6 +106,7 @@ impl Node {
     /// A node does this whatever its options are. If the leader of an old term got no response, it
     /// would continue to lead. This node could then never rejoin the cluster: it ignores messages
     /// of the old term, and the other nodes, which hear the old leader, ignore its vote requests.
+    #[cold]
     fn refuse_old_term(&mut self, from: Speaker, message: &Message) {
         let answer = match message {
             Message::RequestVote { .. } => {

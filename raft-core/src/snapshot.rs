@@ -6,6 +6,7 @@ use crate::{LogIndex, Node, NodeId, SnapshotMeta, SnapshotOutcome, Term};
 impl Node {
     /// Compacts the log after the driver has taken a snapshot. Some entries that the snapshot
     /// covers stay in the log, for followers that lag a little.
+    #[cold]
     pub(crate) fn snapshot_taken(&mut self, meta: &SnapshotMeta) {
         let index = meta.last.index;
         if index <= self.snapshot.index || index <= self.log.start().index {
@@ -30,6 +31,7 @@ impl Node {
     /// Handles a snapshot that a leader has sent, and that is now durable at this node. If the log
     /// contains the snapshot's last entry, the log stays (§7, last paragraph). Otherwise the next
     /// write replaces the log.
+    #[cold]
     pub(crate) fn snapshot_received(&mut self, meta: SnapshotMeta) {
         let index = meta.last.index;
         if index <= self.commit {
@@ -75,11 +77,13 @@ impl Node {
 
     /// Gives a received snapshot to the state machine. The caller has made sure that the new log,
     /// which starts after the snapshot, is durable.
+    #[cold]
     pub(crate) fn snapshot_installed(&mut self, meta: SnapshotMeta) {
         self.applying.restore = Some(meta);
     }
 
     /// Handles the end of a snapshot transfer to a follower.
+    #[cold]
     pub(crate) fn snapshot_sent(&mut self, to: NodeId, outcome: SnapshotOutcome) {
         let end = self.log.last().index;
         let Some(leader) = self.leader_state() else { return };
@@ -101,14 +105,12 @@ impl Node {
     /// many entries up to that index as the limits for kept entries allow.
     fn compaction_point(&self, snapshot: LogIndex) -> LogIndex {
         let limits = &self.options.limits;
-        let (mut start, mut entries, mut bytes) = (snapshot, 0, 0);
-        while entries < limits.kept_entries_max {
-            let Some(cost) = self.log.cost_bytes(start) else { break };
-            bytes += cost;
+        let (mut start, mut bytes) = (snapshot, 0);
+        for entry in self.log.back_from(snapshot).take(limits.kept_entries_max) {
+            bytes += entry.cost_bytes();
             if bytes > limits.kept_bytes_max {
                 break;
             }
-            entries += 1;
             start = start.previous();
         }
         start

@@ -15,6 +15,8 @@ pub struct TermRuns {
     /// One run for each term in the log, in ascending order. The first run begins after `start`.
     runs: Vec<Run>,
     last: LogIndex,
+    /// The term of the entry at `last`.
+    last_term: Term,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
@@ -27,7 +29,7 @@ impl TermRuns {
     /// Creates the terms of an empty log that starts after `start`.
     #[must_use]
     pub fn new(start: EntryId) -> TermRuns {
-        TermRuns { start, runs: Vec::new(), last: start.index }
+        TermRuns { start, runs: Vec::new(), last: start.index, last_term: start.term }
     }
 
     /// Returns the compaction point: the id of the entry before the first one in the log.
@@ -39,13 +41,13 @@ impl TermRuns {
     /// Returns the last entry, or [`TermRuns::start`] if the log is empty.
     #[must_use]
     pub fn last(&self) -> EntryId {
-        let term = self.runs.last().map_or(self.start.term, |run| run.term);
-        EntryId::new(term, self.last)
+        EntryId::new(self.last_term, self.last)
     }
 
     /// Returns the term of the entry at `index`, which may be the compaction point. Returns `None`
     /// outside the log.
     #[must_use]
+    #[inline]
     pub fn term(&self, index: LogIndex) -> Option<Term> {
         if index < self.start.index || index > self.last {
             return None;
@@ -62,18 +64,21 @@ impl TermRuns {
 
     /// Returns whether this entry is in the log or is its compaction point.
     #[must_use]
+    #[inline]
     pub fn contains(&self, id: EntryId) -> bool {
         self.term(id.index) == Some(id.term)
     }
 
     /// Appends an entry of `term`. Returns `false`, and changes nothing, if `term` is lower than
     /// the last term.
+    #[inline]
     pub fn push(&mut self, term: Term) -> bool {
         self.extend(term, 1)
     }
 
     /// Appends `count` entries of `term`. Returns `false`, and changes nothing, if `term` is lower
     /// than the last term.
+    #[inline]
     pub fn extend(&mut self, term: Term, count: u64) -> bool {
         let last = self.last();
         if term < last.term {
@@ -81,6 +86,7 @@ impl TermRuns {
         }
         if count > 0 && (term > last.term || self.runs.is_empty()) {
             self.runs.push(Run { first: self.last.next(), term });
+            self.last_term = term;
         }
         self.last.0 = self.last.0.saturating_add(count);
         true
@@ -106,6 +112,7 @@ impl TermRuns {
         while self.runs.last().is_some_and(|run| run.first > last) {
             self.runs.pop();
         }
+        self.last_term = self.runs.last().map_or(self.start.term, |run| run.term);
     }
 
     /// Moves the compaction point to `index`. Changes nothing if `index` is outside the log.

@@ -105,6 +105,7 @@ impl Node {
     /// Tells the target to campaign once its log contains all entries of this leader's log. Among
     /// these is the configuration that made the target a voter. Without that configuration, the
     /// target would ignore the message.
+    #[cold]
     pub(crate) fn drain_transfer(&mut self, effects: &mut Effects) {
         let last = self.log.last().index;
         let Some(leader) = self.leader_state() else { return };
@@ -118,13 +119,14 @@ impl Node {
         }
     }
 
-    /// Steps down if this leader is no longer a voter (§6). It first waits until the configuration
+    /// Makes a leader step down that is no longer a voter (§6). It first waits until the configuration
     /// in which it has no vote, and an entry of its own term, are committed. Then it tells the
     /// voter with the longest log to campaign.
-    pub(crate) fn retire_if_removed(&mut self, effects: &mut Effects) {
+    #[cold]
+    pub(crate) fn retire(&mut self, effects: &mut Effects) {
         let RoleState::Leader(leader) = &self.role else { return };
         let is_done = self.configuration_is_committed() && self.own_term_is_committed();
-        if !is_done || self.has_vote_in(self.configuration()) {
+        if !is_done {
             return;
         }
         if let Some(successor) = self.best_successor(leader, None) {
@@ -143,6 +145,7 @@ impl Node {
     }
 
     /// Starts an election at once, because the leader asks this node to.
+    #[cold]
     pub(crate) fn receive_timeout_now(&mut self, from: NodeId) {
         if self.hear_leader(from) && self.is_electable() {
             self.campaign(true);

@@ -1,5 +1,5 @@
-//! `core_fixed BATCH ENTRIES`: commits this many entries of 256 bytes, `BATCH` at a time. The work
-//! is always the same, so that a tool can count its instructions.
+//! `core_fixed BATCH ENTRIES [NODES]`: commits this many entries of 256 bytes, `BATCH` at a time.
+//! The work is always the same, so that a tool can count its instructions.
 
 use std::process::ExitCode;
 
@@ -17,17 +17,20 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [batch, entries] = &arguments[..] else {
-        return Err("usage: core_fixed BATCH ENTRIES".into());
+    let (batch, entries, nodes) = match &arguments[..] {
+        [batch, entries] => (batch, entries, 3),
+        [batch, entries, nodes] => (batch, entries, nodes.parse::<u8>()?),
+        _ => return Err("usage: core_fixed BATCH ENTRIES [NODES]".into()),
     };
     let (batch, entries): (usize, u64) = (batch.parse()?, entries.parse()?);
     if batch == 0 {
         return Err("BATCH must be greater than 0".into());
     }
-    let mut cluster = CoreCluster::elected()?;
+    let mut cluster = CoreCluster::of(nodes.into())?;
+    let mut commands = commands(usize::MAX, 256);
     let mut done = 0;
     while done < entries {
-        cluster.commit(commands(batch, 256))?;
+        cluster.commit(commands.by_ref().take(batch))?;
         done += batch as u64;
     }
     let counters = cluster.counters();
