@@ -106,12 +106,9 @@ impl CoreCluster {
         let mut at_rest = false;
         while !std::mem::replace(&mut at_rest, true) {
             for from in 0..self.servers.len() {
-                while std::mem::take(&mut self.servers[from].has_input) {
-                    self.servers[from].drain(&mut self.effects);
-                    if !self.effects.messages.is_empty() {
-                        self.deliver();
-                        at_rest = false;
-                    }
+                while self.servers[from].work(&mut self.effects) {
+                    self.deliver();
+                    at_rest = false;
                 }
             }
         }
@@ -121,13 +118,25 @@ impl CoreCluster {
         self.effects.messages.reverse();
         while let Some(envelope) = self.effects.messages.pop() {
             let to = usize::try_from(envelope.to.0 - 1).unwrap_or(usize::MAX);
-            self.servers[to].node.step(Input::Receive(envelope));
-            self.servers[to].has_input = true;
+            let server = &mut self.servers[to];
+            server.node.step(Input::Receive(envelope));
+            server.has_input = true;
         }
     }
 }
 
 impl Server {
+    /// Carries out effects until the node is at rest or has messages. Returns whether it has messages.
+    fn work(&mut self, effects: &mut Effects) -> bool {
+        while std::mem::take(&mut self.has_input) {
+            self.drain(effects);
+            if !effects.messages.is_empty() {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Carries out the effects of the node at once, except for its messages.
     fn drain(&mut self, effects: &mut Effects) {
         self.node.drain(effects);

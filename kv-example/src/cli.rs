@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::transport::TcpLimits;
 use raft_rsm::{Begin, Cluster, check_address};
 
 use crate::connect::{Consistency, is_every_address};
@@ -218,7 +217,7 @@ struct NodeArgs {
     lease_drift_ppm: Option<u32>,
     /// Keep at most this many connections from clients open; a further one replaces the connection
     /// that has been idle longest. HTTP has a limit of its own
-    #[arg(long, value_name = "N", default_value_t = TcpLimits::default().connections_max,
+    #[arg(long, value_name = "N", default_value_t = 16384,
         value_parser = connections)]
     connections_max: usize,
     /// Also serve HTTP on this address: see kv-example/docs/http.md [default: no HTTP]
@@ -489,6 +488,7 @@ fn node_options(args: NodeArgs) -> Result<(node::Options, Tuning), Failure> {
         idempotency_keys_max,
         version_max: version_max.unwrap_or(u32::MAX),
         connections_max,
+        apply_inline_max: Duration::from_millis(1),
         http_origins: http_origin,
     };
     Ok((options, tuning))

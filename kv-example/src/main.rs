@@ -2,6 +2,10 @@
 
 use std::process::ExitCode;
 
+/// The allocator of glibc keeps the memory of deleted keys. This one returns it to the system.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,

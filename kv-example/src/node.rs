@@ -139,6 +139,8 @@ pub(crate) struct Tuning {
     pub(crate) version_max: u32,
     /// The most open connections from clients on the port of the node.
     pub(crate) connections_max: usize,
+    /// See [`raft_rsm::Options::apply_inline_max`].
+    pub(crate) apply_inline_max: Duration,
     /// The origins whose web pages may use the HTTP server.
     pub(crate) http_origins: Vec<http::Origin>,
 }
@@ -149,6 +151,7 @@ impl Tuning {
     fn tcp_limits(&self) -> TcpLimits {
         let mut limits = TcpLimits::default();
         limits.connections_max = self.connections_max;
+        limits.handshakes_max = limits.handshakes_max.max(self.connections_max / 8);
         limits.connect_timeout = limits.connect_timeout.max(self.election_timeout / 5);
         limits.place_held = limits.place_held.max(self.election_timeout);
         limits
@@ -165,6 +168,7 @@ impl Default for Tuning {
             idempotency_keys_max: IDEMPOTENCY_KEYS_MAX,
             version_max: u32::MAX,
             connections_max: TcpLimits::default().connections_max,
+            apply_inline_max: Duration::ZERO,
             http_origins: Vec::new(),
         }
     }
@@ -308,6 +312,7 @@ async fn start_tuned<M: StateMachine>(
 
     let mut raft_options = raft_rsm::Options::new(*id);
     raft_options.snapshot_log_bytes = *snapshot_log_bytes;
+    raft_options.apply_inline_max = tuning.apply_inline_max;
     raft_options.name_age_max = tuning.idempotency_key_age;
     raft_options.names_max = tuning.idempotency_keys_max;
     raft_options.version_max = tuning.version_max;

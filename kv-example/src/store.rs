@@ -154,9 +154,8 @@ impl Store {
         version: Option<Version>,
         lease: Option<LeaseId>,
     ) -> Response {
-        let current = self.version(key);
         if version.is_some_and(|version| !self.fulfils(key, version)) {
-            return match current {
+            return match self.version(key) {
                 Version::ABSENT => Response::NoKey,
                 current => Response::VersionMismatch { current },
             };
@@ -245,20 +244,26 @@ impl Store {
     /// Writes a value, and returns the new version of the key.
     fn write(&mut self, at: Revision, key: &str, value: Bytes, lease: Option<LeaseId>) -> Version {
         let State { map, leases, .. } = &mut self.state;
-        let (key, written, created, version) = match map.get_key_value(key) {
-            Some((key, before)) => {
+        let new =
+            |version, created| Arc::new(Versioned { version, value, created, modified: at, lease });
+        let (key, written, versioned) = match map.get_key_value_mut(key) {
+            Some((key, stored)) => {
+                let before = std::mem::replace(stored, new(stored.version.next(), stored.created));
                 if let Some(before) = before.lease {
                     leases.untie(key, before);
                 }
-                (Arc::clone(key), Some(before.modified), before.created, before.version.next())
+                (Arc::clone(key), Some(before.modified), Arc::clone(stored))
             }
-            None => (Arc::from(key), None, at, Version::ABSENT.next()),
+            None => {
+                let (key, versioned) = (Arc::from(key), new(Version::ABSENT.next(), at));
+                map.insert(Arc::clone(&key), Arc::clone(&versioned));
+                (key, None, versioned)
+            }
         };
         if let Some(lease) = lease {
             leases.tie(&key, lease);
         }
-        let versioned = Arc::new(Versioned { version, value, created, modified: at, lease });
-        map.insert(Arc::clone(&key), Arc::clone(&versioned));
+        let version = versioned.version;
         self.happened(at, key, written, Happened::Put(versioned));
         version
     }

@@ -11,6 +11,7 @@ use crate::{
 
 impl Node {
     /// Handles entries from the current term's leader (§5.3).
+    #[inline(never)]
     pub(crate) fn receive_append_entries(
         &mut self,
         from: NodeId,

@@ -87,9 +87,13 @@ impl Node {
         }
         let first = self.applying.handed_out.next();
         let last = self.commit.min(self.disk.durable());
-        if first > last {
-            return;
+        if first <= last {
+            self.hand_out(first, last, effects);
         }
+    }
+
+    #[inline(never)]
+    fn hand_out(&mut self, first: LogIndex, last: LogIndex, effects: &mut Effects) {
         let limits = &self.options.limits;
         let entries_max = limits.applying_entries_max.saturating_sub(self.applying.entries);
         let bytes_max = limits.applying_bytes_max.saturating_sub(self.applying.bytes);
@@ -126,7 +130,7 @@ impl Node {
             ApplyFetch::Found(entries)
                 if entries.first().is_some_and(|entry| entry.id.index == first) =>
             {
-                let known = entries.iter().take_while(|entry| entry.id.index <= last).count();
+                let known = entries.partition_point(|entry| entry.id.index <= last);
                 return Some(entries.slice(0..known));
             }
             ApplyFetch::Asked(id) => {

@@ -28,6 +28,15 @@ impl Entries {
         Entries::default()
     }
 
+    #[inline]
+    fn of(shared: Arc<[Entry]>) -> Entries {
+        Entries {
+            range: 0..shared.len(),
+            plain_bytes: plain_bytes(&shared),
+            shared: Some(shared).filter(|shared| !shared.is_empty()),
+        }
+    }
+
     /// Returns a part of this run, without a copy. `range` counts from 0 at the first entry of the
     /// run, not by log index.
     ///
@@ -86,18 +95,13 @@ impl Deref for Entries {
 
 impl FromIterator<Entry> for Entries {
     fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Entries {
-        let shared: Arc<[Entry]> = entries.into_iter().collect();
-        Entries {
-            range: 0..shared.len(),
-            plain_bytes: plain_bytes(&shared),
-            shared: Some(shared).filter(|shared| !shared.is_empty()),
-        }
+        Entries::of(entries.into_iter().collect())
     }
 }
 
 impl From<Vec<Entry>> for Entries {
     fn from(entries: Vec<Entry>) -> Entries {
-        entries.into_iter().collect()
+        Entries::of(entries.into())
     }
 }
 

@@ -111,6 +111,7 @@ impl Entry {
     /// Returns the size with which the entry counts towards each limit in bytes: the length of its
     /// payload plus [`Entry::OVERHEAD_BYTES`].
     #[must_use]
+    #[inline(always)]
     pub fn cost_bytes(&self) -> usize {
         Entry::OVERHEAD_BYTES + self.payload.len()
     }
@@ -120,6 +121,7 @@ impl Payload {
     /// Returns the length in bytes: the length of the command, the approximate length of the
     /// configuration, or 0 for [`Payload::Empty`].
     #[must_use]
+    #[inline(always)]
     pub fn len(&self) -> usize {
         match self {
             Payload::Empty => 0,

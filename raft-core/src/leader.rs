@@ -221,6 +221,7 @@ impl Node {
         })
     }
 
+    #[inline(never)]
     pub(crate) fn receive_append_response(&mut self, from: Speaker, outcome: AppendOutcome) {
         let may_be_meant = self.may_be_meant(from);
         let (now, last, start) = (self.now(), self.log.last().index, self.log.start());
@@ -273,6 +274,7 @@ impl Node {
         }
     }
 
+    #[inline(never)]
     pub(crate) fn receive_heartbeat_response(
         &mut self,
         from: Speaker,

@@ -33,6 +33,7 @@ struct Run {
 }
 
 impl Run {
+    #[inline(always)]
     fn new(entries: Entries, cost_bytes: usize) -> Option<Run> {
         let first = entries.first()?.id.index;
         Some(Run { first, last: LogIndex(first.0 + entries.len() as u64 - 1), entries, cost_bytes })

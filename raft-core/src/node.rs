@@ -557,10 +557,19 @@ impl Node {
     /// changes since the last write, but no more entries than [`crate::Limits::write_bytes_max`]
     /// allows.
     fn drain_write(&mut self, effects: &mut Effects) {
-        let mut state = self.hard_state();
-        if self.disk.is_busy() || !self.disk.wants_write(state, self.log.last().index) {
-            return;
+        if !self.disk.is_busy() && self.wants_write() {
+            self.begin_write(effects);
         }
+    }
+
+    #[inline(always)]
+    fn wants_write(&self) -> bool {
+        self.disk.wants_write(self.hard_state(), self.log.last().index)
+    }
+
+    #[inline(never)]
+    fn begin_write(&mut self, effects: &mut Effects) {
+        let mut state = self.hard_state();
         let (first, last) = (self.disk.written().next(), self.log.last().index);
         let mut entries = Entries::new();
         if first <= last {
@@ -595,7 +604,7 @@ impl Node {
         self.has_news = self.has_news
             || self.applying.handed_out < self.commit
             || self.applying.restore.is_some()
-            || self.disk.wants_write(self.hard_state(), self.log.last().index)
+            || self.wants_write()
             || self.changes_members();
     }
 

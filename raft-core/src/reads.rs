@@ -287,6 +287,7 @@ impl Node {
         }
     }
 
+    #[inline(never)]
     fn confirm_answered_round(&mut self, effects: &mut Effects) {
         let RoleState::Leader(leader) = &self.role else { return };
         let lease =
@@ -338,9 +339,13 @@ impl Node {
     /// Sends this follower's reads to its leader, and hands out the reads that have an outcome.
     /// Refuses reads that were meant for a former leader, whether they were sent or not.
     pub(crate) fn drain_reads(&mut self, effects: &mut Effects) {
-        if self.reads.pending.is_empty() && self.reads_done.is_empty() {
-            return;
+        if !self.reads.pending.is_empty() || !self.reads_done.is_empty() {
+            self.drain_pending_reads(effects);
         }
+    }
+
+    #[inline(never)]
+    fn drain_pending_reads(&mut self, effects: &mut Effects) {
         let (term, leader) = (self.term, self.leader);
         let mut pending = core::mem::take(&mut self.reads.pending);
         pending.retain_mut(|read| {

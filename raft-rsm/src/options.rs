@@ -60,6 +60,19 @@ pub struct Options {
     /// it allows from then on. So leadership stays with one node even if commands take long on all
     /// nodes. Raise the value if your state machine has such commands.
     pub apply_stall_max: Duration,
+    /// The node applies commands and answers queries in its own task if it expects them to take less
+    /// than this time. This saves two switches of threads. Default: 0, which always uses another thread.
+    ///
+    /// Set this option, for example to 1 ms, only if your state machine never blocks: it must not wait
+    /// for a disk, a channel or a future. While the machine runs in the task, the node sends no
+    /// heartbeats and ends no requests. Snapshots always use another thread.
+    pub apply_inline_max: Duration,
+    /// How long a busy node may delay work to do it in larger batches. Default: 2 ms. An idle node
+    /// delays nothing, and 0 turns the delays off.
+    ///
+    /// A leader delays commands while it writes earlier ones, and messages that carry only the commit
+    /// index. A follower delays applying entries until a query needs them.
+    pub batch_delay_max: Duration,
     /// The longest time that a caller of [`crate::Raft::snapshot`] waits until the snapshot is
     /// durable. Default: 10 minutes.
     pub snapshot_timeout: Duration,
@@ -162,6 +175,8 @@ impl Options {
             snapshot_bytes_max: 256 * GIB,
             request_timeout: Duration::from_secs(10),
             apply_stall_max: Duration::from_secs(5),
+            apply_inline_max: Duration::ZERO,
+            batch_delay_max: Duration::from_millis(2),
             snapshot_timeout: Duration::from_secs(10 * 60),
             requests_pending_max: 64 * KIB,
             requests_pending_bytes_max: 64 * MIB,

@@ -9,6 +9,7 @@ mod timer;
 #[cfg(feature = "tokio")]
 mod tokio;
 
+use std::task::Poll;
 use std::time::Duration;
 
 use futures::channel::oneshot;
@@ -73,4 +74,17 @@ pub async fn blocking<T: Send + 'static>(
         }),
     );
     receiver.await.map_err(|_| WorkLost)
+}
+
+/// Lets the runtime run the other tasks that are ready.
+pub(crate) async fn yield_now() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

@@ -358,6 +358,9 @@ pub struct IdentifyError {
     pub reason: String,
 }
 
+/// The reason of a [`CallError::NotSent`] begins with this text if the node has too many connections.
+pub(crate) const BUSY: &str = "it is busy: ";
+
 /// Why a call has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]

@@ -41,10 +41,11 @@ use crate::event::Crash;
 use crate::random::Random;
 
 /// The names of the blocking work that needs the disk. All other work takes no disk time.
-const DISK_WORK: [&str; 9] = [
+const DISK_WORK: [&str; 10] = [
     "load",
     "open snapshot",
     "open storage",
+    "remove segments",
     "read",
     "read snapshot",
     "receive snapshot",

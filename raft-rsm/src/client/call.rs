@@ -12,7 +12,7 @@ use crate::StateMachine;
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
 use crate::error::{DISK_FULL, ProposeError, SnapshotError};
 use crate::status::Status;
-use crate::transport::{CallError, Connector};
+use crate::transport::{BUSY, CallError, Connector};
 use crate::versions::FIRST;
 
 /// The result of one call to one node.
@@ -22,6 +22,8 @@ pub(super) enum Try {
     Elsewhere(NodeId),
     /// The call had no effect, because the node cannot be reached.
     Unreachable(String),
+    /// The call had no effect, because the node has too many connections.
+    Crowded(String),
     /// The call had no effect. Another node may carry out the request.
     Next(String),
     /// The call had no effect. The same node may carry out the request a little later.
@@ -64,6 +66,7 @@ pub(super) async fn ask_once<T: DeserializeOwned>(
             Err(ClientError::Unavailable { reason: format!("redirected to node {other}") })
         }
         Try::Unreachable(reason)
+        | Try::Crowded(reason)
         | Try::Next(reason)
         | Try::Later(reason)
         | Try::NoRoom(reason)
@@ -108,6 +111,9 @@ pub(super) async fn try_once(
 async fn call(connector: &dyn Connector, node: NodeId, request: Bytes, timeout: Duration) -> Try {
     let answer = match connector.call(node, request, timeout).await {
         Ok(answer) => answer,
+        Err(CallError::NotSent { reason, .. }) if reason.starts_with(BUSY) => {
+            return Try::Crowded(format!("node {node} is busy: {}", &reason[BUSY.len()..]));
+        }
         Err(error @ CallError::NotSent { .. }) => return Try::Unreachable(error.to_string()),
         Err(error @ CallError::MaybeSent { .. }) => {
             return Try::Maybe { reason: error.to_string(), is_answer: false };

@@ -39,6 +39,9 @@ pub(super) struct Memory {
     /// The node to call first for requests that followers can carry out, too. If it is `None`,
     /// `leader` is called first.
     reader: Option<NodeId>,
+    /// The node that led when the client first learned the members, until a call to it fails.
+    /// Linearizable queries go there, because a follower needs one more round trip for them.
+    first_leader: Option<NodeId>,
     /// When the client last asked for the members.
     asked_at: Option<Duration>,
     /// When the client last stored `members`.
@@ -57,7 +60,8 @@ impl Memory {
     pub(super) fn first(&self, asked: RequiredNode, nodes: &[NodeId]) -> Option<NodeId> {
         let remembered = match asked {
             RequiredNode::Leader => self.leader,
-            RequiredNode::AnyMember | RequiredNode::AnyNode => self.reader.or(self.leader),
+            RequiredNode::AnyMember => self.first_leader.or(self.reader).or(self.leader),
+            RequiredNode::AnyNode => self.reader.or(self.leader),
         };
         remembered.filter(|node| nodes.contains(node))
     }
@@ -69,8 +73,21 @@ impl Memory {
         }
     }
 
+    /// Prefers `leader` for linearizable queries, unless the client has learned the members before.
+    pub(super) fn prefer(&mut self, leader: Option<NodeId>) {
+        if self.learned_at.is_none() {
+            self.first_leader = leader;
+        }
+    }
+
+    /// Ends the preference for `node`.
+    pub(super) fn avoid(&mut self, node: NodeId) {
+        self.first_leader.take_if(|preferred| *preferred == node);
+    }
+
     /// Makes the next operation start at another node than `node`.
     pub(super) fn forget(&mut self, node: NodeId, nodes: &[NodeId]) {
+        self.avoid(node);
         // Without a remembered leader, each operation would start at the first node of the list,
         // even if that is the node which has just failed.
         if self.leader.is_none_or(|leader| leader == node) {
@@ -112,7 +129,7 @@ impl Memory {
             self.members = status.configuration.members().iter().map(|member| member.id).collect();
             // A removed node may keep answering from its old state, so no operation starts there
             // any more.
-            for remembered in [&mut self.leader, &mut self.reader] {
+            for remembered in [&mut self.leader, &mut self.reader, &mut self.first_leader] {
                 *remembered = remembered.filter(|node| self.members.contains(node));
             }
         }

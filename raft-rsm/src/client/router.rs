@@ -88,6 +88,7 @@ impl Router {
         let mut unfit = BTreeMap::<NodeId, ClientError>::new();
         let mut unreachable = BTreeSet::new();
         let mut last = "the deadline is too short".to_owned();
+        let mut crowded = None;
         loop {
             let left = ends_at.saturating_sub(self.runtime.now());
             if left.is_zero() {
@@ -97,7 +98,10 @@ impl Router {
                     *lock(&self.memory) = Memory::default();
                     self.connector.stay_with(None);
                 }
-                return Err(unless(maybe, ClientError::Unavailable { reason: last }));
+                return Err(unless(
+                    maybe,
+                    ClientError::Unavailable { reason: crowded.unwrap_or(last) },
+                ));
             }
             let timeout = left.min(call_timeout);
             let under_way = UnderWay::begin(
@@ -111,6 +115,9 @@ impl Router {
             );
             let tried = try_once(&*self.connector, node, request.clone(), timeout).await;
             under_way.ended();
+            if !matches!(tried, Try::Answered(_)) {
+                lock(&self.memory).avoid(node);
+            }
             let pause = match tried {
                 Try::Answered(answer) => {
                     self.answered(asked, node);
@@ -137,6 +144,11 @@ impl Router {
                     lock(&self.memory).forget(node, &nodes);
                     unreachable.insert(node);
                     route.next(&mut node, &nodes)
+                }
+                Try::Crowded(reason) => {
+                    crowded = Some(reason);
+                    route.was_taken_up = true;
+                    route.next(&mut node, &nodes).or_else(|| route.pause())
                 }
                 Try::Next(reason) => {
                     last = reason;
@@ -262,9 +274,11 @@ struct Learning {
 impl Learning {
     async fn run(self) {
         let Learning { connector, runtime, memory, node, timeout } = self;
-        if let Ok(status) = status_of(&*connector, node, timeout).await
-            && lock(&memory).learn(&status, runtime.now())
-        {
+        let Ok(status) = status_of(&*connector, node, timeout).await else { return };
+        // A client that was given only the addresses of followers keeps its queries there.
+        let leader = status.leader.filter(|leader| connector.nodes().contains(leader));
+        lock(&memory).prefer(leader);
+        if lock(&memory).learn(&status, runtime.now()) {
             let members = status.configuration.members().into_iter();
             let members = members.map(|member| (member.id, member.address.clone()));
             connector.learn(&members.collect::<Vec<_>>());

@@ -26,15 +26,19 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::replica::machine::Encode;
 use crate::replica::sessions::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
 use crate::versions;
 
 /// The length in bytes of the first two fields of a payload: its kind and its time.
 const HEADER_BYTES: usize = 9;
+
+/// Below this length, a copy of a payload costs less than a buffer that threads share.
+pub(crate) const SHORT_BYTES: usize = 1024;
 
 const COMMAND: u8 = 1;
 const TIME_MARK: u8 = 2;
@@ -78,9 +82,12 @@ impl Draft {
         command: &C,
     ) -> Result<Draft, postcard::Error> {
         let (draft, _) = versions::write_in_lowest(|version| {
-            let Draft { bytes, command_at, needs } = Draft::before_command(known, version, 128);
-            let bytes = postcard::to_extend(command, bytes)?;
-            Ok(Draft { bytes, command_at, needs })
+            // The log keeps this buffer, so it gets exactly the size that it needs.
+            let len =
+                postcard::serialize_with_flavor(command, postcard::ser_flavors::Size::default())?;
+            let mut draft = Draft::before_command(known, version, len);
+            command.append_to(&mut draft.bytes)?;
+            Ok(draft)
         });
         draft
     }
@@ -174,11 +181,31 @@ impl Draft {
 
     /// Fills in the log time and returns the payload.
     pub(crate) fn stamp(mut self, time: Duration) -> Bytes {
+        self.set_time(time);
+        Bytes::from(self.bytes)
+    }
+
+    /// Returns how much of the buffer [`Draft::stamp_into`] needs.
+    pub(crate) fn batched_bytes(&self) -> usize {
+        if self.bytes.len() < SHORT_BYTES { self.bytes.len() } else { 0 }
+    }
+
+    /// Like [`Draft::stamp`], but moves a short payload into the buffer of its batch. The log then reads
+    /// and frees the whole batch in one piece.
+    pub(crate) fn stamp_into(mut self, time: Duration, batch: &mut BytesMut) -> Bytes {
+        if self.batched_bytes() == 0 {
+            return self.stamp(time);
+        }
+        self.set_time(time);
+        batch.extend_from_slice(&self.bytes);
+        batch.split().freeze()
+    }
+
+    fn set_time(&mut self, time: Duration) {
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         if let Some(place) = self.bytes.get_mut(1..HEADER_BYTES) {
             place.copy_from_slice(&nanoseconds.to_le_bytes());
         }
-        Bytes::from(self.bytes)
     }
 }
 
@@ -245,6 +272,7 @@ pub(crate) enum PayloadError {
 }
 
 impl<'a> Payload<'a> {
+    #[inline]
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Payload<'a>, PayloadError> {
         let mut fields = Fields { all: bytes.len(), rest: bytes };
         let [kind] = fields.array()?;
@@ -299,8 +327,9 @@ struct Fields<'a> {
 
 impl<'a> Fields<'a> {
     fn array<const N: usize>(&mut self) -> Result<[u8; N], PayloadError> {
-        let too_short = PayloadError::TooShort(self.all);
-        let (array, rest) = self.rest.split_first_chunk::<N>().ok_or(too_short)?;
+        let Some((array, rest)) = self.rest.split_first_chunk::<N>() else {
+            return Err(PayloadError::TooShort(self.all));
+        };
         self.rest = rest;
         Ok(*array)
     }

@@ -314,11 +314,22 @@ fn encode_after<T: Serialize + ?Sized>(
 }
 
 fn head(kind: Kind, RequestVersions { client, body }: RequestVersions) -> Vec<u8> {
+    let mut buffer = new_buffer();
     if client <= FIRST {
-        return vec![VERSION, kind.byte()];
+        buffer.push(kind.byte());
+    } else {
+        buffer.push(kind.byte() | HAS_VERSIONS);
+        buffer.extend_from_slice(&client.to_le_bytes());
+        buffer.extend_from_slice(&body.to_le_bytes());
     }
-    [&[VERSION, kind.byte() | HAS_VERSIONS], &client.to_le_bytes()[..], &body.to_le_bytes()]
-        .concat()
+    buffer
+}
+
+/// Begins a request or an answer. Most of them fit into the buffer before it has to grow.
+fn new_buffer() -> Vec<u8> {
+    let mut buffer = Vec::with_capacity(384);
+    buffer.push(VERSION);
+    buffer
 }
 
 /// Returns the versions that a request names, if it names any.
@@ -378,7 +389,7 @@ pub(crate) fn encode_response<T: Encode>(result: Result<&T, Failure>) -> Bytes {
 /// gets an answer that it cannot read. To report a failure would be wrong, because the request may
 /// have taken effect.
 pub(crate) fn encode_response_in<T: Encode>(version: u32, result: Result<&T, Failure>) -> Bytes {
-    let mut buffer = vec![VERSION];
+    let mut buffer = new_buffer();
     let body: &dyn Encode = match &result {
         Ok(response) if version <= FIRST => {
             buffer.push(ANSWERED);

@@ -1,6 +1,5 @@
-//! Runs the state machine in a task of its own, so that a slow command does not delay the
-//! heartbeats that the driver sends. The [`Applier`] applies entries, answers queries, and takes
-//! and restores snapshots.
+//! Runs the state machine. The [`Applier`] applies entries, answers queries, and takes and restores
+//! snapshots. The driver starts it on another thread, so that a slow command delays no heartbeat.
 
 mod apply;
 pub(crate) mod bookmark;
@@ -26,8 +25,10 @@ use crate::replica::tasks::Tasks;
 use crate::replica::waiters::{Unmet, Waiters};
 use crate::replica::watch::lock;
 use crate::replica::work_queue::{Work, WorkQueue};
-use crate::runtime::blocking;
 use crate::{Runtime, Storage, versions};
+
+/// If an entry takes less time, local callers get their responses together, from the driver.
+const QUICK: Duration = Duration::from_micros(20);
 
 /// Owns the state machine and the rest of the replicated state, for example the sessions.
 pub(crate) struct Applier {
@@ -63,6 +64,12 @@ pub(crate) struct Applier {
     handed_out: LogIndex,
     /// Whether the machine keeps its state in a database of its own.
     has_database: bool,
+    /// The average time for one entry or query in the latest work.
+    pace: Duration,
+    /// The number of entries and queries in the current work so far.
+    items: usize,
+    /// A reused buffer for a serialized response.
+    response: Vec<u8>,
     shared: Shared,
 }
 
@@ -102,33 +109,41 @@ impl Applier {
             waited_for: LogIndex::ZERO,
             handed_out: LogIndex::ZERO,
             has_database: false,
+            pace: Duration::MAX,
+            items: 0,
+            response: Vec::new(),
             shared,
         }
     }
 
-    /// Runs until the queue is closed or the node must stop.
-    pub(crate) async fn run(mut self) {
+    /// Returns how long the machine will probably take for this many entries and queries.
+    pub(crate) fn expects(&self, items: usize) -> Duration {
+        self.pace.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX).max(1))
+    }
+
+    /// Works until the queue is empty or the node must stop.
+    pub(crate) fn run(mut self: Box<Self>) {
         let queue = Arc::clone(&self.shared.work);
-        let runtime = Arc::clone(&self.shared.runtime);
-        let intake = Arc::clone(&self.shared.intake);
-        while let Some(work) = queue.take().await {
-            let told = Arc::clone(&intake);
-            let done = blocking(&*runtime, "apply", move || {
-                let result = report_panic(&told, String::new, || self.carry_out(work));
-                (self, result)
-            })
-            .await;
-            let reason = match done {
-                Ok((applier, Ok(()))) => {
-                    self = applier;
-                    continue;
-                }
-                Ok((_, Err(reason))) => reason,
-                Err(lost) => StopReason::Machine { problem: lost.to_string() },
-            };
-            intake.complete(Completion::Stop(reason));
-            return;
+        while let Some((applier, work)) = queue.take(self) {
+            self = applier;
+            let began_at = self.shared.runtime.now();
+            if let Err(reason) = self.watched(String::new, |applier| applier.carry_out(work)) {
+                return self.shared.intake.complete(Completion::Stop(reason));
+            }
+            let items = u32::try_from(mem::take(&mut self.items)).unwrap_or(u32::MAX).max(1);
+            self.pace = self.shared.runtime.now().saturating_sub(began_at) / items;
         }
+    }
+
+    /// Runs `work`, which calls the state machine, and [reports](report_panic) a panic.
+    fn watched<T>(
+        &mut self,
+        place: impl FnOnce() -> String,
+        work: impl FnOnce(&mut Applier) -> T,
+    ) -> T {
+        // After a panic, the node stops and does not use the state machine again.
+        catch_unwind(AssertUnwindSafe(|| work(self)))
+            .unwrap_or_else(|panic| report_panic(&self.shared.intake, &place(), panic))
     }
 
     fn carry_out(&mut self, work: VecDeque<Work>) -> Result<(), StopReason> {
@@ -150,13 +165,14 @@ impl Applier {
 
     fn apply(&mut self, applies: Applies) -> Result<(), StopReason> {
         let Applies { entries, configuration } = applies;
-        let intake = Arc::clone(&self.shared.intake);
+        let has_callers = lock(&self.shared.waiters).len() > 0;
+        self.items += entries.len();
         for entry in &entries {
             if entry.id.index <= self.applied.index {
                 self.passed_by_snapshot(entry.id.index);
             } else if entry.id.index == self.applied.index.next() {
                 let place = || format!(" at entry {}", entry.id);
-                report_panic(&intake, place, || self.apply_one(entry))?;
+                self.watched(place, |applier| applier.apply_one(entry, has_callers))?;
                 self.applied = entry.id;
                 self.shared.work.set_applied(entry.id.index);
                 if let Some(mark) = self.checksum.passed(entry.id.index) {
@@ -191,6 +207,7 @@ impl Applier {
         let queries = &self.shared.queries;
         let mut next = lock(queries).begin(group);
         while let Some(NextQuery { query, may_wait }) = next {
+            self.items += 1;
             if may_wait && !self.machine.is_ready(&query, LogIndex::ZERO) {
                 let mut queries = lock(queries);
                 if let Some(number) = queries.wait() {
@@ -261,19 +278,15 @@ impl Applier {
     }
 }
 
-/// Runs `work`, which calls the state machine. If it panics, tells the node to stop, with the
-/// message of the panic and the `place` where it happened. The panic then continues, so that the
-/// runtime reports it too.
-fn report_panic<T>(intake: &Intake, place: impl FnOnce() -> String, work: impl FnOnce() -> T) -> T {
-    // After a panic, the node stops and does not use the state machine again.
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<&str>().copied();
-        let message = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-        let message = message.unwrap_or("the panic has no message");
-        let problem = format!("it panicked{}: {message}", place());
-        intake.complete(Completion::Stop(StopReason::Machine { problem }));
-        resume_unwind(panic)
-    })
+/// Tells the node to stop, with the message of a panic in the state machine and the `place` where it
+/// happened. The panic then continues, so that the runtime reports it too.
+fn report_panic(intake: &Intake, place: &str, panic: Box<dyn std::any::Any + Send>) -> ! {
+    let text = panic.downcast_ref::<&str>().copied();
+    let message = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
+    let message = message.unwrap_or("the panic has no message");
+    let problem = format!("it panicked{place}: {message}");
+    intake.complete(Completion::Stop(StopReason::Machine { problem }));
+    resume_unwind(panic)
 }
 
 #[cfg(test)]

@@ -75,13 +75,13 @@ impl RunningChecksum {
     }
 
     /// Adds a command, as it is serialized in the log, and its response.
+    #[inline]
     pub(crate) fn applied(&mut self, told: &Context, command: &[u8], response: &dyn Encode) {
         let Some(sum) = &mut self.sum else { return };
         let pending = &mut self.pending;
         let nanoseconds = u64::try_from(told.time.as_nanos()).unwrap_or(u64::MAX);
-        for field in [told.index.0, told.term.0, nanoseconds, command.len() as u64] {
-            pending.extend_from_slice(&field.to_le_bytes());
-        }
+        let fields = [told.index.0, told.term.0, nanoseconds, command.len() as u64];
+        pending.extend_from_slice(fields.map(u64::to_le_bytes).as_flattened());
         let start = pending.len();
         let response_bytes = match response.append_to(pending) {
             Ok(()) => (pending.len() - start) as u64,

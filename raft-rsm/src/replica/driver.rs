@@ -7,9 +7,10 @@
 //! that the core no longer keeps in memory.
 //!
 //! `inputs.rs` passes inputs to the core, and `carry_out.rs` starts the effects. `apply_stall.rs`
-//! notices a state machine that hangs, and `room.rs` a full disk.
+//! notices a state machine that hangs, and `room.rs` a full disk. `batching.rs` gathers work.
 
 mod apply_stall;
+mod batching;
 mod carry_out;
 mod divergence;
 mod inputs;
@@ -30,9 +31,10 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use raft_core::{Effects, Fetch, Input, LogIndex, Node, NodeId, Role, SnapshotMeta, WriteId};
+use raft_core::{Effects, Fetch, LogIndex, Node, NodeId, Role, SnapshotMeta, WriteId};
 
 use self::apply_stall::ApplyStall;
+use self::batching::Batching;
 use self::divergence::Comparison;
 use self::log_clock::LogClock;
 use self::operations::Operations;
@@ -51,6 +53,7 @@ use crate::replica::tasks::Tasks;
 use crate::replica::waiters::Waiters;
 use crate::replica::watch::{Watch, lock};
 use crate::replica::work_queue::{Work, WorkQueue};
+use crate::runtime::yield_now;
 use crate::status::{Refused, Status};
 use crate::storage::StorageError;
 use crate::{Runtime, Storage, Transport};
@@ -91,8 +94,11 @@ pub(crate) struct Driver {
     tasks: Tasks,
     /// The time at which the current round began, on the runtime's clock.
     now: Duration,
+    /// The result of [`Storage::log_bytes`] when the current round began.
+    log_bytes: u64,
 
     batch: Batch,
+    batching: Batching,
     /// The write in progress.
     writing: Option<Writing>,
     /// The result of a finished write, which the next round passes to the core.
@@ -155,7 +161,7 @@ struct Timer {
 }
 
 impl Driver {
-    /// Creates the driver of `node`, and starts its applier and its receiver of snapshots.
+    /// Creates the driver of `node`, and starts its receiver of snapshots.
     /// `machine` has the version `own_version`.
     pub(crate) fn new(
         node: Node,
@@ -190,7 +196,8 @@ impl Driver {
         if let Some(bookmark) = bookmark {
             applier.continue_from(bookmark);
         }
-        tasks.spawn(&*parts.runtime, "applier", applier.run());
+        // The queue is empty, so this only leaves the applier there.
+        Box::new(applier).run();
         let apply_stall =
             ApplyStall::new(options.apply_stall_max.max(options.core.election_timeout));
         let receiver = snapshots.receiver(node.id(), &options, &parts);
@@ -203,7 +210,9 @@ impl Driver {
             parts,
             tasks,
             now: Duration::ZERO,
+            log_bytes: 0,
             batch: Batch::default(),
+            batching: Batching::default(),
             writing: None,
             written: None,
             timer: None,
@@ -238,6 +247,10 @@ impl Driver {
             if let Err(reason) = self.round() {
                 break reason;
             }
+            if self.pass_responses() > 1 {
+                // The next commands of these callers form one batch if the callers run first.
+                yield_now().await;
+            }
             self.wait().await;
         };
         if reason == StopReason::Shutdown {
@@ -245,6 +258,7 @@ impl Driver {
         } else {
             tracing::error!(node = %self.node.id(), %reason, "stopped");
         }
+        self.send_notices();
         self.abandon();
         self.end().await;
         self.ended = true;
@@ -261,7 +275,8 @@ impl Driver {
         // gets any input. If the process was paused, the core therefore does not rely on a lease
         // that has expired during the pause.
         self.now = self.parts.runtime.now();
-        self.node.step(Input::Tick(self.now));
+        self.tick();
+        self.log_bytes = self.parts.storage.log_bytes();
         self.step_written()?;
         self.step_completions()?;
         self.step_packets()?;
@@ -283,6 +298,7 @@ impl Driver {
         self.begin_snapshot_if_due();
         self.follow_addresses();
         self.publish();
+        self.start_applier();
         Ok(())
     }
 
@@ -311,7 +327,8 @@ impl Driver {
         let waiting = self.waiters.len() + lock(&self.handed_out).len();
         let snapshots = self.snapshots.callers_len();
         let queries = lock(&self.queries).load();
-        let pending = Pending { queries, others: waiting + snapshots };
+        let pending =
+            Pending { queries, others: waiting + snapshots + self.batching.proposals.len() };
         if self.parts.intake.poll_take(cx, &mut self.batch, pending).is_ready() {
             ready = true;
         }
@@ -324,6 +341,7 @@ impl Driver {
     fn set_timer(&mut self) {
         let mut at = self.node.next_tick().min(self.operations.next_deadline());
         at = at.min(self.routes.next_deadline()).min(self.snapshots.next_deadline());
+        at = at.min(self.batching.next_deadline());
         if self.node.role() == Role::Leader && self.clock.runs_in(self.node.term()) {
             let mark_at = self.clock.mark_at(self.node.term()).unwrap_or(Duration::MAX);
             at = at.min(mark_at).min(self.versions.next_deadline());
@@ -371,6 +389,7 @@ impl Driver {
         };
         if have_waited {
             self.work.push(Work::AnswerLate);
+            self.batching.has_urgent_work = true;
         }
         let snapshots = self.snapshots.sweep(self.now);
         let earliest = [waiting, handed_out, queries, snapshots].into_iter().flatten().min();
@@ -379,7 +398,6 @@ impl Driver {
 
     /// Updates the status that the handles of this node read.
     fn publish(&mut self) {
-        let log_bytes = self.parts.storage.log_bytes();
         let waits_for = self.members_without(self.versions.own);
         let node = &self.node;
         let time = self.clock.time(node.term(), self.now);
@@ -397,7 +415,7 @@ impl Driver {
             status.lost = node.lost();
             status.disk_full = self.room.is_full;
             status.durable = node.durable();
-            status.log_bytes = log_bytes;
+            status.log_bytes = self.log_bytes;
             status.tail_bytes = node.tail_bytes() as u64;
             status.remembered.update(&self.fill, time);
             status.refused = self.refused;
@@ -437,6 +455,8 @@ impl Driver {
         }
         self.waiters.give_up(Uncertain::Stopped);
         lock(&self.handed_out).give_up(Uncertain::Stopped);
+        self.pass_responses();
+        self.batching.stop();
         lock(&self.queries).stop();
         self.operations.stop();
         self.work.close();

@@ -2,7 +2,7 @@
 //! own tasks. The driver takes all queued inputs at once.
 
 use std::mem;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -315,18 +315,18 @@ impl Intake {
             false => inner.others.add(len_bytes),
         }
         inner.batch.requests.push(request);
-        inner.wake();
+        wake(inner);
     }
 
     /// Wakes the driver after queries were answered, if at least half of the limit for queries is
     /// in use. The driver then reports how many queries are still pending, which makes room for new
     /// ones. Below half of the limit, the driver reports this with the next input.
     pub(crate) fn queries_answered(&self) {
-        let mut inner = lock(&self.inner);
+        let inner = lock(&self.inner);
         let load = inner.queries + inner.pending.queries;
         let Load { count, bytes } = self.limits.queries;
         if load.count >= count / 2 || load.bytes >= bytes / 2 {
-            inner.wake();
+            wake(inner);
         }
     }
 
@@ -334,7 +334,7 @@ impl Intake {
         let mut inner = lock(&self.inner);
         if !inner.closed {
             inner.batch.completions.push(completion);
-            inner.wake();
+            wake(inner);
         }
     }
 
@@ -376,11 +376,11 @@ impl Intake {
     }
 }
 
-impl Inner {
-    fn wake(&mut self) {
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
+/// Wakes the driver after the lock is released, because the driver needs the lock at once.
+fn wake(mut inner: MutexGuard<'_, Inner>) {
+    if let Some(waker) = inner.waker.take() {
+        drop(inner);
+        waker.wake();
     }
 }
 
@@ -401,7 +401,7 @@ impl Inbox for Intake {
         }
         inner.packet_bytes += len_bytes;
         inner.batch.packets.push(packet);
-        inner.wake();
+        wake(inner);
     }
 
     fn disconnected(&self, peer: NodeId) {
@@ -409,7 +409,7 @@ impl Inbox for Intake {
         // Each peer is listed once, so the list is no longer than the cluster.
         if !inner.closed && !inner.batch.disconnected.contains(&peer) {
             inner.batch.disconnected.push(peer);
-            inner.wake();
+            wake(inner);
         }
     }
 }

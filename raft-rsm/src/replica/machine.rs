@@ -5,17 +5,18 @@
 //! applier and the server is therefore compiled once, in this crate, and not again for each
 //! machine. The handle [`crate::Raft`] turns values back into the machine's types.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use postcard::ser_flavors::Flavor;
 use raft_core::LogIndex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::codec::payload::{PayloadError, decode_body};
+use crate::codec::payload::{PayloadError, SHORT_BYTES, decode_body};
 use crate::codec::protocol::{self, ProtocolError, RequestVersions};
 use crate::versions::FIRST;
 use crate::{Admission, Context, SnapshotView, StateMachine};
@@ -69,21 +70,60 @@ impl std::fmt::Debug for Value {
     }
 }
 
+/// A command in the log.
+pub(crate) struct Serialized<'a> {
+    /// The payload of the entry, which contains `command`.
+    pub(crate) entry: &'a Bytes,
+    /// The version of the state machine whose form `command` has.
+    pub(crate) version: u32,
+    pub(crate) command: &'a [u8],
+    pub(crate) may_have_caller: bool,
+}
+
+impl Serialized<'_> {
+    /// Decodes the command. A long command of the type [`Bytes`] shares the memory of the entry. A
+    /// short one is copied, so that a machine that keeps it does not keep its whole batch.
+    fn decode<C: DeserializeOwned + 'static>(&self) -> Result<C, PayloadError> {
+        let mut shared: Option<C> = None;
+        if let Some(shared) = (&mut shared as &mut dyn Any).downcast_mut::<Option<Bytes>>()
+            && let Ok((bytes, [])) = postcard::take_from_bytes::<&[u8]>(self.command)
+        {
+            *shared = Some(match bytes.len() < SHORT_BYTES {
+                true => Bytes::copy_from_slice(bytes),
+                false => self.entry.slice_ref(bytes),
+            });
+        }
+        shared.map_or_else(|| decode_body(self.version, self.command), Ok)
+    }
+}
+
+/// Checks that a command can be decoded after this node has serialized it. Otherwise the committed
+/// command would stop every node, and would do so again after each restart.
+pub(crate) fn check_decodable<C: DeserializeOwned + 'static>(
+    version: u32,
+    command: &[u8],
+) -> Result<(), PayloadError> {
+    if TypeId::of::<C>() == TypeId::of::<Bytes>() {
+        return Ok(());
+    }
+    decode_body::<C>(version, command).map(drop)
+}
+
 /// A [`StateMachine`] of any type. Each method does the same as the method of [`StateMachine`] with
 /// the same name.
 pub(crate) trait Machine: Any + Send {
     fn advance(&mut self, context: &Context);
     fn due(&self) -> Option<Duration>;
-    /// `command` has the form of `version`.
+    /// Shows the response to `record`, and returns it if the command may have a caller.
     ///
     /// # Errors
     /// `command` cannot be decoded.
     fn apply(
         &mut self,
         context: &Context,
-        version: u32,
-        command: &[u8],
-    ) -> Result<Value, PayloadError>;
+        command: Serialized<'_>,
+        record: &mut dyn FnMut(&dyn Encode),
+    ) -> Result<Option<Value>, PayloadError>;
     /// `response` has the form of `version`.
     ///
     /// # Errors
@@ -115,10 +155,12 @@ impl<M: StateMachine> Machine for M {
     fn apply(
         &mut self,
         context: &Context,
-        version: u32,
-        command: &[u8],
-    ) -> Result<Value, PayloadError> {
-        Ok(Value::new(StateMachine::apply(self, context, decode_body(version, command)?)))
+        command: Serialized<'_>,
+        record: &mut dyn FnMut(&dyn Encode),
+    ) -> Result<Option<Value>, PayloadError> {
+        let response = StateMachine::apply(self, context, command.decode()?);
+        record(&response);
+        Ok(command.may_have_caller.then(|| Value::new(response)))
     }
 
     fn decode_response(&self, version: u32, response: &[u8]) -> Result<Value, PayloadError> {
@@ -227,11 +269,13 @@ struct Append<'b>(&'b mut Vec<u8>);
 impl Flavor for Append<'_> {
     type Output = ();
 
+    #[inline]
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
         self.0.push(byte);
         Ok(())
     }
 
+    #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
         self.0.extend_from_slice(bytes);
         Ok(())

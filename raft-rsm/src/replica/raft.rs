@@ -8,7 +8,7 @@ use futures::channel::oneshot;
 use raft_core::{Configuration, EntryId, LogIndex, Node, NodeId, Role, SnapshotMeta};
 
 use crate::cluster::membership::MembershipChange;
-use crate::codec::payload::{self, Deduplicated, Draft};
+use crate::codec::payload::{Deduplicated, Draft};
 use crate::consistency::Consistency;
 use crate::error::{
     MembershipError, ProposeError, QueryError, SnapshotError, StartError, StopReason,
@@ -18,7 +18,7 @@ use crate::options::Options;
 use crate::replica::applier::Bookmark;
 use crate::replica::driver::{Driver, Found, Parts};
 use crate::replica::intake::{Completion, Intake, Request};
-use crate::replica::machine::{MachineGate, Value};
+use crate::replica::machine::{MachineGate, Value, check_decodable};
 use crate::replica::responder::{Proposer, Responder};
 use crate::replica::server::{Server, check_name};
 use crate::replica::sessions::{SessionId, SessionRequest, TableLimits};
@@ -211,18 +211,16 @@ impl<M: StateMachine> Raft<M> {
             .map_err(|error| ProposeError::Serialize { problem: error.to_string() })?;
         let since = M::since(&command);
         drop(command);
-        // Check that the command can be decoded. A committed command that cannot be decoded would
-        // stop every node, and would do so again after each restart.
-        drop(payload::decode_body::<M::Command>(draft.needs(), draft.encoded()).map_err(
-            |error| ProposeError::Serialize {
+        check_decodable::<M::Command>(draft.needs(), draft.encoded()).map_err(|error| {
+            ProposeError::Serialize {
                 problem: format!("the serialized command cannot be decoded: {error}"),
-            },
-        )?);
+            }
+        })?;
         let (sender, receiver) = oneshot::channel();
         let respond = Proposer::Command(Responder::Local(sender));
         self.intake.request(Request::Propose { draft: draft.since(since), respond });
-        let stopped = ProposeError::Maybe(Uncertain::Stopped);
-        receiver.await.unwrap_or(Err(stopped.clone()))?.take().ok_or(stopped)
+        let stopped = || ProposeError::Maybe(Uncertain::Stopped);
+        receiver.await.map_err(|_| stopped())??.take().ok_or_else(stopped)
     }
 
     /// Answers a query. The answer reflects every command that any node had answered before this

@@ -310,7 +310,7 @@ impl Sessions {
 
     /// Adds a session to the table. Returns `None` if the table already has a session with this id.
     fn take_in(&mut self, id: SessionId, open: Open) -> Option<()> {
-        self.by_activity.insert(id, &open);
+        self.by_activity.list(id, &open);
         self.session_size += open.cost();
         self.open.insert::<SessionId>(id, open).is_none().then_some(())
     }
@@ -325,7 +325,7 @@ impl Sessions {
     /// Ends a session. Does nothing if the session has ended already.
     pub(crate) fn close(&mut self, id: SessionId) {
         if let Some(open) = self.open.remove(&id) {
-            self.by_activity.remove(id, &open);
+            self.by_activity.remove(id);
             self.session_size -= open.cost();
         }
     }
@@ -337,7 +337,7 @@ impl Sessions {
         let Some(open) = self.open.get_mut(&session) else {
             return Turn::Refused(SessionRefusal::Expired);
         };
-        self.by_activity.remove(session, open);
+        let was_unused = open.is_unused();
         open.active_at_nanos = nanos(time);
         open.answered_below = open.answered_below.max(answered_below);
         let below = open.answered_below;
@@ -345,7 +345,9 @@ impl Sessions {
             self.session_size -= cost(forgotten.answer.as_ref());
         }
         open.give_back_room();
-        self.by_activity.insert(session, open);
+        if was_unused || open.is_unused() {
+            self.by_activity.list(session, open);
+        }
         if sequence < below {
             return Turn::Refused(SessionRefusal::Forgotten);
         }
@@ -408,12 +410,14 @@ impl Sessions {
             AnswerKey::Session(session, sequence) => {
                 let Some(open) = self.open.get_mut(&session) else { return };
                 self.session_size += cost(answer.as_ref());
-                self.by_activity.remove(session, open);
+                let was_unused = open.is_unused();
                 // Most sessions have one command in flight at a time, so no capacity is reserved
                 // for more responses.
                 open.kept.reserve_exact(1);
                 open.kept.push(Kept { sequence, answer });
-                self.by_activity.insert(session, open);
+                if was_unused {
+                    self.by_activity.list(session, open);
+                }
             }
             AnswerKey::Name(name) => {
                 let Some(named) = self.named.get_mut(name) else { return };

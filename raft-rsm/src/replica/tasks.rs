@@ -42,16 +42,35 @@ impl Tasks {
         name: &str,
         task: impl Future<Output = ()> + Send + 'static,
     ) {
-        lock(&self.running).count += 1;
-        let mut guard = Guard { tasks: self.clone(), ended: false };
+        let guard = self.begin();
         runtime.spawn(
             name,
             Box::pin(async move {
                 task.await;
-                guard.ended = true;
-                drop(guard);
+                guard.end();
             }),
         );
+    }
+
+    pub(crate) fn spawn_blocking(
+        &self,
+        runtime: &dyn Runtime,
+        name: &str,
+        work: impl FnOnce() + Send + 'static,
+    ) {
+        let guard = self.begin();
+        runtime.spawn_blocking(
+            name,
+            Box::new(move || {
+                work();
+                guard.end();
+            }),
+        );
+    }
+
+    fn begin(&self) -> Guard {
+        lock(&self.running).count += 1;
+        Guard { tasks: self.clone(), ended: false }
     }
 
     /// Completes when no task is running.
@@ -71,6 +90,12 @@ impl Tasks {
 impl fmt::Debug for Tasks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tasks").field("running", &self.running).finish_non_exhaustive()
+    }
+}
+
+impl Guard {
+    fn end(mut self) {
+        self.ended = true;
     }
 }
 

@@ -9,7 +9,8 @@ use raft_core::{Entry, EntryId, LogIndex, Term};
 
 use crate::error::{ProposeError, Uncertain};
 use crate::replica::intake::KEPT_ITEMS;
-use crate::replica::responder::Proposer;
+use crate::replica::machine::Value;
+use crate::replica::responder::{Proposer, Responder};
 
 /// A caller that waits for an entry.
 pub(crate) struct Waiter {
@@ -45,11 +46,14 @@ pub(crate) struct Waiters {
     queue: VecDeque<Waiter>,
     /// The term of the last entry that is known to be committed.
     committed_term: Term,
+    /// Local callers with the responses that the driver has to give them. A runtime wakes their
+    /// tasks much faster from one of its own threads than from the applier's.
+    pub(crate) answered: Vec<(Responder<Value, ProposeError>, Value)>,
 }
 
 impl Waiters {
     pub(crate) fn new() -> Waiters {
-        Waiters { queue: VecDeque::new(), committed_term: Term(0) }
+        Waiters { queue: VecDeque::new(), committed_term: Term(0), answered: Vec::new() }
     }
 
     pub(crate) fn len(&self) -> usize {

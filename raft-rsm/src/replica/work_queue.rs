@@ -1,14 +1,13 @@
 //! The work that the driver gives to the applier.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::mem;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Poll, Waker};
 
 use raft_core::{Applies, LogIndex, SnapshotMeta};
 
+use crate::replica::applier::Applier;
 use crate::replica::watch::lock;
 
 /// A piece of work for the applier. The driver queues it, and the applier does all work in the
@@ -37,26 +36,19 @@ pub(crate) enum Work {
 /// of entries that are not applied yet. A received snapshot replaces all entries in the queue.
 /// Between two batches of entries there is at most one group of queries, and there is at most one
 /// [`Work::AnswerLate`].
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct WorkQueue {
     inner: Mutex<Inner>,
     /// The index of the last entry that the applier has applied.
     applied: AtomicU64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Inner {
     work: VecDeque<Work>,
     closed: bool,
-    waker: Option<Waker>,
-}
-
-impl Inner {
-    fn wake(&mut self) {
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
-    }
+    /// The applier, while it does not run.
+    idle: Option<Box<Applier>>,
 }
 
 impl WorkQueue {
@@ -64,7 +56,6 @@ impl WorkQueue {
         let mut inner = lock(&self.inner);
         if !inner.closed {
             inner.work.push_back(work);
-            inner.wake();
         }
     }
 
@@ -83,7 +74,6 @@ impl WorkQueue {
         // Queries stay in the queue. They must see at least the entries that were removed, so the
         // restore goes in front of them.
         inner.work.push_front(Work::Restore(meta));
-        inner.wake();
     }
 
     /// Queues queries behind all other work. If the last work in the queue is a group of queries,
@@ -113,36 +103,45 @@ impl WorkQueue {
                 inner.work.push_back(Work::Answer(group));
             }
         }
-        inner.wake();
     }
 
-    /// Closes the queue, and drops the work in it.
+    /// Closes the queue, and drops the work in it and an idle applier.
     pub(crate) fn close(&self) {
         let mut inner = lock(&self.inner);
         inner.closed = true;
         inner.work.clear();
-        inner.wake();
+        let idle = inner.idle.take();
+        drop(inner);
+        drop(idle);
     }
 
     pub(crate) fn is_closed(&self) -> bool {
         lock(&self.inner).closed
     }
 
-    /// Takes all queued work, or waits until there is some. Returns `None` when the queue is
-    /// closed.
-    pub(crate) async fn take(&self) -> Option<VecDeque<Work>> {
-        poll_fn(|cx| {
-            let mut inner = lock(&self.inner);
-            if inner.closed {
-                return Poll::Ready(None);
-            }
-            if inner.work.is_empty() {
-                inner.waker = Some(cx.waker().clone());
-                return Poll::Pending;
-            }
-            Poll::Ready(Some(mem::take(&mut inner.work)))
-        })
-        .await
+    /// Returns the applier if it is idle and there is work. The caller must run it. Also returns the
+    /// number of queued entries, or `None` if some work needs the disk.
+    pub(crate) fn wake(&self) -> Option<(Box<Applier>, Option<usize>)> {
+        let Inner { work, idle, .. } = &mut *lock(&self.inner);
+        let entries = |work: &Work| match work {
+            Work::Apply(applies) => Some(applies.entries.len()),
+            Work::Answer(_) | Work::AnswerLate => Some(0),
+            Work::Restore(_) | Work::Snapshot { .. } | Work::Save => None,
+        };
+        Some((idle.take_if(|_| !work.is_empty())?, work.iter().map(entries).sum()))
+    }
+
+    /// Returns the applier with all queued work. If there is none, the queue keeps the applier until
+    /// [`WorkQueue::wake`]. A closed queue drops it.
+    pub(crate) fn take(&self, applier: Box<Applier>) -> Option<(Box<Applier>, VecDeque<Work>)> {
+        let mut inner = lock(&self.inner);
+        if !inner.work.is_empty() {
+            return Some((applier, mem::take(&mut inner.work)));
+        }
+        if !inner.closed {
+            inner.idle = Some(applier);
+        }
+        None
     }
 
     /// Records that the applier has applied the entry at `index`.

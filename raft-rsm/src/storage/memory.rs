@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use raft_core::{Configuration, Entry, Incarnation, LogIndex, Restored, SnapshotMeta, Write};
+use raft_core::{
+    Configuration, Entries, Entry, Incarnation, LogIndex, Restored, SnapshotMeta, Write,
+};
 
 use super::log_state::LogState;
 use super::{SnapshotReader, SnapshotWriter, Storage, StorageError};
@@ -25,8 +27,9 @@ pub struct MemoryStorage {
 struct Contents {
     incarnation: Incarnation,
     state: LogState,
-    /// The entries of the log, in ascending order.
-    entries: VecDeque<Entry>,
+    /// The entries of the log, in ascending order, in the runs in which they were written. No run is
+    /// empty.
+    runs: VecDeque<Entries>,
     log_bytes: u64,
     snapshot: Option<Image>,
     /// Whether a write has failed. Every later write is refused then.
@@ -55,7 +58,7 @@ impl MemoryStorage {
         MemoryStorage::with(Contents {
             incarnation,
             state: LogState::first_start(configuration),
-            entries: VecDeque::new(),
+            runs: VecDeque::new(),
             log_bytes: 0,
             snapshot: None,
             failed: false,
@@ -138,35 +141,45 @@ impl Contents {
         }
         self.state = state;
         if write.reset.is_some() {
-            self.entries.clear();
+            self.runs.clear();
             self.log_bytes = 0;
         }
         let start = self.state.start.last.index;
-        while self.entries.front().is_some_and(|entry| entry.id.index <= start) {
-            let gone = self.entries.pop_front();
-            self.forget(gone);
-        }
-        if let Some(first) = write.entries.first() {
-            while self.entries.back().is_some_and(|entry| entry.id.index >= first.id.index) {
-                let gone = self.entries.pop_back();
-                self.forget(gone);
+        while let Some(run) = self.runs.front_mut()
+            && run[0].id.index <= start
+        {
+            let gone = run.partition_point(|entry| entry.id.index <= start);
+            self.log_bytes -= stored_bytes(&run[..gone]);
+            match gone == run.len() {
+                true => drop(self.runs.pop_front()),
+                false => *run = run[gone..].iter().cloned().collect(),
             }
         }
-        self.log_bytes += write.entries.iter().map(entry_bytes).sum::<u64>();
-        self.entries.extend(write.entries.iter().cloned());
+        let Some(first) = write.entries.first().map(|entry| entry.id.index) else { return Ok(()) };
+        while let Some(run) = self.runs.back_mut()
+            && run[run.len() - 1].id.index >= first
+        {
+            let kept = run.partition_point(|entry| entry.id.index < first);
+            self.log_bytes -= stored_bytes(&run[kept..]);
+            match kept {
+                0 => drop(self.runs.pop_back()),
+                _ => *run = run[..kept].iter().cloned().collect(),
+            }
+        }
+        self.log_bytes += stored_bytes(&write.entries);
+        self.runs.push_back(write.entries);
         Ok(())
     }
 
-    fn forget(&mut self, gone: Option<Entry>) {
-        self.log_bytes -= gone.as_ref().map_or(0, entry_bytes);
-    }
-
     fn read(&self, first: LogIndex, last: LogIndex, bytes_max: usize) -> Option<Vec<Entry>> {
-        let start = self.state.start.last.index.next();
-        let skip = usize::try_from(first.0.checked_sub(start.0)?).ok()?;
-        let mut read = Vec::new();
+        let at = self.runs.partition_point(|run| run[0].id.index <= first).checked_sub(1)?;
+        let skip = usize::try_from(first.0 - self.runs[at][0].id.index.0).ok()?;
+        let wanted = last.min(self.state.terms.last().index).next().0.saturating_sub(first.0);
+        let mut read = Vec::with_capacity(
+            usize::try_from(wanted).ok()?.min(bytes_max / Entry::OVERHEAD_BYTES),
+        );
         let mut bytes = 0_usize;
-        for entry in self.entries.iter().skip(skip) {
+        for entry in self.runs.range(at..).flatten().skip(skip) {
             bytes = bytes.saturating_add(entry.cost_bytes());
             if entry.id.index > last || (bytes > bytes_max && !read.is_empty()) {
                 break;
@@ -177,8 +190,8 @@ impl Contents {
     }
 }
 
-fn entry_bytes(entry: &Entry) -> u64 {
-    encoded_entry_len(entry) as u64
+fn stored_bytes(entries: &[Entry]) -> u64 {
+    entries.iter().map(|entry| encoded_entry_len(entry) as u64).sum()
 }
 
 struct MemorySnapshotWriter {

@@ -5,6 +5,7 @@
 //! - `record.rs`: the binary form of a record
 //! - `segment.rs`: the binary form of a segment, and its creation
 //! - `spare.rs`: prepares the file of the next segment
+//! - `removal.rs`: removes old segments
 //! - `positions.rs`: the position of each entry on the disk
 //! - `reader.rs`: reads entries
 //! - `mark.rs`: the file that names the last synced record
@@ -17,6 +18,7 @@ mod positions;
 mod reader;
 mod record;
 mod recovery;
+mod removal;
 mod salvage;
 mod segment;
 mod spare;
@@ -31,6 +33,7 @@ pub(super) use self::mark::{Mark, MarkFile};
 pub(super) use self::reader::LogReader;
 use self::record::{TooLong, encode_write};
 pub(super) use self::recovery::Replay;
+use self::removal::Removal;
 use self::segment::NewSegment;
 pub(super) use self::segment::read_up_to;
 pub(super) use self::spare::Spare;
@@ -68,6 +71,7 @@ pub(super) enum Attempt {
 pub(super) struct Wal {
     pub(super) reader: LogReader,
     pub(super) spare: Arc<Spare>,
+    removal: Arc<Removal>,
     runtime: Arc<dyn Runtime>,
     options: WalOptions,
     /// The data that writes need. It is locked during a whole write, including the sync.
@@ -79,7 +83,6 @@ struct Writer {
     file: Arc<dyn File>,
     path: PathBuf,
     segment: u64,
-    oldest_segment: u64,
     salt: u64,
     /// The offset of the end of the last record, in bytes.
     end: u64,
@@ -134,7 +137,6 @@ impl Wal {
             file: tail.file,
             path: tail.path,
             segment: tail.segment.number,
-            oldest_segment: numbers.first().copied().unwrap_or(tail.segment.number),
             salt: tail.segment.salt,
             end: tail.end,
             allocated,
@@ -147,7 +149,15 @@ impl Wal {
             offsets: Vec::new(),
             zeroes: vec![0; usize::try_from(options.preallocate_bytes).unwrap_or(0)],
         };
-        Ok(Wal { reader, spare: Arc::default(), runtime, options, writer: Mutex::new(writer) })
+        let removal = Removal::new(fs, dir, numbers.first().copied().unwrap_or(writer.segment));
+        Ok(Wal {
+            reader,
+            removal,
+            spare: Arc::default(),
+            runtime,
+            options,
+            writer: Mutex::new(writer),
+        })
     }
 
     /// Starts the task that syncs the mark, and allows spare files. Without the task, the operating
@@ -194,6 +204,7 @@ impl Wal {
         // After a failed sync, the contents of the disk are unknown, and a later sync does not
         // report the loss (Rebello, ATC '20).
         writer.failed = true;
+        if was_full { self.removal.finish() } else { self.removal.check() }?;
         let mut state = writer.state.clone();
         state.apply(write).map_err(|problem| StorageError::Inconsistent { problem })?;
         let appended = self
@@ -213,7 +224,9 @@ impl Wal {
         }
         self.publish(writer, write, before.terms.last().index, offset, bytes);
         if write.reset.is_some() || write.compact.is_some() {
-            self.remove_dead_segments(writer)?;
+            let first =
+                lock(&self.reader.view).positions.first().map_or(writer.segment, |e| e.segment);
+            self.removal.begin(first, writer.works_beside.then_some(&*self.runtime))?;
         }
         self.begin_spare_if_due(writer, bytes);
         then(writer.state.terms.last())?;
@@ -274,18 +287,11 @@ impl Wal {
         view.start = writer.state.start.last.index;
         view.last = writer.state.terms.last().index;
     }
+}
 
-    /// Removes the segments before the first one that still holds an entry of the log. Nothing else
-    /// is lost with them, because the first record of each segment repeats the hard state and
-    /// everything else that the earlier segments held, except the entries. The oldest segment is
-    /// removed first, and each removal is synced, so a crash leaves no gap between the segments.
-    fn remove_dead_segments(&self, writer: &mut Writer) -> Result<(), StorageError> {
-        let first = lock(&self.reader.view).positions.first().map_or(writer.segment, |e| e.segment);
-        while writer.oldest_segment < first {
-            segment::remove(self.reader.fs.as_ref(), &self.reader.dir, writer.oldest_segment)?;
-            writer.oldest_segment += 1;
-        }
-        Ok(())
+impl Drop for Wal {
+    fn drop(&mut self) {
+        self.removal.stop();
     }
 }
 

@@ -4,17 +4,22 @@
 
 use raft_core::{Entry, LogIndex, Payload};
 
-use super::Applier;
+use super::{Applier, QUICK};
 use crate::codec::payload::{self, Content, PayloadError};
 use crate::error::{ProposeError, StopReason, Uncertain};
-use crate::replica::machine::{Encode, Value};
-use crate::replica::responder::Proposer;
+use crate::replica::machine::{Encode, Serialized, Value};
+use crate::replica::responder::{Proposer, Responder};
 use crate::replica::sessions::{Answer, AnswerKey, SessionId, SessionRefusal, Turn};
+use crate::replica::watch::lock;
 use crate::{Context, versions};
+
+/// After a long response, the buffer for responses keeps this capacity.
+const RESPONSE_KEPT_BYTES: usize = 4096;
 
 /// The result of an entry.
 enum Outcome {
-    Response(Value),
+    /// The response of the machine, if a caller may wait for it.
+    Response(Option<Value>),
     /// The stored response to a repeated command.
     Again(Answer),
     Session(SessionId),
@@ -24,8 +29,15 @@ enum Outcome {
     Nothing,
 }
 
+/// What the applier does with an entry.
+enum Step<'a> {
+    /// The machine gets this command. With a key, the response is stored for repetitions.
+    Apply(&'a [u8], Option<AnswerKey<'a>>),
+    Done(Outcome),
+}
+
 impl Applier {
-    pub(super) fn apply_one(&mut self, entry: &Entry) -> Result<(), StopReason> {
+    pub(super) fn apply_one(&mut self, entry: &Entry, has_callers: bool) -> Result<(), StopReason> {
         let bytes = match &entry.payload {
             Payload::Command(bytes) => bytes,
             Payload::Empty | Payload::Configuration(_) => return Ok(()),
@@ -48,101 +60,113 @@ impl Applier {
             self.version = put_in_force;
             self.sessions.put_in_force(self.version);
         }
+        let serialized = |command| Serialized {
+            entry: bytes,
+            version: payload.version,
+            command,
+            may_have_caller: has_callers,
+        };
         let outcome = versions::while_in_force(self.version, || {
             self.machine.advance(&context);
-            self.carry_out_one(&context, &payload)
+            match self.decide(&context, &payload.content) {
+                Step::Apply(command, key) => self
+                    .apply_command(&context, payload.body, serialized(command), key)
+                    .map(Outcome::Response),
+                Step::Done(outcome) => {
+                    self.add_to_checksum(&context, payload.body, &outcome);
+                    Ok(outcome)
+                }
+            }
         });
         let outcome = outcome.map_err(unreadable)?;
-        self.add_to_checksum(&context, payload.body, &outcome);
-        if let Some(proposer) = self.waiter(entry.id.index) {
-            self.tell(outcome, proposer);
+        if has_callers {
+            self.tell(entry.id.index, outcome);
         }
         Ok(())
     }
 
-    /// Adds the entry and its outcome to the running checksum. The response counts in the form of
-    /// the version in force. So replicas with different versions of the program have equal
-    /// checksums.
-    ///
-    /// The checksum covers refusals too. A refusal depends on the table of sessions, so the
-    /// checksum then also shows whether these tables are the same on all replicas.
+    /// Adds an entry that the machine has not got to the running checksum. A refusal depends on the
+    /// table of sessions, so the checksum also shows whether these tables are the same on all replicas.
     fn add_to_checksum(&mut self, context: &Context, body: &[u8], outcome: &Outcome) {
         let response: &dyn Encode = match outcome {
-            Outcome::Response(response) => response,
             Outcome::Again(answer) => &answer.bytes,
             Outcome::Session(id) => &id.0,
             Outcome::Refused(why) => &(*why as u8),
-            Outcome::Nothing => &(),
+            Outcome::Response(_) | Outcome::Nothing => &(),
         };
         versions::write_in(self.version, || self.checksum.applied(context, body, response));
     }
 
-    fn carry_out_one(
-        &mut self,
-        context: &Context,
-        payload: &payload::Payload<'_>,
-    ) -> Result<Outcome, PayloadError> {
-        let session = |result: Result<SessionId, SessionRefusal>| match result {
-            Ok(id) => Outcome::Session(id),
-            Err(why) => Outcome::Refused(why),
-        };
-        let version = payload.version;
-        match payload.content {
-            Content::Command(command) => {
-                Ok(Outcome::Response(self.machine.apply(context, version, command)?))
-            }
-            Content::TimeMark | Content::Version(_) => Ok(Outcome::Nothing),
+    fn decide<'a>(&mut self, context: &Context, content: &Content<'a>) -> Step<'a> {
+        let (turn, key, command) = match *content {
+            Content::Command(command) => return Step::Apply(command, None),
+            Content::TimeMark | Content::Version(_) => return Step::Done(Outcome::Nothing),
             Content::Recovered(skipped) => {
                 self.skipped = self.skipped.saturating_add(skipped);
-                Ok(Outcome::Nothing)
+                return Step::Done(Outcome::Nothing);
             }
             Content::Open(limits) => {
-                Ok(session(self.sessions.open(context.index, context.time, limits)))
+                let opened = self.sessions.open(context.index, context.time, limits);
+                return Step::Done(opened.map_or_else(Outcome::Refused, Outcome::Session));
             }
             Content::Close(id) => {
                 self.sessions.close(id);
-                Ok(Outcome::Session(id))
+                return Step::Done(Outcome::Session(id));
             }
             Content::InSession { request, command } => {
-                let turn = self.sessions.request(request, context.time);
                 let key = AnswerKey::Session(request.session, request.sequence);
-                self.take_turn(context, turn, key, (version, command))
+                (self.sessions.request(request, context.time), key, command)
             }
             Content::Named { name, limits, command } => {
                 let turn = self.sessions.named(name, command, context.time, limits);
-                self.take_turn(context, turn, AnswerKey::Name(name), (version, command))
+                (turn, AnswerKey::Name(name), command)
             }
+        };
+        match turn {
+            Turn::First => Step::Apply(command, Some(key)),
+            Turn::Again(answer) => Step::Done(Outcome::Again(answer)),
+            Turn::Refused(why) => Step::Done(Outcome::Refused(why)),
         }
     }
 
-    /// Applies the command if it is not a repetition. The command has the form of `version`.
-    fn take_turn(
+    /// Applies a command, and adds it to the running checksum. The response counts in the form of the
+    /// version in force. So replicas with different versions of the program have equal checksums.
+    fn apply_command(
         &mut self,
         context: &Context,
-        turn: Turn,
-        key: AnswerKey<'_>,
-        (version, command): (u32, &[u8]),
-    ) -> Result<Outcome, PayloadError> {
-        match turn {
-            Turn::First => {
-                let response = self.machine.apply(context, version, command)?;
+        body: &[u8],
+        command: Serialized<'_>,
+        key: Option<AnswerKey<'_>>,
+    ) -> Result<Option<Value>, PayloadError> {
+        self.machine.apply(context, command, &mut |response| {
+            versions::write_in(self.version, || {
+                self.checksum.applied(context, body, response);
+                let Some(key) = key else { return };
                 // A response that cannot be serialized is not stored, because no client could
                 // receive it either.
-                let mut answer = Vec::new();
-                let (written, _) =
-                    versions::write_in(self.version, || response.append_to(&mut answer));
-                let answer = written.is_ok().then_some(answer);
-                self.sessions.answered(key, answer.as_deref());
-                Ok(Outcome::Response(response))
-            }
-            Turn::Again(answer) => Ok(Outcome::Again(answer)),
-            Turn::Refused(why) => Ok(Outcome::Refused(why)),
-        }
+                let written = response.append_to(&mut self.response);
+                self.sessions.answered(key, written.is_ok().then_some(&self.response));
+                self.response.clear();
+                self.response.shrink_to(RESPONSE_KEPT_BYTES);
+            });
+        })
     }
 
-    fn tell(&self, outcome: Outcome, proposer: Proposer) {
-        match (outcome, proposer) {
-            (Outcome::Response(response), Proposer::Command(respond)) => {
+    fn tell(&self, index: LogIndex, outcome: Outcome) {
+        let mut waiters = lock(&self.shared.waiters);
+        let Some(proposer) = waiters.take_up_to(index) else { return };
+        let told = match (outcome, proposer) {
+            (
+                Outcome::Response(Some(response)),
+                Proposer::Command(respond @ Responder::Local(_)),
+            ) if self.pace < QUICK => {
+                return waiters.answered.push((respond, response));
+            }
+            told => told,
+        };
+        drop(waiters);
+        match told {
+            (Outcome::Response(Some(response)), Proposer::Command(respond)) => {
                 respond.limited_to(self.version).answer(Ok(response));
             }
             (Outcome::Again(answer), Proposer::Command(respond)) => {

@@ -2,6 +2,7 @@
 //! is taken (`driver/snapshots/taking.rs`).
 
 use std::io::{self, BufReader, BufWriter, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use raft_core::{LogIndex, SnapshotMeta};
@@ -106,8 +107,11 @@ impl Applier {
         let runtime = Arc::clone(&self.shared.runtime);
         let task = async move {
             let told = Arc::clone(&intake);
-            let place = || " while it wrote a snapshot".to_owned();
-            let work = move || report_panic(&told, place, || write(&*storage));
+            let work = move || {
+                catch_unwind(AssertUnwindSafe(|| write(&*storage))).unwrap_or_else(|panic| {
+                    report_panic(&told, " while it wrote a snapshot", panic)
+                })
+            };
             intake.complete(match blocking(&*runtime, "snapshot", work).await {
                 Ok(written) => written.unwrap_or_else(Completion::Stop),
                 Err(lost) => Completion::Stop(StopReason::Machine { problem: lost.to_string() }),

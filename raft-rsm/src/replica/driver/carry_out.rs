@@ -5,7 +5,8 @@
 use std::sync::Arc;
 
 use raft_core::{
-    Applies, Effects, Fetch, Fetched, Read, ReadRefused, Role, SendSnapshot, SnapshotMeta, Write,
+    Applies, Effects, Fetch, Fetched, LogIndex, Read, ReadRefused, Role, SendSnapshot,
+    SnapshotMeta, Write,
 };
 
 use super::{Driver, Writing};
@@ -14,21 +15,21 @@ use crate::replica::intake::Completion;
 use crate::replica::queries::PendingQuery;
 use crate::replica::watch::lock;
 use crate::replica::work_queue::Work;
-use crate::transport::Packet;
+
+/// Old entries are read in runs of this size. The applier works on one run while the next is read.
+const FETCH_BYTES_MAX: usize = 1024 * 1024;
+const FETCH_ENTRIES_MAX: u64 = 4096;
 
 impl Driver {
     pub(super) fn carry_out(&mut self, effects: &mut Effects) {
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } =
             effects;
-        for envelope in messages.drain(..) {
-            self.parts.transport.send(Packet::Raft(envelope));
-        }
+        self.send(messages);
         let new = write.as_ref().map(|write| write.id);
         if let Some(write) = write.take() {
             self.write(write);
         }
-        let log_bytes = self.parts.storage.log_bytes();
-        self.snapshots.compaction.drained(new, self.writing.is_some(), log_bytes);
+        self.snapshots.compaction.drained(new, self.writing.is_some(), self.log_bytes);
         if let Some(meta) = restore.take() {
             self.restore(meta);
         }
@@ -59,7 +60,7 @@ impl Driver {
     /// This saves a switch between tasks at the end of each write.
     fn write(&mut self, write: Write) {
         let id = write.id;
-        let entry_bytes = write.entries.iter().map(|entry| entry.cost_bytes() as u64).sum();
+        let entry_bytes = write.entries.cost_bytes() as u64;
         let storage = Arc::clone(&self.parts.storage);
         let done = Box::pin(async move { storage.write(write).await });
         self.writing = Some(Writing { id, since: self.now, entry_bytes, done });
@@ -73,10 +74,13 @@ impl Driver {
         self.queued_up_to = meta.last.index;
         self.snapshots.restoring(meta.last, self.now);
         self.work.push_restore(meta);
+        self.batching.has_urgent_work = true;
     }
 
     fn apply(&mut self, applies: Applies) {
-        self.waiters.hand_over(&applies.entries, &mut lock(&self.handed_out));
+        self.batching.has_entries = true;
+        self.batching.has_urgent_work |=
+            self.waiters.hand_over(&applies.entries, &mut lock(&self.handed_out));
         if let Some(last) = applies.entries.last() {
             self.queued_up_to = last.id.index;
         }
@@ -99,15 +103,16 @@ impl Driver {
     /// because the state then contains the entry at their read index. The core's `Node::handed_out`
     /// cannot be used for this check: it includes a received snapshot before the applier is told to
     /// restore that snapshot.
-    fn hand_over_queries(&self) {
+    fn hand_over_queries(&mut self) {
         let ready = lock(&self.queries).ready(self.queued_up_to);
         self.answer(ready);
     }
 
     /// Queues queries for the applier, behind all work that is queued already.
-    pub(super) fn answer(&self, asked: Vec<PendingQuery>) {
+    pub(super) fn answer(&mut self, asked: Vec<PendingQuery>) {
         if !asked.is_empty() {
             self.work.push_answer(|group| lock(&self.queries).hand_to_machine(asked, group));
+            self.batching.has_urgent_work = true;
         }
     }
 
@@ -132,7 +137,8 @@ impl Driver {
         let intake = Arc::clone(&self.parts.intake);
         let task = async move {
             let Fetch { id, first, last, bytes_max } = fetch;
-            let result = match storage.read(first, last, bytes_max).await {
+            let last = last.min(LogIndex(first.0.saturating_add(FETCH_ENTRIES_MAX - 1)));
+            let result = match storage.read(first, last, bytes_max.min(FETCH_BYTES_MAX)).await {
                 Ok(Some(entries)) => Ok(Fetched::Entries(entries)),
                 Ok(None) => Ok(Fetched::Compacted),
                 Err(error) => Err(error),

@@ -20,13 +20,34 @@ use crate::transport::{Checksum, Packet, SnapshotChunk, SnapshotResponse, Snapsh
 use crate::versions;
 
 impl Driver {
+    /// Tells the core the time, and logs the reason if this ends the node's leadership.
+    pub(super) fn tick(&mut self) {
+        let (led, was_transferring) =
+            (self.node.role() == Role::Leader, self.node.transferring().is_some());
+        self.node.step(Input::Tick(self.now));
+        let node = self.node.id();
+        let waited = || self.writing.as_ref().map(|writing| self.now.saturating_sub(writing.since));
+        if let Some(to) = self.node.transferring().filter(|_| !was_transferring) {
+            tracing::warn!(%node, %to, "a write to the disk takes longer than the election timeout; transferring leadership");
+        } else if led && self.node.role() != Role::Leader {
+            match waited().filter(|waited| *waited >= self.options.core.write_stall_max) {
+                Some(waited) => {
+                    tracing::warn!(%node, ?waited, "a write to the disk hangs; stepping down")
+                }
+                None => {
+                    tracing::warn!(%node, "no majority has answered for an election timeout; stepping down")
+                }
+            }
+        }
+    }
+
     /// Tells the core that a write is durable. If the write has failed, the node stops: it does not
     /// repeat the write, and acknowledges nothing after it.
     pub(super) fn step_written(&mut self) -> Result<(), StopReason> {
         if let Some((id, result)) = self.written.take() {
             result?;
             self.node.step(Input::Persisted(id));
-            self.snapshots.compaction.persisted(id, self.parts.storage.log_bytes());
+            self.snapshots.compaction.persisted(id, self.log_bytes);
         }
         Ok(())
     }
@@ -62,7 +83,7 @@ impl Driver {
                 self.applied = self.applied.max(meta.last.index);
                 self.snapshots.restored(self.node.id(), meta.last, image_bytes, self.now);
                 self.snapshots.stored(meta, image_bytes);
-                self.snapshots.compaction.restored(image_bytes, self.parts.storage.log_bytes());
+                self.snapshots.compaction.restored(image_bytes, self.log_bytes);
             }
             Completion::SnapshotTaken { meta, image_bytes } => {
                 self.snapshot_taken(meta, image_bytes);
@@ -199,8 +220,11 @@ impl Driver {
         let mut by_lease: Vec<PendingQuery> = Vec::new();
         let mut stale: Vec<PendingQuery> = Vec::new();
         for request in requests.drain(..) {
+            if !matches!(request, Request::Propose { .. } | Request::Query { .. }) {
+                self.propose_gathered();
+            }
             match request {
-                Request::Propose { draft, respond } => self.propose(draft, respond),
+                Request::Propose { draft, respond } => self.gather(draft, respond),
                 Request::Query { query, consistency, wait, len_bytes, respond } => {
                     let asked = self.asked(query, wait, len_bytes, respond);
                     match consistency {
@@ -218,6 +242,7 @@ impl Driver {
             }
         }
         self.batch.requests = requests;
+        self.propose_if_due();
         self.answer(stale);
         if !by_lease.is_empty() {
             match self.node.read_by_lease() {
@@ -274,7 +299,7 @@ impl Driver {
         own
     }
 
-    fn propose(&mut self, draft: Draft, respond: Proposer) {
+    pub(super) fn propose(&mut self, draft: Draft, respond: Proposer, batch: &mut bytes::BytesMut) {
         let time = self.clock.stamp(self.node.term(), self.now);
         if draft.opens_session() && self.has_no_room_for_a_session(time) {
             return respond.fail(ProposeError::SessionsFull);
@@ -283,7 +308,7 @@ impl Driver {
             return respond.fail(error);
         }
         let overhead = draft.overhead();
-        let command = draft.stamp(time);
+        let command = draft.stamp_into(time, batch);
         let command_bytes = command.len();
         if self.lacks_room_for(command_bytes) {
             return respond.fail(ProposeError::DiskFull);

@@ -160,6 +160,7 @@ impl Driver {
         if self.operations.leaving_until.is_some() {
             return Ok(());
         }
+        self.propose_gathered();
         if self.node.transferring().is_none() && self.node.transfer_leadership(None).is_err() {
             return Err(StopReason::Shutdown);
         }
@@ -186,13 +187,11 @@ impl Driver {
         if let Some(ended) = ended {
             ended.answer(leader.filter(|leader| *leader != id));
         }
-        let nobody_waits = self.waiters.len() + lock(&self.handed_out).len() == 0;
-        let handed_over = !leads && nobody_waits;
-        match self.operations.leaving_until {
-            Some(until) if until <= now || handed_over || (leads && transferring.is_none()) => {
-                Err(StopReason::Shutdown)
-            }
-            Some(_) | None => Ok(()),
+        let Some(until) = self.operations.leaving_until else { return Ok(()) };
+        let handed_over = !leads && self.waiters.len() + lock(&self.handed_out).len() == 0;
+        match until <= now || handed_over || (leads && transferring.is_none()) {
+            true => Err(StopReason::Shutdown),
+            false => Ok(()),
         }
     }
 }

@@ -4,43 +4,67 @@
 //! The applier calls `Sessions::expire` for each command and time mark in the log, with the log
 //! time. A session therefore expires at the same entry on every replica.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{Open, SessionId, Sessions, name_cost, nanos};
 
 /// The open sessions, in the order in which they expire.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(super) struct ByActivity {
-    /// The sessions with commands, by the log time of the last command.
+    /// The sessions with commands, by the log time of one of these. Further commands do not move a
+    /// session, so their cost does not depend on the number of sessions. `expire` moves it instead.
     pub(super) used: BTreeSet<(u64, SessionId)>,
     /// The sessions without commands, by the log time at which they were opened.
     pub(super) unused: BTreeSet<(u64, SessionId)>,
+    /// The time under which each session is in one of the two sets.
+    listed_at: BTreeMap<SessionId, u64>,
 }
 
 impl ByActivity {
-    pub(super) fn insert(&mut self, id: SessionId, open: &Open) {
-        self.of(open).insert((open.active_at_nanos, id));
+    /// Adds the session under the time of its last activity, or moves it there.
+    pub(super) fn list(&mut self, id: SessionId, open: &Open) {
+        self.remove(id);
+        self.listed_at.insert(id, open.active_at_nanos);
+        let set = if open.is_unused() { &mut self.unused } else { &mut self.used };
+        set.insert((open.active_at_nanos, id));
     }
 
-    pub(super) fn remove(&mut self, id: SessionId, open: &Open) {
-        self.of(open).remove(&(open.active_at_nanos, id));
-    }
-
-    fn of(&mut self, open: &Open) -> &mut BTreeSet<(u64, SessionId)> {
-        if open.is_unused() { &mut self.unused } else { &mut self.used }
+    pub(super) fn remove(&mut self, id: SessionId) {
+        if let Some(at) = self.listed_at.remove(&id) {
+            self.used.remove(&(at, id));
+            self.unused.remove(&(at, id));
+        }
     }
 }
+
+/// The times in `used` differ after a restore. They have no effect on when a session expires.
+impl PartialEq for ByActivity {
+    fn eq(&self, other: &ByActivity) -> bool {
+        self.unused == other.unused && self.listed_at.keys().eq(other.listed_at.keys())
+    }
+}
+
+impl Eq for ByActivity {}
 
 impl Sessions {
     /// Ends the sessions that have expired at the log time `time`, and forgets the command names
     /// that are too old.
     pub(crate) fn expire(&mut self, time: Duration) {
-        let now = nanos(time);
+        if self.open.len() + self.named.len() > 0 {
+            self.expire_at(nanos(time));
+        }
+    }
+
+    #[inline(never)]
+    fn expire_at(&mut self, now: u64) {
         while let Some((active_at, id)) = self.by_activity.used.first().copied()
             && self.session_limits.is_over(active_at, now)
         {
-            self.close(id);
+            match self.open.get(&id) {
+                Some(open) if open.active_at_nanos != active_at => self.by_activity.list(id, open),
+                Some(_) | None => self.close(id),
+            }
         }
         while let Some((active_at, id)) = self.by_activity.unused.first().copied()
             && self.session_limits.of_unused().is_over(active_at, now)

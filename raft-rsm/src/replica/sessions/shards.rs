@@ -70,7 +70,7 @@ impl<K: Ord + Clone, V: Clone> Shards<K, V> {
     {
         let shard = &mut self.shards[shard(key)];
         // A key that is not in the map must not cause a copy of the part.
-        if !shard.contains_key(key) {
+        if Arc::strong_count(shard) > 1 && !shard.contains_key(key) {
             return None;
         }
         Arc::make_mut(shard).get_mut(key)

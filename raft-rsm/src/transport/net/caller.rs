@@ -12,14 +12,16 @@ use futures::future::{Either, select};
 use raft_core::NodeId;
 
 use super::address_book::AddressBook;
+use super::backoff::Backoff;
 use super::batch::WriteBatch;
 use super::calls::{BeginError, Calls, Outcome};
 use super::dial::{DialError, Dialled, dial, hello_of_client};
 use super::frame::{Frame, FrameKind};
+use super::handshake::Refusal;
 use super::pump::{FrameReader, Outgoing, Setup, write_frames};
 use super::socket::{Network, Socket};
 use super::tasks::Tasks;
-use crate::transport::{CallError, IdentifyError};
+use crate::transport::{BUSY, CallError, IdentifyError};
 use crate::{Cluster, ClusterId, Identity};
 
 /// A client's connections to nodes. It dials a node when a call needs it, and keeps one connection
@@ -40,6 +42,15 @@ struct State {
     /// The cluster of each node to which this client has connected.
     found: BTreeMap<NodeId, ClusterId>,
     connections: BTreeMap<NodeId, Arc<Calls>>,
+    busy: BTreeMap<NodeId, Busy>,
+}
+
+/// A node that has refused the latest connection, because it has too many.
+struct Busy {
+    reason: String,
+    /// Calls fail without a new connection until this time, on the runtime's clock.
+    until: Duration,
+    backoff: Backoff,
 }
 
 /// Abandons a call when its future is dropped. The request is still sent.
@@ -63,7 +74,7 @@ impl<N: Network> Caller<N> {
     ) -> Arc<Caller<N>> {
         let (book, found, connections) =
             (AddressBook::new(nodes), BTreeMap::new(), BTreeMap::new());
-        let state = Mutex::new(State { cluster, book, found, connections });
+        let state = Mutex::new(State { cluster, book, found, connections, busy: BTreeMap::new() });
         Arc::new(Caller { network, setup, tasks: Tasks::new(), told: cluster, state })
     }
 
@@ -206,6 +217,10 @@ impl<N: Network> Caller<N> {
                 }
             }
         }
+        if let Some(busy) = state.busy.get(&to).filter(|busy| self.setup.runtime.now() < busy.until)
+        {
+            return Err(not_sent(busy.reason.clone()));
+        }
         let addresses: Vec<String> =
             state.book.addresses(to).into_iter().map(str::to_owned).collect();
         if addresses.is_empty() {
@@ -230,6 +245,7 @@ impl<N: Network> Caller<N> {
             Ok(dialled) => dialled,
             Err(reason) => return calls.close(&reason),
         };
+        self.lock().busy.remove(&to);
         self.setup.counters.connects.add(1);
         let (reading, reader_ended) = oneshot::channel();
         let (setup, table) = (Arc::clone(&self.setup), Arc::clone(calls));
@@ -257,11 +273,27 @@ impl<N: Network> Caller<N> {
                 Err(error) => {
                     tracing::debug!(%to, %error, "cannot connect");
                     self.setup.counters.failed_dials.add(1);
+                    if matches!(&error, DialError::Refused { refused, .. } if refused.refusal == Refusal::Busy)
+                    {
+                        return Err(self.found_busy(to, &error));
+                    }
                     reasons.push(error.to_string());
                 }
             }
         }
         Err(reasons.join("; "))
+    }
+
+    /// Begins a pause in the dials of a node that has too many connections. Returns the reason for calls.
+    fn found_busy(&self, node: NodeId, error: &DialError) -> String {
+        let Setup { runtime, limits, .. } = &*self.setup;
+        let mut state = self.lock();
+        let first = Backoff::new(limits.reconnect_min, limits.reconnect_max);
+        let mut backoff = state.busy.remove(&node).map_or(first, |busy| busy.backoff);
+        let until = runtime.now().saturating_add(backoff.next(runtime.random()));
+        let reason = format!("{BUSY}{error}");
+        state.busy.insert(node, Busy { reason: reason.clone(), until, backoff });
+        reason
     }
 
     /// Refuses a connection to another cluster. The handshake does not always detect this, because
@@ -355,6 +387,11 @@ impl Outgoing for Requests<'_> {
         if let Err(error) = encoded {
             self.calls.complete(id, Outcome::NotSent(error.to_string()));
         }
+    }
+
+    /// A caller that has got an answer often sends its next request at once.
+    fn expects_more(&mut self, taken: usize) -> bool {
+        self.calls.take_answered() > taken
     }
 
     fn is_wanted(&mut self) -> bool {

@@ -24,6 +24,8 @@ pub(crate) struct Calls {
 struct State {
     pending: BTreeMap<u64, Pending>,
     last_id: u64,
+    /// The number of calls that were answered since the last [`Calls::take_answered`].
+    answered: usize,
     /// Whether a call began since the last [`Calls::close_if_unused`].
     used: bool,
     closed: bool,
@@ -120,11 +122,18 @@ impl Calls {
 
     /// Passes the outcome to the caller. Does nothing if the call has ended.
     pub(crate) fn complete(&self, id: u64, outcome: Outcome) {
-        let pending = self.lock().pending.remove(&id);
+        let mut state = self.lock();
+        state.answered = state.answered.saturating_add(1);
+        let pending = state.pending.remove(&id);
+        drop(state);
         if let Some(caller) = pending.and_then(|pending| pending.caller) {
             // The send fails if the caller has just dropped its future.
             let _ = caller.send(outcome);
         }
+    }
+
+    pub(crate) fn take_answered(&self) -> usize {
+        std::mem::take(&mut self.lock().answered)
     }
 
     /// Ends a call after its deadline. Returns false if the request was not sent, and will never be

@@ -340,6 +340,8 @@ struct Packets<'s> {
 impl Outgoing for Packets<'_> {
     type Item = Packet;
 
+    const IS_ECHOED: bool = true;
+
     fn encode(&mut self, packet: Packet, batch: &mut WriteBatch) {
         let body_bytes_max = self.setup.limits.frame_bytes_max;
         let encode = |out: &mut bytes::BytesMut| encode_packet(&packet, out);

@@ -19,6 +19,7 @@ use super::queue::BatchQueue;
 use super::resolver::Resolver;
 use super::socket::Socket;
 use crate::Runtime;
+use crate::runtime::yield_now;
 use crate::transport::TcpLimits;
 
 /// The approximate maximum size of one write, in bytes. A single frame may be longer.
@@ -129,6 +130,15 @@ pub(crate) trait Outgoing: Send {
     /// Adds the item to the batch as a frame, or skips the item.
     fn encode(&mut self, item: Self::Item, batch: &mut WriteBatch);
 
+    /// Whether the other side sends keep-alive frames only as answers to those of this side. A busy
+    /// connection then needs them too.
+    const IS_ECHOED: bool = false;
+
+    /// Returns whether other tasks are probably about to queue more items than the `taken` ones.
+    fn expects_more(&mut self, _taken: usize) -> bool {
+        false
+    }
+
     /// Called when all encoded frames are written.
     fn written(&mut self) {}
 
@@ -178,22 +188,31 @@ pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
         match wake {
             Wake::Items => {
                 taken.drain(..).for_each(|(item, _)| outgoing.encode(item, &mut batch));
+                if outgoing.expects_more(frames) && batch.remaining() < BATCH_BYTES_MAX {
+                    yield_now().await;
+                    let _ =
+                        poll_fn(|cx| Poll::Ready(queue.poll_take(cx, &mut taken, BATCH_BYTES_MAX)))
+                            .await;
+                    frames += taken.len();
+                    taken.drain(..).for_each(|(item, _)| outgoing.encode(item, &mut batch));
+                }
             }
             Wake::KeepAlive => {}
             Wake::Closed => return,
         }
-        // A busy connection needs keep-alive frames too. The other side answers them, and may have
-        // nothing else to send. Without these answers, this side would consider the connection
-        // dead.
         let now = setup.runtime.now();
-        if now >= keep_alive_at {
+        if !O::IS_ECHOED && batch.has_remaining() {
             keep_alive_at = now + limits.keep_alive;
-            keep_alive = setup.runtime.sleep(limits.keep_alive);
+        } else if now >= keep_alive_at {
+            keep_alive_at = now + limits.keep_alive;
             if !outgoing.is_wanted() {
                 return;
             }
             add_keep_alive(&mut batch);
             frames += 1;
+        }
+        if let Wake::KeepAlive = wake {
+            keep_alive = setup.runtime.sleep(keep_alive_at - now);
         }
         let bytes = batch.remaining();
         if let Err(error) = socket.0.write(&mut batch, limits.write_timeout).await {

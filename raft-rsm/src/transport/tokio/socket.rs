@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::{Buf, BufMut};
+use bytes::{Buf, BufMut, BytesMut};
 use futures::future::{BoxFuture, Either, select};
+use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -87,6 +88,10 @@ impl TokioListener {
         runtime: &TokioRuntime,
     ) -> io::Result<TokioListener> {
         listener.set_nonblocking(true)?;
+        // The standard library lets only 128 connections wait, and each further one loses a second.
+        // Thousands of clients connect at once after a change of leader.
+        #[cfg(unix)]
+        rustix::net::listen(&listener, 4096)?;
         let _entered = runtime.handle().enter();
         let listener = TcpListener::from_std(listener)?;
         Ok(TokioListener { listener, closed: Closed::default() })
@@ -128,6 +133,20 @@ impl TokioSocket {
         Ok(TokioSocket(Arc::new(Inner { stream, peer_address, closed: Closed::default() })))
     }
 
+    /// Reads at most `wanted` bytes, without waiting.
+    fn try_read(&self, buffer: &mut BytesMut, wanted: usize) -> io::Result<usize> {
+        let would_block = || Err(io::ErrorKind::WouldBlock.into());
+        let mut read = would_block();
+        let _ = self.0.stream.try_io(Interest::READABLE, || {
+            read = self.0.stream.try_read_buf(&mut buffer.limit(wanted));
+            // With epoll, a short read shows that no data is left. The error tells this to tokio, which
+            // would otherwise find it out by another system call.
+            let is_short = read.as_ref().is_ok_and(|got| (1..wanted).contains(got));
+            if is_short && cfg!(target_os = "linux") { would_block() } else { Ok(0) }
+        });
+        read
+    }
+
     /// Waits until `ready` completes, for at most `limit`.
     async fn ready(
         &self,
@@ -146,10 +165,10 @@ impl Socket for TokioSocket {
     async fn read(&self, decoder: &mut FrameDecoder, limit: Duration) -> io::Result<usize> {
         let (buffer, wanted) = decoder.buffer();
         loop {
-            // The task awaits readiness before each read, even if data is already available. So
-            // tokio can run other tasks in between, however busy this connection is.
+            // Other tasks get their turn, however busy this connection is.
+            tokio::task::consume_budget().await;
             self.ready(self.0.stream.readable(), limit).await?;
-            match self.0.stream.try_read_buf(&mut buffer.limit(wanted)) {
+            match self.try_read(buffer, wanted) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(got) => {
                     decoder.filled(wanted, got);
@@ -163,10 +182,12 @@ impl Socket for TokioSocket {
 
     async fn write(&self, batch: &mut WriteBatch, limit: Duration) -> io::Result<()> {
         while batch.has_remaining() {
-            self.ready(self.0.stream.writable(), limit).await?;
-            // The block drops the slices before the next `await`, so the future does not have to
-            // store them.
-            let written = {
+            if self.0.closed.is_closed.load(Ordering::Acquire) {
+                return Err(io::ErrorKind::NotConnected.into());
+            }
+            let written = if batch.chunk().len() == batch.remaining() {
+                self.0.stream.try_write(batch.chunk())
+            } else {
                 let mut slices = [IoSlice::new(&[]); SLICES_MAX];
                 let count = batch.chunks_vectored(&mut slices);
                 self.0.stream.try_write_vectored(&slices[..count])
@@ -174,7 +195,9 @@ impl Socket for TokioSocket {
             match written {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => batch.advance(written),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.ready(self.0.stream.writable(), limit).await?;
+                }
                 Err(error) => return Err(error),
             }
         }

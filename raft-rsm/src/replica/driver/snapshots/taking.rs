@@ -35,7 +35,7 @@ impl Driver {
     /// snapshot is built at a time.
     pub(crate) fn begin_snapshot_if_due(&mut self) {
         let log = LogExtent {
-            bytes: self.parts.storage.log_bytes(),
+            bytes: self.log_bytes,
             snapshot: self.snapshots.last().index,
             applied: self.applied,
             last: self.node.last().index,
@@ -53,6 +53,7 @@ impl Driver {
             Some(work) => {
                 self.snapshots.try_at = self.now.saturating_add(TRY_EACH);
                 self.work.push(work);
+                self.batching.has_urgent_work = true;
             }
             None => {}
         }

@@ -1,0 +1,160 @@
+//! Delays work under load, so that it is done in batches (`Options::batch_delay_max`). A batch costs
+//! one sync, one message to each peer and one switch of threads, whatever its size.
+
+use std::mem;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use raft_core::{Envelope, Message, Role};
+
+use super::Driver;
+use crate::codec::payload::Draft;
+use crate::error::ProposeError;
+use crate::replica::intake::KEPT_ITEMS;
+use crate::replica::responder::Proposer;
+use crate::replica::watch::lock;
+use crate::transport::Packet;
+
+/// A larger batch of proposals would be no cheaper for each byte.
+const HELD_BYTES_MAX: usize = 256 * 1024;
+
+/// At most this many short entries share a buffer.
+const BUFFER_ENTRIES: usize = 64;
+
+/// The delayed work. All times are on the runtime's clock.
+#[derive(Default)]
+pub(super) struct Batching {
+    /// The proposals that the core has not got yet.
+    pub(super) proposals: Vec<(Draft, Proposer)>,
+    proposal_bytes: usize,
+    propose_at: Duration,
+    /// Messages that carry only the commit index, at most one for each peer.
+    notices: Vec<Envelope>,
+    notify_at: Duration,
+    /// Whether entries were queued for the applier since its last start.
+    pub(super) has_entries: bool,
+    /// Whether other work was queued for the applier since its last start.
+    pub(super) has_urgent_work: bool,
+    apply_at: Duration,
+}
+
+impl Batching {
+    pub(super) fn next_deadline(&self) -> Duration {
+        let when = |waits: bool, at| if waits { at } else { Duration::MAX };
+        when(!self.proposals.is_empty(), self.propose_at)
+            .min(when(!self.notices.is_empty(), self.notify_at))
+            .min(when(self.has_entries, self.apply_at))
+    }
+
+    pub(super) fn stop(&mut self) {
+        for (_, respond) in self.proposals.drain(..) {
+            respond.fail(ProposeError::Stopped);
+        }
+    }
+}
+
+impl Driver {
+    fn delayed(&self) -> Duration {
+        self.now.saturating_add(self.options.batch_delay_max)
+    }
+
+    /// Whether proposals wait for the previous batch.
+    fn holds_proposals(&self) -> bool {
+        self.writing.is_some()
+            && self.now < self.batching.propose_at
+            && self.batching.proposal_bytes < HELD_BYTES_MAX
+    }
+
+    pub(super) fn gather(&mut self, draft: Draft, respond: Proposer) {
+        self.batching.proposal_bytes += draft.overhead() + draft.encoded().len();
+        self.batching.proposals.push((draft, respond));
+    }
+
+    pub(super) fn propose_if_due(&mut self) {
+        if !self.batching.proposals.is_empty() && !self.holds_proposals() {
+            self.propose_gathered();
+        }
+    }
+
+    pub(super) fn propose_gathered(&mut self) {
+        let mut proposals = mem::take(&mut self.batching.proposals);
+        let mut rest = proposals.drain(..);
+        while rest.len() > 0 {
+            let next = rest.as_slice().iter().take(BUFFER_ENTRIES);
+            let mut buffer =
+                BytesMut::with_capacity(next.map(|(draft, _)| draft.batched_bytes()).sum());
+            for (draft, respond) in rest.by_ref().take(BUFFER_ENTRIES) {
+                self.propose(draft, respond, &mut buffer);
+            }
+        }
+        drop(rest);
+        proposals.shrink_to(KEPT_ITEMS);
+        self.batching.proposals = proposals;
+        (self.batching.proposal_bytes, self.batching.propose_at) = (0, self.delayed());
+    }
+
+    /// Sends messages. A notice of the commit index waits, because the next entries carry it too.
+    pub(super) fn send(&mut self, messages: &mut Vec<Envelope>) {
+        let (notices, transport) = (&mut self.batching.notices, &self.parts.transport);
+        for envelope in messages.drain(..) {
+            let waiting = notices
+                .iter()
+                .position(|notice| notice.to == envelope.to)
+                .map(|at| notices.remove(at));
+            if let Message::Heartbeat { round: None, .. } = envelope.message {
+                notices.push(envelope);
+                continue;
+            }
+            let has_commit = matches!(
+                envelope.message,
+                Message::AppendEntries { .. } | Message::Heartbeat { .. }
+            );
+            if let Some(notice) = waiting.filter(|_| !has_commit) {
+                transport.send(Packet::Raft(notice));
+            }
+            transport.send(Packet::Raft(envelope));
+        }
+        if !notices.is_empty() && self.now >= self.batching.notify_at {
+            self.send_notices();
+        }
+    }
+
+    pub(super) fn send_notices(&mut self) {
+        for notice in self.batching.notices.drain(..) {
+            self.parts.transport.send(Packet::Raft(notice));
+        }
+        self.batching.notify_at = self.delayed();
+    }
+
+    /// Starts the applier, unless it runs or its work can wait.
+    pub(super) fn start_applier(&mut self) {
+        let is_behind = self.queued_up_to < self.node.commit().min(self.node.durable());
+        let can_wait =
+            self.node.role() == Role::Follower && self.now < self.batching.apply_at && !is_behind;
+        if !mem::take(&mut self.batching.has_urgent_work)
+            && (!self.batching.has_entries || can_wait)
+        {
+            return;
+        }
+        (self.batching.has_entries, self.batching.apply_at) = (false, self.delayed());
+        let Some((applier, entries)) = self.work.wake() else { return };
+        let items = entries.map(|entries| entries + lock(&self.queries).active());
+        if items.is_some_and(|items| applier.expects(items) < self.options.apply_inline_max) {
+            // The applier has reported the panic, and the next round stops the node.
+            let _ = catch_unwind(AssertUnwindSafe(|| applier.run()));
+        } else {
+            self.tasks.spawn_blocking(&*self.parts.runtime, "apply", || applier.run());
+        }
+    }
+
+    /// Gives local callers the responses that the applier has left for them, and returns their number.
+    pub(super) fn pass_responses(&self) -> usize {
+        let answered = mem::take(&mut lock(&self.handed_out).answered);
+        let count = answered.len();
+        for (respond, response) in answered {
+            respond.answer(Ok(response));
+        }
+        count
+    }
+}

@@ -1,0 +1,80 @@
+//! Removes the segments before the first one that still holds an entry of the log.
+//!
+//! Nothing else is lost with them, because the first record of each segment repeats the hard state
+//! and everything else that the earlier segments held, except the entries. The oldest segment is
+//! removed first, and each removal is synced, so a crash leaves no gap between the segments.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use super::super::StorageError;
+use super::super::fs::FileSystem;
+use super::{lock, segment};
+use crate::runtime::Runtime;
+
+pub(super) struct Removal {
+    fs: Arc<dyn FileSystem>,
+    dir: PathBuf,
+    /// The number of the oldest segment. It is locked during a removal.
+    oldest: Mutex<u64>,
+    /// The number of the first segment that must stay.
+    needed: AtomicU64,
+    /// The error of a removal on another thread.
+    error: Mutex<Option<StorageError>>,
+}
+
+impl Removal {
+    pub(super) fn new(fs: Arc<dyn FileSystem>, dir: PathBuf, oldest: u64) -> Arc<Removal> {
+        Arc::new(Removal {
+            fs,
+            dir,
+            oldest: Mutex::new(oldest),
+            needed: AtomicU64::new(oldest),
+            error: Mutex::default(),
+        })
+    }
+
+    /// Removes the segments before `needed`. With a runtime, another thread does this.
+    pub(super) fn begin(
+        self: &Arc<Self>,
+        needed: u64,
+        beside: Option<&dyn Runtime>,
+    ) -> Result<(), StorageError> {
+        if self.needed.fetch_max(needed, Ordering::SeqCst) >= needed {
+            return Ok(());
+        }
+        let Some(runtime) = beside else { return self.finish() };
+        let removal = Arc::clone(self);
+        runtime.spawn_blocking("remove segments", Box::new(move || removal.remove()));
+        Ok(())
+    }
+
+    /// Returns when no segment is left to remove.
+    pub(super) fn finish(&self) -> Result<(), StorageError> {
+        self.remove();
+        self.check()
+    }
+
+    /// Returns an error if a removal has failed.
+    pub(super) fn check(&self) -> Result<(), StorageError> {
+        lock(&self.error).take().map_or(Ok(()), Err)
+    }
+
+    /// Returns when no thread will remove a file any more. Another process may then use the directory.
+    pub(super) fn stop(&self) {
+        self.needed.store(0, Ordering::SeqCst);
+        drop(lock(&self.oldest));
+    }
+
+    fn remove(&self) {
+        let mut oldest = lock(&self.oldest);
+        while *oldest < self.needed.load(Ordering::SeqCst) {
+            match segment::remove(&*self.fs, &self.dir, *oldest) {
+                Ok(()) => *oldest += 1,
+                // The segment may return after a crash, so all later ones must stay.
+                Err(error) => (*oldest, *lock(&self.error)) = (u64::MAX, Some(error)),
+            }
+        }
+    }
+}
