@@ -13,6 +13,7 @@
 //! | `data/charset.rs` | the character encodings of texts |
 //! | `data/encode.rs` | the encoding of keys and values |
 //! | `data/run.rs` | the format of a sorted run, which a map task writes and reduce tasks read |
+//! | `data/catalogues.rs` | a cache of the positions of the partitions in the runs |
 //! | `data/merge.rs` | the merge of many sorted runs |
 //! | `data/layout.rs` | the names of all files that a job writes |
 //! | `data/publish.rs` | the final names of the results |
@@ -24,6 +25,7 @@
 //! `cloud` feature need a tokio runtime. The caller has to enter the handle of this runtime on a
 //! thread that does not belong to the runtime, because the functions here block their thread.
 
+mod catalogues;
 mod charset;
 mod encode;
 mod inputs;
@@ -40,6 +42,7 @@ mod shown;
 mod wait;
 mod whole;
 
+pub(crate) use catalogues::{Catalogues, MapOutput};
 pub(crate) use charset::legible;
 pub(crate) use encode::{
     COMBINED_BYTES_MAX, ENCODED_BYTES_MAX, encoded_bytes, long_key, stable_hash,
@@ -53,7 +56,7 @@ pub(crate) use merge::{Merge, Source};
 pub(crate) use object::ObjectWriter;
 pub(crate) use publish::{abandon, publish};
 pub use publish::{clear, is_empty};
-pub(crate) use run::{Run, RunWriter, catalogue};
+pub(crate) use run::{Run, RunWriter};
 pub(crate) use shown::shown;
 pub(crate) use wait::wait;
 pub(crate) use whole::Whole;

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
-use crate::data::{Layout, Location, Stores, publish};
+use crate::data::{Catalogues, Layout, Location, Stores, publish};
 use crate::job::{Job, Registry, called};
 use crate::sequential;
 use crate::task::{Counts, Executor, Stop, TaskError, TaskId, Work};
@@ -31,7 +31,7 @@ pub struct Limits {
     /// The number of bytes that are read at once from an input or a run.
     pub read_bytes: u64,
     /// The maximum number of runs that are merged at once. Each has a buffer of `read_bytes`. At
-    /// least 2.
+    /// least 2. More runs are merged at once if they are so short that they need no more memory.
     pub fan_in_max: usize,
 }
 
@@ -47,6 +47,9 @@ impl Default for Limits {
 /// thread until the attempt has ended. A worker therefore uses one thread for each concurrent
 /// attempt.
 ///
+/// An executor and its clones share a cache of about 32 MiB for the positions of the partitions in
+/// map outputs. The cache relies on each job having its own [`token`](crate::task::JobSpec::token).
+///
 /// Local folders need no tokio runtime: without one, the polling thread reads and writes them
 /// itself. The stores of the `cloud` feature need a tokio runtime with its own threads. Enter the
 /// handle of this runtime on the polling thread, but never poll on a thread of the runtime.
@@ -55,6 +58,7 @@ pub struct DataExecutor {
     registry: Registry,
     stores: Stores,
     limits: Limits,
+    catalogues: Arc<Catalogues>,
 }
 
 impl DataExecutor {
@@ -68,7 +72,7 @@ impl DataExecutor {
             read_bytes: read_bytes.max(1),
             fan_in_max: fan_in_max.max(2),
         };
-        DataExecutor { registry, stores, limits }
+        DataExecutor { registry, stores, limits, catalogues: Arc::default() }
     }
 
     fn carry_out(&self, work: &Work, stop: &Arc<dyn Stop>) -> Result<Counts, TaskError> {
@@ -82,7 +86,8 @@ impl DataExecutor {
         if !matches!(id.task, TaskId::Publish) {
             layout.claim()?;
         }
-        let task = Task { work, stores: &stores, layout, limits: self.limits, stop: &**stop };
+        let (limits, catalogues) = (self.limits, &*self.catalogues);
+        let task = Task { work, stores: &stores, layout, limits, catalogues, stop: &**stop };
         match id.task {
             TaskId::Map(number) => job.map_task(&task, number),
             TaskId::Reduce(number) => job.reduce_task(&task, number),
@@ -108,6 +113,7 @@ pub(crate) struct Task<'a> {
     stores: &'a Stores,
     layout: Layout,
     limits: Limits,
+    catalogues: &'a Catalogues,
     stop: &'a dyn Stop,
 }
 

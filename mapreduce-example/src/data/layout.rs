@@ -43,18 +43,20 @@ pub(super) const SUCCESS: &str = "_SUCCESS";
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     output: Location,
-    token: u128,
+    between: Location,
 }
 
 impl Layout {
     pub(crate) fn new(stores: &Stores, spec: &JobSpec) -> Result<Layout, DataError> {
-        Ok(Layout { output: stores.locate(&spec.output)?, token: spec.token })
+        let output = stores.locate(&spec.output)?;
+        let between = output.join(BETWEEN).join(&format!("{:032x}", spec.token));
+        Ok(Layout { output, between })
     }
 
     /// The name that identifies the job in its output folder. It is JOB in the list at the top of
     /// this file.
     pub(crate) fn job(&self) -> String {
-        format!("{:032x}", self.token)
+        self.between.file_name().to_owned()
     }
 
     /// Claims the output folder for this job. Succeeds if the job owns the folder already.
@@ -140,8 +142,8 @@ impl Layout {
     }
 
     /// The folder for the intermediate files of this job.
-    pub(crate) fn between(&self) -> Location {
-        self.all_between().join(&self.job())
+    pub(crate) fn between(&self) -> &Location {
+        &self.between
     }
 
     /// The file that an attempt writes last. If it exists, the output of the attempt is complete.

@@ -13,8 +13,8 @@ use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{
-    CopyMode, CopyOptions, ListResult, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
-    ObjectStoreScheme, PutMode, PutOptions, PutPayload,
+    CopyMode, CopyOptions, GetOptions, ListResult, MultipartUpload, ObjectMeta, ObjectStore,
+    ObjectStoreExt, ObjectStoreScheme, PutMode, PutOptions, PutPayload,
 };
 use url::Url;
 
@@ -270,13 +270,29 @@ impl Location {
 
     /// Reads a range of an object. A range beyond the end is an error.
     pub(crate) fn read_range(&self, range: Range<u64>) -> Result<Bytes, DataError> {
+        self.read_range_if_match(range, None)
+    }
+
+    /// Reads a range of an object. If `e_tag` is given, an object with another ETag counts as
+    /// damaged.
+    pub(super) fn read_range_if_match(
+        &self,
+        range: Range<u64>,
+        e_tag: Option<&str>,
+    ) -> Result<Bytes, DataError> {
         if range.is_empty() {
             return Ok(Bytes::new());
         }
         let expected = range.end - range.start;
-        let bytes = self
-            .wait(self.store.get_range(&self.path, range))
-            .map_err(|error| self.failed(&error))?;
+        let options = GetOptions::new().with_range(Some(range)).with_if_match(e_tag);
+        let read = async { self.store.get_opts(&self.path, options).await?.bytes().await };
+        let bytes = match self.wait(read) {
+            Ok(bytes) => bytes,
+            Err(object_store::Error::Precondition { .. }) if e_tag.is_some() => {
+                return Err(DataError::Damaged { place: self.name(), reason: "it was replaced" });
+            }
+            Err(error) => return Err(self.failed(&error)),
+        };
         if bytes.len() as u64 != expected {
             let reason = "it became shorter while it was read".to_owned();
             return Err(DataError::Failed { place: self.name(), reason });

@@ -18,6 +18,8 @@ use crate::task::TaskError;
 pub(crate) struct Source {
     /// The location of the run.
     pub(crate) location: Location,
+    /// The ETag that the run must have, if `segment` comes from a cache and may be out of date.
+    pub(crate) e_tag: Option<String>,
     /// The partition within the run.
     pub(crate) segment: Segment,
     /// The map task that wrote the sorted run, and can write it again. `None` if the reduce task
@@ -74,8 +76,8 @@ impl<J: Job> Merge<J> {
     /// Opens the sources. Each source buffers `read_bytes`, or its largest block if that is larger.
     pub(crate) fn new(sources: &[Source], read_bytes: u64) -> Result<Merge<J>, TaskError> {
         let mut merge = Merge { open: Vec::new(), heap: BinaryHeap::new() };
-        for Source { location, segment, map } in sources {
-            let blocks = Blocks::new(location.clone(), *segment, read_bytes);
+        for Source { location, e_tag, segment, map } in sources {
+            let blocks = Blocks::new(location.clone(), e_tag.clone(), *segment, read_bytes);
             let left = segment.records;
             let mut open = Open { blocks, map: *map, block: Bytes::new(), at: 0, left };
             if let Some(key) = open.key()? {

@@ -79,7 +79,7 @@ pub(crate) fn abandon(stores: &Stores, spec: &JobSpec) {
 }
 
 fn remove_between(layout: &Layout) {
-    let removed = remove_folder(&layout.between()).and_then(|()| layout.disclaim());
+    let removed = remove_folder(layout.between()).and_then(|()| layout.disclaim());
     if let Err(error) = removed {
         tracing::warn!(%error, "cannot remove the intermediate files");
     }

@@ -136,10 +136,9 @@ impl RunWriter {
 }
 
 /// Reads the catalogue of an attempt: the list of all runs that it has written. The catalogue is at
-/// the end of the last run.
-pub(crate) fn catalogue(last: &Location) -> Result<Vec<Run>, DataError> {
+/// the end of the last run, which has `size` bytes.
+pub(super) fn catalogue(last: &Location, size: u64) -> Result<Vec<Run>, DataError> {
     let damaged = |reason| DataError::Damaged { place: last.name(), reason };
-    let size = last.head()?.size;
     if size < TRAILER_BYTES {
         return Err(damaged("it ends early"));
     }
@@ -166,6 +165,8 @@ pub(crate) fn catalogue(last: &Location) -> Result<Vec<Run>, DataError> {
 /// Reads the blocks of a segment.
 pub(crate) struct Blocks {
     location: Location,
+    /// The ETag that the run must have, if any.
+    e_tag: Option<String>,
     /// The bytes of the segment that have not been read yet, as a range of offsets in the run.
     range: Range<u64>,
     /// Bytes that have been read, but not returned.
@@ -174,9 +175,14 @@ pub(crate) struct Blocks {
 }
 
 impl Blocks {
-    pub(crate) fn new(location: Location, segment: Segment, read_bytes: u64) -> Blocks {
+    pub(crate) fn new(
+        location: Location,
+        e_tag: Option<String>,
+        segment: Segment,
+        read_bytes: u64,
+    ) -> Blocks {
         let range = segment.offset..segment.offset.saturating_add(segment.len);
-        Blocks { location, range, chunk: Bytes::new(), read_bytes }
+        Blocks { location, e_tag, range, chunk: Bytes::new(), read_bytes }
     }
 
     pub(crate) fn location(&self) -> &Location {
@@ -208,7 +214,7 @@ impl Blocks {
     /// run is reported as damaged.
     fn read(&self, range: Range<u64>) -> Result<Bytes, DataError> {
         let end = range.end;
-        match self.location.read_range(range) {
+        match self.location.read_range_if_match(range, self.e_tag.as_deref()) {
             Err(DataError::Failed { .. }) if self.location.head()?.size < end => {
                 Err(self.damaged("it ends early"))
             }

@@ -3,10 +3,10 @@
 use std::io::{BufWriter, Write};
 
 use super::told::{at, tried};
-use super::{Leftovers, Task, write_failed};
+use super::{Leftovers, Limits, Task, write_failed};
 use crate::data::{
-    COMBINED_BYTES_MAX, DataError, Location, Merge, ObjectWriter, RunWriter, Source, catalogue,
-    encoded_bytes, shown,
+    COMBINED_BYTES_MAX, Location, MapOutput, Merge, ObjectWriter, RunWriter, Source, encoded_bytes,
+    shown,
 };
 use crate::job::{Job, called};
 use crate::task::{Counts, TaskError, TaskId};
@@ -15,7 +15,27 @@ use crate::task::{Counts, TaskError, TaskId};
 const VALUES_PER_LOOK: u32 = 1024;
 
 pub(super) fn reduce<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Counts, TaskError> {
-    let sources = sources(task, number)?;
+    let found = sources(task, number, Lookup::CacheFirst)?;
+    let is_cached = found.iter().any(|source| source.e_tag.is_some());
+    let mut outcome = reduce_sources(job, task, found);
+    if is_cached && matches!(outcome, Err(TaskError::LostMap(_))) {
+        // The output may only have been replaced by a second execution of the same map attempt.
+        outcome =
+            sources(task, number, Lookup::Store).and_then(|found| reduce_sources(job, task, found));
+    }
+    if let Err(TaskError::LostMap(map)) = outcome
+        && let Some(attempt) = task.work.inputs.get(map as usize)
+    {
+        task.catalogues.forget(&task.layout.attempt(TaskId::Map(map), *attempt));
+    }
+    outcome
+}
+
+fn reduce_sources<J: Job>(
+    job: &J,
+    task: &Task<'_>,
+    sources: Vec<Source>,
+) -> Result<Counts, TaskError> {
     let bytes_in: u64 = sources.iter().map(|source| source.segment.bytes()).sum();
     let mut merged = Leftovers::default();
     let sources = narrow(job, task, sources, &mut merged)?;
@@ -40,26 +60,39 @@ pub(super) fn reduce<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Co
     Ok(Counts { bytes_in, bytes_out, records: groups.records })
 }
 
+/// Where a reduce task looks for the catalogues of the map outputs.
+#[derive(Copy, Clone)]
+enum Lookup {
+    CacheFirst,
+    Store,
+}
+
 /// Finds the segments of this partition in all runs of all map tasks.
-fn sources(task: &Task<'_>, number: u32) -> Result<Vec<Source>, TaskError> {
+fn sources(task: &Task<'_>, number: u32, lookup: Lookup) -> Result<Vec<Source>, TaskError> {
+    let (folder, partition) = (task.layout.between(), number as usize);
     let mut sources = Vec::new();
     for (map, attempt) in (0..).zip(task.work.inputs.iter()) {
         task.check_stop()?;
         let last = task.layout.attempt(TaskId::Map(map), *attempt);
-        let lost = |error: DataError| Source::failed(Some(map), error);
-        for run in catalogue(&last).map_err(lost)? {
-            let segment = usize::try_from(number).ok().and_then(|at| run.segments.get(at));
-            let segment = *segment.ok_or(TaskError::LostMap(map))?;
-            if segment.records > 0 {
-                let location = task.layout.between().join(&run.name);
-                sources.push(Source { location, segment, map: Some(map) });
-            }
-        }
+        let output = MapOutput { folder, last, map, maps: task.work.inputs.len() };
+        let cached = match lookup {
+            Lookup::CacheFirst => task.catalogues.find(&output, partition),
+            Lookup::Store => None,
+        };
+        let found = cached.map_or_else(|| task.catalogues.read(&output, partition), Ok);
+        sources.extend(found.map_err(|error| Source::failed(Some(map), error))?);
     }
     Ok(sources)
 }
 
-/// Merges runs in several passes, until at most `fan_in_max` of them remain.
+/// Whether a single merge of all sources stays within the limits for memory.
+fn fit_one_merge(sources: &[Source], limits: Limits) -> bool {
+    let Limits { table_bytes_max: _, read_bytes, fan_in_max } = limits;
+    let buffers = sources.iter().map(|source| source.segment.bytes().min(read_bytes));
+    buffers.fold(0, u64::saturating_add) <= read_bytes.saturating_mul(fan_in_max as u64)
+}
+
+/// Merges runs in several passes, until a single merge can read all of them.
 fn narrow<J: Job>(
     job: &J,
     task: &Task<'_>,
@@ -67,7 +100,7 @@ fn narrow<J: Job>(
     merged: &mut Leftovers,
 ) -> Result<Vec<Source>, TaskError> {
     let mut spills = task.layout.spills(task.work.id);
-    while sources.len() > task.limits.fan_in_max {
+    while !fit_one_merge(&sources, task.limits) {
         let before = merged.0.len();
         let mut next = Vec::new();
         for some in sources.chunks(task.limits.fan_in_max) {
@@ -135,7 +168,7 @@ fn merge_into<J: Job>(
     writer.end_partition()?;
     let (run, _) = writer.finish(&[])?;
     let segment = run.segments.first().copied().unwrap_or_default();
-    Ok(Source { location, segment, map: None })
+    Ok(Source { location, e_tag: None, segment, map: None })
 }
 
 /// A key and its reduced result.

@@ -9,5 +9,6 @@ mod inputs;
 mod merged;
 mod publication;
 mod registry;
+mod requests;
 mod signs;
 mod texts;

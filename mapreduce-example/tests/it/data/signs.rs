@@ -13,7 +13,7 @@ use mapreduce_example::task::{Stop, TaskId};
 use super::hand::{Hand, JobRequest};
 
 #[derive(Default)]
-struct Signs(AtomicUsize);
+pub(super) struct Signs(pub(super) AtomicUsize);
 
 impl Stop for Signs {
     fn is_stopped(&self) -> bool {
