@@ -1,6 +1,7 @@
 //! Sorts all lines.
 
 use std::io::{self, Write};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
@@ -11,7 +12,7 @@ use crate::job::{Argument, Arguments, Emitter, Job, Kind, Piece, Sample};
 #[derive(Clone, Debug)]
 pub struct Sort {
     /// The first line of each partition except the first partition, in order.
-    boundaries: Vec<Bytes>,
+    boundaries: Arc<[Bytes]>,
 }
 
 /// The maximum length of a boundary that is computed from a sample, in bytes. Longer lines are
@@ -24,7 +25,7 @@ impl Sort {
     #[must_use]
     pub fn new(mut boundaries: Vec<Bytes>) -> Sort {
         boundaries.sort();
-        Sort { boundaries }
+        Sort { boundaries: boundaries.into() }
     }
 }
 
@@ -34,16 +35,34 @@ pub(super) fn kind() -> Kind {
         about: "the first lines of the partitions, in hexadecimal digits, separated by commas [default: from a sample]",
         required: false,
     };
-    Kind::new("sort", "all lines in the order of their bytes", |arguments| {
-        let text = arguments.get(BOUNDARIES).map_or("", String::as_str);
-        let boundaries: Option<Vec<Bytes>> =
-            text.split(',').filter(|digits| !digits.is_empty()).map(from_hex).collect();
-        let boundaries =
-            boundaries.ok_or("boundaries are hexadecimal digits, two for each byte")?;
-        Ok(Sort::new(boundaries))
+    let parser = Parser::default();
+    Kind::new("sort", "all lines in the order of their bytes", move |arguments| {
+        parser.parse(arguments.get(BOUNDARIES).map_or("", String::as_str))
     })
     .with_argument(boundaries)
     .with_preparation(|sample, arguments| Ok(prepare(sample, arguments)))
+}
+
+/// Parses boundaries, and remembers the latest result. Each task builds the job, so R reduce tasks
+/// would otherwise parse R × R boundaries.
+#[derive(Default)]
+struct Parser {
+    latest: Mutex<Option<(String, Sort)>>,
+}
+
+impl Parser {
+    fn parse(&self, text: &str) -> Result<Sort, String> {
+        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, sort)) = latest.as_ref().filter(|(parsed, _)| parsed == text) {
+            return Ok(sort.clone());
+        }
+        let boundaries: Option<Vec<Bytes>> =
+            text.split(',').filter(|digits| !digits.is_empty()).map(from_hex).collect();
+        let sort =
+            Sort::new(boundaries.ok_or("boundaries are hexadecimal digits, two for each byte")?);
+        *latest = Some((text.to_owned(), sort.clone()));
+        Ok(sort)
+    }
 }
 
 /// Computes the boundaries that divide the sample into partitions of equal size.
@@ -108,4 +127,17 @@ fn from_hex(digits: &str) -> Option<Bytes> {
         return None;
     }
     Some(digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn boundaries_are_parsed_again_only_if_they_differ() {
+        let parser = Parser::default();
+        let [first, same, other] = ["61,62", "61,62", "63"].map(|text| parser.parse(text).unwrap());
+        assert!(Arc::ptr_eq(&first.boundaries, &same.boundaries));
+        assert_eq!(*other.boundaries, [Bytes::from("c")]);
+    }
 }
