@@ -183,3 +183,8 @@ pub fn commands(count: usize, bytes: usize) -> impl Iterator<Item = Bytes> {
         Bytes::copy_from_slice(&template)
     })
 }
+
+#[cfg(feature = "service")]
+pub mod service;
+#[cfg(any(test, feature = "service"))]
+mod statistics;

@@ -1,0 +1,75 @@
+//! Starts a process for one measurement, so that no contestant inherits a heap or threads.
+
+use std::path::PathBuf;
+use std::process::{Output, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::process::Command;
+
+use super::case::{Case, Contestant, Scenario, name};
+use crate::service::process::MALLOC_VARIABLES;
+
+pub(super) async fn measure(
+    case: Case,
+    contestant: Contestant,
+    window: Duration,
+    server: Option<PathBuf>,
+) -> Result<Vec<f64>> {
+    let program = std::env::current_exe()?;
+    let arguments = [
+        "measure".to_owned(),
+        name(contestant),
+        name(case.scenario),
+        case.concurrency.to_string(),
+        case.payload_bytes.to_string(),
+        window.as_secs_f64().to_string(),
+    ];
+    let limit = Duration::from_secs(120) + 5 * window;
+    if case.scenario != Scenario::Instructions {
+        let output = run(Command::new(program).args(arguments).args(server), limit).await?;
+        return Ok(serde_json::from_slice(&output.stdout)?);
+    }
+
+    let instructions = async |entries: u32| -> Result<f64> {
+        let mut command = Command::new("valgrind");
+        command.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]).arg(&program);
+        command.args(&arguments).arg(format!("--entries={entries}"));
+        let log = String::from_utf8(run(&mut command, limit).await?.stderr)?;
+        let count = log.lines().find_map(|line| line.split_once("Collected :"));
+        Ok(count.context("callgrind printed no count")?.1.trim().parse()?)
+    };
+    // The difference between two runs leaves out the start of the program and the election.
+    let (few, many) = if case.concurrency == 1 { (2000, 6000) } else { (10_240, 40_960) };
+    let (short, long) = tokio::try_join!(instructions(few), instructions(many))?;
+    Ok(vec![(long - short) / f64::from(many - few)])
+}
+
+async fn run(command: &mut Command, limit: Duration) -> Result<Output> {
+    let dir = tempfile::tempdir()?;
+    command.envs(MALLOC_VARIABLES).env("TMPDIR", dir.path()).process_group(0);
+    // Writes fail during an election, and a backtrace for each error would add to the time.
+    command.env("RUST_LIB_BACKTRACE", "0");
+    let child =
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut group = KillOnDrop(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
+    let output = tokio::time::timeout(limit, child.wait_with_output()).await;
+    let output = output.context(format!("no result after {} s", limit.as_secs()))??;
+    let log = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{}\n{}", output.status, log.trim());
+    group.0 = None;
+    Ok(output)
+}
+
+/// The process group of a child that may not have ended its servers.
+struct KillOnDrop(Option<Pid>);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        if self.0.is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok()) {
+            // A server may still complete a system call that creates a file in the directory.
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! The interfaces through which the scenarios drive an implementation, and the rules for all.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use bytes::Bytes;
+
+use super::load::{self, KEYS, Load};
+use crate::{COMPACT_ENTRIES, CoreCluster, Counter};
+
+/// The size of a command in the scenarios that do not measure throughput.
+pub(super) const SMALL_BYTES: usize = 16;
+
+#[derive(Copy, Clone)]
+pub(crate) struct Settings {
+    pub(super) heartbeat_millis: u16,
+    /// The shortest election timeout. The longest is twice as long.
+    pub(super) election_millis: u16,
+    /// The length at which a peer compacts its log. All contestants keep a quarter of this length.
+    pub(super) log_entries_max: u64,
+}
+
+impl Settings {
+    pub(super) const FAILOVER: Settings =
+        Settings { heartbeat_millis: 50, election_millis: 150, log_entries_max: COMPACT_ENTRIES };
+
+    /// The timeouts are long enough for a saturated machine to keep its leader.
+    pub(super) fn steady(payload_bytes: usize) -> Settings {
+        let log_entries_max = COMPACT_ENTRIES.min((16 << 20) / payload_bytes as u64);
+        Settings { heartbeat_millis: 200, election_millis: 2000, log_entries_max }
+    }
+}
+
+/// Three nodes in one thread, without a runtime.
+pub(crate) trait Cores: Sized {
+    /// Every call of `commit` will have `batch` commands.
+    fn start(batch: usize) -> Result<Self>;
+    /// Returns when all nodes have applied the commands.
+    fn commit(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<()>;
+    fn counters(&self) -> Vec<Counter>;
+}
+
+impl Cores for CoreCluster {
+    fn start(_: usize) -> Result<CoreCluster> {
+        Ok(CoreCluster::elected()?)
+    }
+
+    fn commit(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<()> {
+        Ok(CoreCluster::commit(self, commands)?)
+    }
+
+    fn counters(&self) -> Vec<Counter> {
+        CoreCluster::counters(self)
+    }
+}
+
+/// Three nodes on the current tokio runtime, with their logs in memory.
+pub(crate) trait Cluster: Sized + Send + Sync + 'static {
+    async fn start(settings: Settings) -> Result<Self>;
+    /// Prepares a log of committed commands, and starts one node on it. Returns the time from that
+    /// start until the node has applied all of them, and its state.
+    async fn restart(entries: u64) -> Result<(Duration, Counter)>;
+    fn leads(&self, node: usize) -> bool;
+    /// Returns when `node` has applied the command. Fails if `node` is not the leader.
+    fn write(&self, node: usize, command: Bytes) -> impl Future<Output = Result<()>> + Send;
+    /// Cuts `node` off, without notice to the other nodes.
+    fn silence(&self, node: usize);
+    async fn counter(&self, node: usize) -> Result<Counter>;
+
+    async fn leader(&self) -> Result<usize> {
+        eventually(async || (0..3).find(|node| self.leads(*node)).context("no node leads")).await
+    }
+
+    /// Waits until all `nodes` have the same state, after exactly `commands` commands.
+    async fn check(&self, nodes: &[usize], commands: u64) -> Result<()> {
+        eventually(async || {
+            let counters = nodes.iter().map(|node| self.counter(*node));
+            check_counters(&futures::future::try_join_all(counters).await?, commands)
+        })
+        .await
+    }
+}
+
+/// Three processes of a key/value store on the loopback interface, with their logs on disk.
+pub(crate) trait Database: Sized {
+    type Connection: Connection;
+
+    /// Returns when the cluster has a leader.
+    async fn start(program: &Path) -> Result<Self>;
+    async fn connect(&self) -> Result<Self::Connection>;
+    /// Reads from the state of `node` alone.
+    async fn get_at(&self, node: usize, key: String) -> Result<Bytes>;
+
+    /// Opens 32 connections, and writes all keys through them.
+    async fn connect_and_fill(&self) -> Result<Vec<Self::Connection>> {
+        let connections = futures::future::try_join_all((0..32).map(|_| self.connect())).await?;
+        Load::counted(512, KEYS).over(&connections, load::put).await.without_failures()?;
+        Ok(connections)
+    }
+}
+
+/// Clones share the socket.
+pub(crate) trait Connection: Clone + Send + Sync + 'static {
+    fn put(self, key: String, value: Bytes) -> impl Future<Output = Result<()>> + Send;
+    /// The read is linearizable. A missing key is an error.
+    fn get(self, key: String) -> impl Future<Output = Result<Bytes>> + Send;
+}
+
+impl Counter {
+    /// Applies a command, and returns the response for the client.
+    pub(super) fn count(&mut self, command: &[u8]) -> u64 {
+        self.commands += 1;
+        self.check = self.check.rotate_left(5) ^ u64::from(command.first().copied().unwrap_or(0));
+        self.commands
+    }
+
+    pub(super) fn to_image(self) -> Vec<u8> {
+        [self.commands.to_le_bytes(), self.check.to_le_bytes()].concat()
+    }
+
+    pub(super) fn from_image(mut image: impl std::io::Read) -> std::io::Result<Counter> {
+        let mut fields = [[0; 8]; 2];
+        image.read_exact(fields.as_flattened_mut())?;
+        let [commands, check] = fields.map(u64::from_le_bytes);
+        Ok(Counter { commands, check })
+    }
+}
+
+pub(super) fn check_counters(counters: &[Counter], commands: u64) -> Result<()> {
+    ensure!(
+        counters.iter().all(|counter| counter.commands == commands && *counter == counters[0]),
+        "all nodes should have applied the same {commands} commands, but they have {counters:?}"
+    );
+    Ok(())
+}
+
+/// Repeats `attempt` every millisecond until it succeeds, for a limited time.
+pub(super) async fn eventually<T>(mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let mut last_error = anyhow!("no answer");
+    let attempts = async {
+        loop {
+            match attempt().await {
+                Ok(value) => return value,
+                Err(error) => last_error = error,
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    let result = tokio::time::timeout(Duration::from_secs(30), attempts).await;
+    result.map_err(|_| last_error.context("gave up after 30 s"))
+}

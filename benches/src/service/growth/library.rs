@@ -1,0 +1,131 @@
+//! The CPU time of an entry on three nodes in one process. A small and a large cluster are measured
+//! in turn.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use kv_example::output::table;
+use raft_rsm::{SessionId, SessionRequest};
+
+use crate::service::contestant::{Cluster, SMALL_BYTES, Settings};
+use crate::service::load::{Load, PAYLOAD_BYTES, payload};
+use crate::service::process::cpu_seconds;
+use crate::service::replicas::{Replicas, storages};
+use crate::statistics::{Ratio, median};
+
+/// The length of the shortest log, and the number of entries in one measurement of a log.
+const SHORT_ENTRIES: u64 = 10_000;
+/// One measurement uses every session, and includes snapshots.
+const SESSION_ENTRIES: u64 = 128_000;
+/// The number of commands in flight, with any number of sessions.
+const WAVE_ENTRIES: u64 = 64;
+
+pub(super) async fn log(exponent_max: u32, rounds: u16) -> Result<String> {
+    let start = async || Subject::new(Replicas::without_compaction(&storages(3)).await?, 0).await;
+    let (mut long, mut rows) = (start().await?, Vec::new());
+    // Used clusters keep their memory. Otherwise only the long log would pay for page faults.
+    let mut used = Vec::new();
+    for entries in (5..=exponent_max).map(|exponent| 10_u64.pow(exponent)) {
+        eprintln!("log: {entries} entries");
+        let filling = long.append(entries.saturating_sub(long.commands).max(1)).await?;
+        let (mut small, mut large) = (Vec::new(), Vec::new());
+        for _ in 0..rounds {
+            let mut short = start().await?;
+            short.append(SHORT_ENTRIES).await?;
+            small.push(short.append(SHORT_ENTRIES).await?);
+            large.push(long.append(SHORT_ENTRIES).await?);
+            used.push(short);
+        }
+        let [entries, large, small, ratio] = cells(entries, &large, &small);
+        rows.push([entries, large, small, ratio, format!("{filling:.0}")]);
+    }
+    for subject in used.iter().chain([&long]) {
+        subject.replicas.shutdown().await;
+    }
+    let heading = ["log entries", "CPU ns per entry", "with 10000", "ratio", "while filling"];
+    Ok(table(heading, &rows))
+}
+
+pub(super) async fn sessions(rounds: u16) -> Result<String> {
+    let start = async |sessions| -> Result<Subject> {
+        let replicas = Replicas::start(Settings::steady(PAYLOAD_BYTES)).await?;
+        let mut subject = Subject::new(replicas, sessions).await?;
+        let _warm_up = subject.append_in_sessions().await?;
+        Ok(subject)
+    };
+    let (mut single, mut rows) = (start(1).await?, Vec::new());
+    for sessions in [1000, 100_000] {
+        eprintln!("sessions: {sessions} sessions");
+        let (mut many, mut small, mut large) = (start(sessions).await?, Vec::new(), Vec::new());
+        for _ in 0..rounds {
+            small.push(single.append_in_sessions().await?);
+            large.push(many.append_in_sessions().await?);
+        }
+        many.replicas.shutdown().await;
+        rows.push(cells(sessions, &large, &small));
+    }
+    single.replicas.shutdown().await;
+    Ok(table(["sessions", "CPU ns per entry", "with 1", "ratio"], &rows))
+}
+
+fn cells(size: u64, large: &[f64], small: &[f64]) -> [String; 4] {
+    let nanos = |series| format!("{:.0}", median(series));
+    [size.to_string(), nanos(large), nanos(small), Ratio::paired(large, small).to_string()]
+}
+
+/// A cluster under measurement. Appending returns the CPU time of one entry, in nanoseconds.
+struct Subject {
+    replicas: Arc<Replicas>,
+    leader: usize,
+    sessions: Arc<[SessionId]>,
+    /// The number of commands so far.
+    commands: u64,
+}
+
+impl Subject {
+    async fn new(replicas: Replicas, sessions: u64) -> Result<Subject> {
+        let leader = replicas.leader().await?;
+        let opening = stream::iter(0..sessions).map(|_| replicas.nodes[leader].open_session());
+        let sessions = opening.buffered(256).try_collect::<Vec<_>>().await?.into();
+        Ok(Subject { replicas: Arc::new(replicas), leader, sessions, commands: 0 })
+    }
+
+    async fn append(&mut self, entries: u64) -> Result<f64> {
+        let cpu_before = cpu_seconds();
+        Load::counted(256, entries).write(&self.replicas, self.leader, SMALL_BYTES).await?;
+        self.finish(entries, cpu_before).await
+    }
+
+    /// Uses the sessions in rotation.
+    async fn append_in_sessions(&mut self) -> Result<f64> {
+        let (raft, sessions) = (self.replicas.nodes[self.leader].clone(), self.sessions.clone());
+        let (count, before, cpu_before) = (sessions.len() as u64, self.commands, cpu_seconds());
+        let client = tokio::spawn(async move {
+            for wave in 0..SESSION_ENTRIES / WAVE_ENTRIES {
+                let first = before + wave * WAVE_ENTRIES;
+                let mut proposals = Vec::new();
+                for number in first..first + WAVE_ENTRIES {
+                    let request = SessionRequest {
+                        session: sessions[usize::try_from(number % count)?],
+                        sequence: number / count,
+                        answered_below: first / count,
+                    };
+                    proposals
+                        .push(raft.propose_in_session(request, payload(number, PAYLOAD_BYTES)));
+                }
+                try_join_all(proposals).await?;
+            }
+            anyhow::Ok(())
+        });
+        client.await??;
+        self.finish(SESSION_ENTRIES, cpu_before).await
+    }
+
+    async fn finish(&mut self, entries: u64, cpu_before: f64) -> Result<f64> {
+        self.commands += entries;
+        self.replicas.check(&[0, 1, 2], self.commands).await?;
+        Ok((cpu_seconds() - cpu_before) * 1e9 / entries as f64)
+    }
+}

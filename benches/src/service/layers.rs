@@ -1,0 +1,43 @@
+//! Running clusters behind blocking functions, for criterion.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+
+use super::contestant::{Cluster, Database, Settings};
+use super::kv::{self, Kv};
+use super::load::{self, Load, PAYLOAD_BYTES};
+use super::process::runtime;
+use super::replicas::{Replicas, options, storages};
+
+/// Starts one to three nodes with storage in memory. The returned function takes a number of
+/// clients, and the number of commands that they commit together.
+///
+/// # Errors
+/// A node cannot start, or no node becomes the leader.
+pub fn in_one_process(nodes: u64) -> Result<impl Fn(usize, u64) -> Result<()>> {
+    let runtime = runtime()?;
+    let options = options(Settings::steady(PAYLOAD_BYTES))?;
+    let replicas = Arc::new(runtime.block_on(Replicas::on(&storages(nodes), options))?);
+    let leader = runtime.block_on(replicas.leader())?;
+    Ok(move |clients, commands| {
+        let load = Load::counted(clients, commands);
+        runtime.block_on(load.write(&replicas, leader, PAYLOAD_BYTES)).map(drop)
+    })
+}
+
+/// Starts three processes of `kv-example`. The returned function takes a number of clients, and
+/// the number of puts that they send together. Dropping the function ends the processes.
+///
+/// # Errors
+/// `kv-example` has not been built, or its nodes do not form a cluster.
+pub fn in_three_processes() -> Result<impl Fn(usize, u64) -> Result<()>> {
+    let runtime = runtime()?;
+    let kv = runtime.block_on(Kv::start(&kv::program(None)?))?;
+    let connections = runtime.block_on(kv.connect_and_fill())?;
+    Ok(move |clients, puts| {
+        let _keep_running = &kv;
+        let tally = runtime.block_on(Load::counted(clients, puts).over(&connections, load::put));
+        tally.without_failures().map(drop)
+    })
+}
