@@ -1,11 +1,8 @@
 //! The cluster that the benchmarks run: three nodes of `raft-core` in one thread. Messages are
 //! passed by function calls, and writes are durable at once.
 //!
-//! - `cargo bench -p benches` measures the time of a batch with criterion.
-//! - `valgrind --tool=callgrind target/release/core_fixed BATCH ENTRIES` counts instructions, which
-//!   vary less than times. To get the instructions of one entry, run it with two values of ENTRIES,
-//!   and divide the difference between the two results by the difference between the two values.
-//!   This leaves out the instructions of the start.
+//! The feature `service` adds the layers above the core, and `peers` adds other libraries.
+//! `docs/performance.md` lists the programs and benchmarks.
 
 use std::time::Duration;
 

@@ -488,7 +488,6 @@ fn node_options(args: NodeArgs) -> Result<(node::Options, Tuning), Failure> {
         idempotency_keys_max,
         version_max: version_max.unwrap_or(u32::MAX),
         connections_max,
-        apply_inline_max: Duration::from_millis(1),
         http_origins: http_origin,
     };
     Ok((options, tuning))

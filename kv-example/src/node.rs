@@ -1,5 +1,6 @@
 //! One node of the store: its disk, its ports and its replica.
 
+use std::any::TypeId;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -139,13 +140,23 @@ pub(crate) struct Tuning {
     pub(crate) version_max: u32,
     /// The most open connections from clients on the port of the node.
     pub(crate) connections_max: usize,
-    /// See [`raft_rsm::Options::apply_inline_max`].
-    pub(crate) apply_inline_max: Duration,
     /// The origins whose web pages may use the HTTP server.
     pub(crate) http_origins: Vec<http::Origin>,
 }
 
 impl Tuning {
+    /// Lowers the limit of connections, so that clients cannot take the files that the log needs.
+    fn fit_into(&mut self, files: usize) {
+        let connections_max = (files / 4 * 3).max(TcpLimits::default().connections_max);
+        if connections_max < self.connections_max {
+            tracing::info!(
+                connections_max,
+                "the limit of open files allows only this many clients"
+            );
+            self.connections_max = connections_max;
+        }
+    }
+
     /// Returns the limits of the node's connections. A new connection takes a round trip, and the
     /// election timeout should be at least ten round trips long.
     fn tcp_limits(&self) -> TcpLimits {
@@ -168,7 +179,6 @@ impl Default for Tuning {
             idempotency_keys_max: IDEMPOTENCY_KEYS_MAX,
             version_max: u32::MAX,
             connections_max: TcpLimits::default().connections_max,
-            apply_inline_max: Duration::ZERO,
             http_origins: Vec::new(),
         }
     }
@@ -183,9 +193,13 @@ pub async fn run(options: Options) -> Result<(), Failure> {
 }
 
 /// Does the same as [`run`], with more settings.
-pub(crate) async fn run_tuned(options: Options, tuning: Tuning) -> Result<(), Failure> {
+pub(crate) async fn run_tuned(options: Options, mut tuning: Tuning) -> Result<(), Failure> {
     log_to_stderr("info");
-    allow_open_files();
+    if let Some(files) = allow_open_files() {
+        tuning.fit_into(
+            files.saturating_sub(options.http.as_ref().map_or(0, |http| http.connections_max)),
+        );
+    }
     // The signals are handled from here on, because a process that waits for the line `ready: ...`
     // may send a signal as soon as it has read that line.
     let mut told_to_stop = Signals::new()
@@ -312,7 +326,11 @@ async fn start_tuned<M: StateMachine>(
 
     let mut raft_options = raft_rsm::Options::new(*id);
     raft_options.snapshot_log_bytes = *snapshot_log_bytes;
-    raft_options.apply_inline_max = tuning.apply_inline_max;
+    if TypeId::of::<M>() == TypeId::of::<Store>() {
+        // The store never blocks, and promises no order among concurrent writes.
+        raft_options.apply_inline_max = Duration::from_millis(1);
+        raft_options.large_command_bytes = Some(128 * 1024);
+    }
     raft_options.name_age_max = tuning.idempotency_key_age;
     raft_options.names_max = tuning.idempotency_keys_max;
     raft_options.version_max = tuning.version_max;
@@ -404,15 +422,18 @@ async fn open(
 }
 
 /// Raises the limit on open files as far as the system allows. Many systems start a process with a
-/// limit of 1024, which is less than the limits on connections.
-fn allow_open_files() {
+/// limit of 1024, which is less than the limits on connections. Returns the new limit.
+fn allow_open_files() -> Option<usize> {
     #[cfg(unix)]
     {
         use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
         let maximum = getrlimit(Resource::Nofile).maximum;
         // After an error, the old limit applies.
         let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+        getrlimit(Resource::Nofile).current?.try_into().ok()
     }
+    #[cfg(not(unix))]
+    None
 }
 
 /// The signals that stop the process.

@@ -73,6 +73,12 @@ pub struct Options {
     /// A leader delays commands while it writes earlier ones, and messages that carry only the commit
     /// index. A follower delays applying entries until a query needs them.
     pub batch_delay_max: Duration,
+    /// Shorter commands may overtake commands of at least this length. Default: `None`, with which
+    /// commands enter the log in the order of their arrival.
+    ///
+    /// While short commands arrive, the leader takes about 1 MB of large ones at a time. Short commands
+    /// then wait less, and large ones wait up to 200 ms more.
+    pub large_command_bytes: Option<usize>,
     /// The longest time that a caller of [`crate::Raft::snapshot`] waits until the snapshot is
     /// durable. Default: 10 minutes.
     pub snapshot_timeout: Duration,
@@ -177,6 +183,7 @@ impl Options {
             apply_stall_max: Duration::from_secs(5),
             apply_inline_max: Duration::ZERO,
             batch_delay_max: Duration::from_millis(2),
+            large_command_bytes: None,
             snapshot_timeout: Duration::from_secs(10 * 60),
             requests_pending_max: 64 * KIB,
             requests_pending_bytes_max: 64 * MIB,

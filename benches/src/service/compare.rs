@@ -115,7 +115,7 @@ impl Arguments {
     }
 
     fn obstacle(&self, scenario: Scenario, contestant: Contestant) -> Result<Option<&str>> {
-        if contestant != Contestant::This && !cfg!(feature = "peers") {
+        if !contestant.is_ours() && !cfg!(feature = "peers") {
             return Ok(Some("this program was built without `--features peers`"));
         }
         if scenario == Scenario::Instructions && version(Path::new("valgrind")).is_none() {

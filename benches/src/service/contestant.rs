@@ -19,16 +19,27 @@ pub(crate) struct Settings {
     pub(super) election_millis: u16,
     /// The length at which a peer compacts its log. All contestants keep a quarter of this length.
     pub(super) log_entries_max: u64,
+    /// Whether this library runs the state machine on the runtime's workers, as all peers do.
+    pub(super) applies_inline: bool,
 }
 
 impl Settings {
-    pub(super) const FAILOVER: Settings =
-        Settings { heartbeat_millis: 50, election_millis: 150, log_entries_max: COMPACT_ENTRIES };
+    pub(super) const FAILOVER: Settings = Settings {
+        heartbeat_millis: 50,
+        election_millis: 150,
+        log_entries_max: COMPACT_ENTRIES,
+        applies_inline: false,
+    };
 
     /// The timeouts are long enough for a saturated machine to keep its leader.
     pub(super) fn steady(payload_bytes: usize) -> Settings {
         let log_entries_max = COMPACT_ENTRIES.min((16 << 20) / payload_bytes as u64);
-        Settings { heartbeat_millis: 200, election_millis: 2000, log_entries_max }
+        Settings {
+            heartbeat_millis: 200,
+            election_millis: 2000,
+            log_entries_max,
+            applies_inline: false,
+        }
     }
 }
 

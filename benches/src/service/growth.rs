@@ -59,6 +59,8 @@ enum Part {
     Connections,
     /// The latency of small puts, alone and beside four writers of 1 MB values
     LargeValues,
+    /// The time to pass one lock through 10, 100 and 1,000 waiting clients
+    Lock,
     /// Memory, stalls and elections while keys are loaded and 98 % of them are deleted. Needs Linux
     Keys,
 }
@@ -82,6 +84,7 @@ pub fn growth() -> Result<()> {
                 Part::Sessions => library::sessions(rounds).await,
                 Part::Connections => store::connections(&program()?, &clients, seconds).await,
                 Part::LargeValues => store::large_values(&program()?, seconds).await,
+                Part::Lock => store::lock(&program()?).await,
                 Part::Keys => store::keys(&program()?, keys, seconds).await,
             }
         })?;

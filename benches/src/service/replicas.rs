@@ -36,6 +36,9 @@ pub(super) fn options(settings: Settings) -> Result<Options> {
     options.core.limits.kept_entries_max = (settings.log_entries_max / 4).try_into()?;
     options.core.limits.kept_bytes_max = usize::MAX;
     options.request_timeout = Duration::from_secs(30);
+    if settings.applies_inline {
+        options.apply_inline_max = Duration::from_millis(1);
+    }
     Ok(options)
 }
 

@@ -2,6 +2,7 @@
 //! client has to watch.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use kv_example::clerk::{Clerk, TransactError, WatchError};
 use kv_example::store::{
@@ -11,6 +12,9 @@ use raft_rsm::ClientError;
 
 /// How many keys one request reads.
 const PAGE: u32 = 1000;
+
+/// How many keys the first request reads if the client is probably near the front of the queue.
+const SHORT_PAGE: u32 = 16;
 
 /// The number of hexadecimal digits of a lease in a key. All 64 bits are written, so that no key is
 /// a prefix of another key of the same lock.
@@ -24,6 +28,9 @@ pub(super) struct Line {
     prefix: String,
     /// Whether this client has seen another client ahead of it since it joined the queue.
     has_seen_others: AtomicBool,
+    /// A lease, and the greatest key among its own and those ahead of it. No key can get ahead of it
+    /// later, so the client need not read the queue beyond that key.
+    bound: Mutex<Option<(LeaseId, String)>>,
 }
 
 /// The result of joining the queue.
@@ -49,7 +56,7 @@ pub(super) enum View {
 impl Line {
     pub(super) fn new(clerk: Clerk, name: &str) -> Line {
         let has_seen_others = AtomicBool::new(false);
-        Line { clerk, prefix: format!("lock/{name}/"), has_seen_others }
+        Line { clerk, prefix: format!("lock/{name}/"), has_seen_others, bound: Mutex::default() }
     }
 
     pub(super) fn has_seen_others(&self) -> bool {
@@ -81,8 +88,12 @@ impl Line {
 
     /// Reads the queue, and returns the position of `lease`.
     pub(super) async fn look(&self, lease: LeaseId) -> Result<View, ClientError> {
-        let (keys, read_at) = self.read().await?;
-        let view = view(&self.key(lease), &keys, read_at);
+        let bound = || self.bound.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = bound().take().filter(|(of, _)| *of == lease).map(|(_, last)| last);
+        let (keys, read_at) = self.read(last).await?;
+        let own = self.key(lease);
+        *bound() = last_that_matters(&own, &keys, read_at).map(|last| (lease, last.clone()));
+        let view = view(&own, &keys, read_at);
         if let View::Behind { .. } = view {
             self.has_seen_others.store(true, Ordering::Relaxed);
         }
@@ -91,7 +102,7 @@ impl Line {
 
     /// Returns how many clients are in the queue, including the holder.
     pub(super) async fn len(&self) -> Result<usize, ClientError> {
-        Ok(self.read().await?.0.len())
+        Ok(self.read(None).await?.0.len())
     }
 
     /// Waits until `key` is deleted, or until the store has forgotten the changes since `from`.
@@ -122,11 +133,15 @@ impl Line {
     }
 
     /// Returns all keys of the lock with the revisions at which they were created, and the first
-    /// revision whose changes may be missing in this list.
-    async fn read(&self) -> Result<(Vec<(String, Revision)>, Revision), ClientError> {
+    /// revision whose changes may be missing in this list. Keys after `last` may be left out.
+    async fn read(
+        &self,
+        last: Option<String>,
+    ) -> Result<(Vec<(String, Revision)>, Revision), ClientError> {
         let (mut keys, mut read_at, mut after) = (Vec::new(), None, None);
         loop {
-            let page = self.clerk.scan(&self.prefix, after.as_deref(), PAGE).await?;
+            let limit = if last.is_some() && after.is_none() { SHORT_PAGE } else { PAGE };
+            let page = self.clerk.scan(&self.prefix, after.as_deref(), limit).await?;
             // Later pages may be read at later revisions. Keys of the first page can change in the
             // meantime, so a watch has to start right after the revision of the first page.
             // Otherwise it would miss these changes.
@@ -134,7 +149,7 @@ impl Line {
             after = page.entries.last().map(|(key, _)| key.clone());
             let places = page.entries.into_iter().filter(|(key, _)| self.is_place(key));
             keys.extend(places.map(|(key, Versioned { created, .. })| (key, created)));
-            if !page.more || after.is_none() {
+            if !page.more || after.is_none() || (last.is_some() && after >= last) {
                 return Ok((keys, read_at.unwrap_or_default().next()));
             }
         }
@@ -152,6 +167,17 @@ fn is_place(prefix: &str, key: &str) -> bool {
     })
 }
 
+/// Returns the greatest key among `own` and those ahead of it. Returns `None` if `own` was created
+/// during the read, which may then have missed a key ahead of it.
+fn last_that_matters<'k>(
+    own: &str,
+    keys: &'k [(String, Revision)],
+    read_at: Revision,
+) -> Option<&'k String> {
+    let (_, created) = keys.iter().find(|(key, created)| key == own && *created < read_at)?;
+    keys.iter().filter(|(_, other)| other <= created).map(|(key, _)| key).max()
+}
+
 fn view(own: &str, keys: &[(String, Revision)], from: Revision) -> View {
     // If the client's own key is missing, the client has lost its queue entry. It does not hold the
     // lock then, even if the queue is empty.
@@ -166,6 +192,18 @@ fn view(own: &str, keys: &[(String, Revision)], from: Revision) -> View {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn next_read_covers_all_keys_ahead() {
+        let keys = [("a", 5), ("b", 9), ("c", 3), ("d", 7)]
+            .map(|(key, at)| (key.to_owned(), Revision(at)));
+        let last =
+            |own, read_at| last_that_matters(own, &keys, Revision(read_at)).map(String::as_str);
+        assert_eq!(
+            [last("a", 10), last("c", 10), last("b", 10), last("b", 9)],
+            [Some("c"), Some("c"), Some("d"), None]
+        );
+    }
 
     const READ_AT: Revision = Revision(100);
 

@@ -15,6 +15,7 @@ mod carry_out;
 mod divergence;
 mod inputs;
 mod inquiry;
+mod large;
 mod log_clock;
 mod operations;
 mod room;
@@ -328,7 +329,7 @@ impl Driver {
         let snapshots = self.snapshots.callers_len();
         let queries = lock(&self.queries).load();
         let pending =
-            Pending { queries, others: waiting + snapshots + self.batching.proposals.len() };
+            Pending { queries, others: waiting + snapshots + self.batching.proposals_len() };
         if self.parts.intake.poll_take(cx, &mut self.batch, pending).is_ready() {
             ready = true;
         }

@@ -15,6 +15,7 @@
 
 mod expiry;
 mod image;
+mod response;
 mod shards;
 
 use std::collections::BTreeSet;
@@ -24,9 +25,11 @@ use std::time::Duration;
 
 use raft_core::LogIndex;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use self::expiry::ByActivity;
 pub(crate) use self::image::FrozenSessions;
+use self::response::ResponseBytes;
 use self::shards::Shards;
 use crate::versions;
 
@@ -168,7 +171,7 @@ pub(crate) enum Turn {
 pub(crate) struct Answer {
     /// The version of the state machine in whose form the response is serialized.
     pub(crate) version: u32,
-    pub(crate) bytes: Arc<[u8]>,
+    pub(crate) bytes: ResponseBytes,
 }
 
 /// Why a command is not applied.
@@ -238,7 +241,7 @@ impl SubAssign for Size {
 struct Open {
     active_at_nanos: u64,
     answered_below: u64,
-    kept: Vec<Kept>,
+    kept: SmallVec<[Kept; 1]>,
 }
 
 /// The stored response to a command of a session. `answer` is `None` if there was no room for the
@@ -256,7 +259,7 @@ struct Named {
     came_at_nanos: u64,
     command_crc: u32,
     answer_version: u32,
-    answer_bytes: Option<Arc<[u8]>>,
+    answer_bytes: Option<ResponseBytes>,
 }
 
 impl Named {
@@ -304,7 +307,7 @@ impl Sessions {
         }
         let id = SessionId(index.0);
         let active_at_nanos = nanos(time);
-        self.take_in(id, Open { active_at_nanos, answered_below: 0, kept: Vec::new() });
+        self.take_in(id, Open { active_at_nanos, answered_below: 0, kept: SmallVec::new() });
         Ok(id)
     }
 
@@ -341,9 +344,12 @@ impl Sessions {
         open.active_at_nanos = nanos(time);
         open.answered_below = open.answered_below.max(answered_below);
         let below = open.answered_below;
-        for forgotten in open.kept.extract_if(.., |kept| kept.sequence < below) {
-            self.session_size -= cost(forgotten.answer.as_ref());
-        }
+        open.kept.retain(|kept| {
+            if kept.sequence < below {
+                self.session_size -= cost(kept.answer.as_ref());
+            }
+            kept.sequence >= below
+        });
         open.give_back_room();
         if was_unused || open.is_unused() {
             self.by_activity.list(session, open);
@@ -405,14 +411,12 @@ impl Sessions {
         let version = self.version.max(versions::FIRST);
         let answer = answer
             .filter(|answer| limits.have_room(size.total(), answer.len() as u64))
-            .map(|answer| Answer { version, bytes: Arc::from(answer) });
+            .map(|answer| Answer { version, bytes: answer.into() });
         match key {
             AnswerKey::Session(session, sequence) => {
                 let Some(open) = self.open.get_mut(&session) else { return };
                 self.session_size += cost(answer.as_ref());
                 let was_unused = open.is_unused();
-                // Most sessions have one command in flight at a time, so no capacity is reserved
-                // for more responses.
                 open.kept.reserve_exact(1);
                 open.kept.push(Kept { sequence, answer });
                 if was_unused {
@@ -455,7 +459,7 @@ impl Open {
     fn give_back_room(&mut self) {
         const SPARE: usize = 2;
         if self.kept.capacity() > 2 * (self.kept.len() + SPARE) {
-            self.kept.shrink_to(self.kept.len() + SPARE);
+            self.kept.grow(self.kept.len() + SPARE);
         }
     }
 

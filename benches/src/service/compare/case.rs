@@ -29,6 +29,8 @@ pub(super) enum Scenario {
 pub(super) enum Contestant {
     /// This library, in all scenarios
     This,
+    /// This library with the option `apply_inline_max`, in `runtime`
+    ThisInline,
     /// Version 0.7 with a minimal driver, from `core` to `election`
     RaftRs,
     /// Version 0.2 with the same driver, from `core` to `election`
@@ -41,6 +43,12 @@ pub(super) enum Contestant {
     Openraft010,
     /// In `durable`
     Etcd,
+}
+
+impl Contestant {
+    pub(super) fn is_ours(self) -> bool {
+        matches!(self, Contestant::This | Contestant::ThisInline)
+    }
 }
 
 #[derive(Copy, Clone, Args)]
@@ -58,12 +66,11 @@ pub(super) fn name(value: impl ValueEnum) -> String {
 
 impl Scenario {
     pub(super) fn contestants(self) -> &'static [Contestant] {
-        use Contestant::{Etcd, Omnipaxos, Openraft09, Openraft010, RaftRs, This};
+        use Contestant::{Etcd, Omnipaxos, Openraft09, Openraft010, RaftRs, This, ThisInline};
         match self {
             Self::Core | Self::Instructions => &[This, RaftRs, Omnipaxos],
-            Self::Runtime | Self::Restart | Self::Election => {
-                &[This, Openraft09, RaftRs, Omnipaxos, Openraft010]
-            }
+            Self::Runtime => &[This, Openraft09, ThisInline, RaftRs, Omnipaxos, Openraft010],
+            Self::Restart | Self::Election => &[This, Openraft09, RaftRs, Omnipaxos, Openraft010],
             Self::ElectionClosed => &[This],
             Self::Durable => &[This, Etcd],
         }

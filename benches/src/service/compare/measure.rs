@@ -46,7 +46,7 @@ impl Measurement {
             (Contestant::This, Core | Instructions) => self.cores::<CoreCluster>(),
             (Contestant::This, Durable) => block_on(self.durable::<Kv>()),
             (Contestant::This, ElectionClosed) => Ok(vec![block_on(elections(Replicas::kill))?]),
-            (Contestant::This, _) => self.cluster::<Replicas>(),
+            (Contestant::This | Contestant::ThisInline, _) => self.cluster::<Replicas>(),
             #[cfg(feature = "peers")]
             (Contestant::RaftRs, Core | Instructions) => self.cores::<Lockstep<RaftRs>>(),
             #[cfg(feature = "peers")]
@@ -112,7 +112,9 @@ impl Measurement {
 
     async fn writes<C: Cluster>(&self) -> Result<f64> {
         let Case { concurrency: clients, payload_bytes, .. } = self.case;
-        let cluster = Arc::new(C::start(Settings::steady(payload_bytes)).await?);
+        let applies_inline = self.contestant == Contestant::ThisInline;
+        let settings = Settings { applies_inline, ..Settings::steady(payload_bytes) };
+        let cluster = Arc::new(C::start(settings).await?);
         let leader = cluster.leader().await?;
         let tally =
             Load::timed(clients, self.window).write(&cluster, leader, payload_bytes).await?;

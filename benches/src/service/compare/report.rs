@@ -12,15 +12,24 @@ pub(super) struct Series {
     pub(super) rounds: Vec<Vec<f64>>,
 }
 
+/// Compares each variant of this library with all peers.
 pub(super) fn format(case: Case, all: &[Series], as_json: bool) -> String {
+    let (ours, peers): (Vec<_>, Vec<_>) =
+        all.iter().partition(|series| series.contestant.is_ours());
+    if ours.is_empty() {
+        return format_one(case, None, &peers, as_json);
+    }
+    ours.into_iter().map(|ours| format_one(case, Some(ours), &peers, as_json)).collect()
+}
+
+fn format_one(case: Case, ours: Option<&Series>, peers: &[&Series], as_json: bool) -> String {
     let (mut tables, mut lines) = (String::new(), String::new());
-    let ours = all.iter().find(|series| series.contestant == Contestant::This);
     for (column, unit) in case.scenario.units().iter().enumerate() {
         let figures = |series: &Series| Vec::from_iter(series.rounds.iter().map(|row| row[column]));
         let mut rows = Vec::new();
-        for series in all {
+        for series in ours.iter().chain(peers) {
             let ratio = ours
-                .filter(|_| series.contestant != Contestant::This)
+                .filter(|_| !series.contestant.is_ours())
                 .map(|ours| advantage(case.scenario, &figures(ours), &figures(series)));
             let (median, verdict) = (median(&figures(series)), ratio.and_then(Ratio::verdict));
             let object = json!({
@@ -28,6 +37,7 @@ pub(super) fn format(case: Case, all: &[Series], as_json: bool) -> String {
                 "concurrency": case.concurrency,
                 "payload_bytes": case.payload_bytes,
                 "contestant": name(series.contestant),
+                "compared_with": ours.map(|ours| name(ours.contestant)),
                 "unit": unit,
                 "rounds": figures(series),
                 "median": median,

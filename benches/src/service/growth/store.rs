@@ -2,13 +2,15 @@
 //! operations are counted, and do not end the measurement.
 
 use std::path::Path;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use futures::future::try_join_all;
 use kv_example::clerk::Clerk;
 use kv_example::output::{size, table};
+use lock_example::fenced::FencedLock;
+use raft_rsm::runtime::TokioRuntime;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::sleep;
 
@@ -18,14 +20,44 @@ use crate::service::load::{self, Load, PAYLOAD_BYTES, Tally, key, payload};
 use crate::service::network::node_of;
 use crate::statistics::{median, percentile};
 
+/// Raises the limit of open files, and returns it.
+fn allow_open_files() -> Result<Option<u64>> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+        .context("cannot raise the limit of open files")?;
+    Ok(maximum)
+}
+
+/// All clients connect and join the queue at the same time.
+pub(super) async fn lock(program: &Path) -> Result<String> {
+    allow_open_files()?;
+    let (kv, mut rows) = (Kv::start(program).await?, Vec::new());
+    let hold = |clerk, _| async move {
+        let lock = FencedLock::new(clerk, Arc::new(TokioRuntime::current()?));
+        let (ttl, patience) = (Duration::from_secs(10), Duration::from_secs(120));
+        lock.acquire("growth", ttl, patience).await?.release().await?;
+        Ok(())
+    };
+    for count in [10, 100, 1000_u32] {
+        eprintln!("lock: {count} clients");
+        let clerks = try_join_all((0..count).map(|_| kv.connect())).await?;
+        let began = Instant::now();
+        let tally = Load::counted(clerks.len(), count.into()).over(&clerks, hold).await;
+        rows.push([
+            count.to_string(),
+            format!("{:.1?}", began.elapsed() / count),
+            failures(&tally),
+        ]);
+    }
+    Ok(table(["waiting clients", "time per client", "failed"], &rows))
+}
+
 pub(super) async fn connections(
     program: &Path,
     counts: &[u16],
     window: Duration,
 ) -> Result<String> {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
-        .context("cannot raise the limit of open files")?;
+    let maximum = allow_open_files()?;
     let (mut rows, mut first_rate) = (Vec::new(), None);
     for &count in counts {
         eprintln!("connections: {count} clients");

@@ -89,7 +89,7 @@ impl Applier {
     /// table of sessions, so the checksum also shows whether these tables are the same on all replicas.
     fn add_to_checksum(&mut self, context: &Context, body: &[u8], outcome: &Outcome) {
         let response: &dyn Encode = match outcome {
-            Outcome::Again(answer) => &answer.bytes,
+            Outcome::Again(answer) => &&*answer.bytes,
             Outcome::Session(id) => &id.0,
             Outcome::Refused(why) => &(*why as u8),
             Outcome::Response(_) | Outcome::Nothing => &(),

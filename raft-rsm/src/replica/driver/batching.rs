@@ -9,6 +9,7 @@ use bytes::BytesMut;
 use raft_core::{Envelope, Message, Role};
 
 use super::Driver;
+use super::large::Turns;
 use crate::codec::payload::Draft;
 use crate::error::ProposeError;
 use crate::replica::intake::KEPT_ITEMS;
@@ -26,7 +27,8 @@ const BUFFER_ENTRIES: usize = 64;
 #[derive(Default)]
 pub(super) struct Batching {
     /// The proposals that the core has not got yet.
-    pub(super) proposals: Vec<(Draft, Proposer)>,
+    proposals: Vec<(Draft, Proposer)>,
+    large: Turns<(Draft, Proposer)>,
     proposal_bytes: usize,
     propose_at: Duration,
     /// Messages that carry only the commit index, at most one for each peer.
@@ -40,15 +42,20 @@ pub(super) struct Batching {
 }
 
 impl Batching {
+    pub(super) fn proposals_len(&self) -> usize {
+        self.proposals.len() + self.large.len()
+    }
+
     pub(super) fn next_deadline(&self) -> Duration {
         let when = |waits: bool, at| if waits { at } else { Duration::MAX };
         when(!self.proposals.is_empty(), self.propose_at)
             .min(when(!self.notices.is_empty(), self.notify_at))
             .min(when(self.has_entries, self.apply_at))
+            .min(self.large.next_deadline())
     }
 
     pub(super) fn stop(&mut self) {
-        for (_, respond) in self.proposals.drain(..) {
+        for (_, respond) in self.proposals.drain(..).chain(self.large.take_all()) {
             respond.fail(ProposeError::Stopped);
         }
     }
@@ -67,7 +74,15 @@ impl Driver {
     }
 
     pub(super) fn gather(&mut self, draft: Draft, respond: Proposer) {
-        self.batching.proposal_bytes += draft.overhead() + draft.encoded().len();
+        let bytes = draft.encoded().len();
+        match self.options.large_command_bytes {
+            Some(large) if bytes >= large => {
+                return self.batching.large.push((draft, respond), bytes, self.now);
+            }
+            Some(_) => self.batching.large.short_arrived(self.now),
+            None => {}
+        }
+        self.batching.proposal_bytes += draft.overhead() + bytes;
         self.batching.proposals.push((draft, respond));
     }
 
@@ -75,9 +90,20 @@ impl Driver {
         if !self.batching.proposals.is_empty() && !self.holds_proposals() {
             self.propose_gathered();
         }
+        let due = self.batching.large.take_due(self.applied, self.node.last().index, self.now);
+        if !due.is_empty() {
+            self.batching.proposals.extend(due);
+            self.propose_gathered();
+        }
     }
 
-    pub(super) fn propose_gathered(&mut self) {
+    /// Passes all delayed proposals to the core, so that they precede the next operation.
+    pub(super) fn propose_all(&mut self) {
+        self.batching.proposals.extend(self.batching.large.take_all());
+        self.propose_gathered();
+    }
+
+    fn propose_gathered(&mut self) {
         let mut proposals = mem::take(&mut self.batching.proposals);
         let mut rest = proposals.drain(..);
         while rest.len() > 0 {

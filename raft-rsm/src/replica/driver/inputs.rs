@@ -221,7 +221,7 @@ impl Driver {
         let mut stale: Vec<PendingQuery> = Vec::new();
         for request in requests.drain(..) {
             if !matches!(request, Request::Propose { .. } | Request::Query { .. }) {
-                self.propose_gathered();
+                self.propose_all();
             }
             match request {
                 Request::Propose { draft, respond } => self.gather(draft, respond),

@@ -160,7 +160,7 @@ impl Driver {
         if self.operations.leaving_until.is_some() {
             return Ok(());
         }
-        self.propose_gathered();
+        self.propose_all();
         if self.node.transferring().is_none() && self.node.transfer_leadership(None).is_err() {
             return Err(StopReason::Shutdown);
         }

@@ -134,7 +134,7 @@ fn read_open(image: &mut dyn Read, in_force: u32) -> io::Result<Open> {
     if u64::from(count) > IN_FLIGHT_MAX {
         return Err(senseless("a session has too many responses"));
     }
-    let mut kept = Vec::with_capacity(count.into());
+    let mut kept = smallvec::SmallVec::with_capacity(count.into());
     for _ in 0..count {
         kept.push(Kept { sequence: read_number(image)?, answer: read_answer(image, in_force)? });
     }
@@ -150,7 +150,7 @@ fn read_answer(image: &mut dyn Read, in_force: u32) -> io::Result<Option<Answer>
                 _ => u32::from_le_bytes(read_array(image)?),
             };
             let len = read_number(image)?;
-            Ok(Some(Answer { version, bytes: Arc::from(read_bytes(image, len)?) }))
+            Ok(Some(Answer { version, bytes: read_bytes(image, len)?[..].into() }))
         }
         [_] => Err(senseless("a response is neither present nor absent")),
     }

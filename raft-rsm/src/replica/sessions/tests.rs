@@ -31,7 +31,7 @@ fn carry_out(sessions: &mut Sessions, request: SessionRequest, at: u64, answer: 
 }
 
 fn stored(answer: &[u8]) -> Answer {
-    Answer { version: 1, bytes: Arc::from(answer) }
+    Answer { version: 1, bytes: answer.into() }
 }
 
 fn again(answer: &[u8]) -> Turn {
