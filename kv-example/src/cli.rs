@@ -216,8 +216,9 @@ struct NodeArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..500_000))]
     lease_drift_ppm: Option<u32>,
     /// Keep at most this many connections from clients open; a further one replaces the connection
-    /// that has been idle longest. HTTP has a limit of its own
-    #[arg(long, value_name = "N", default_value_t = 16384,
+    /// that has been idle longest. HTTP has a limit of its own. A low limit of open files
+    /// (`ulimit -Hn`) lowers this number
+    #[arg(long, value_name = "N", default_value_t = node::CONNECTIONS_MAX,
         value_parser = connections)]
     connections_max: usize,
     /// Also serve HTTP on this address: see kv-example/docs/http.md [default: no HTTP]

@@ -24,6 +24,9 @@ use crate::store::{About, Store};
 /// The default of [`Options::snapshot_log_bytes`].
 pub const SNAPSHOT_LOG_BYTES: u64 = 16 * MIB;
 
+/// The default of [`Tuning::connections_max`] for [`run`], which raises the limit of open files.
+pub(crate) const CONNECTIONS_MAX: usize = 16 * 1024;
+
 /// The default of [`Tuning::idempotency_keys_max`].
 pub(crate) const IDEMPOTENCY_KEYS_MAX: u64 = 1_000_000;
 
@@ -148,13 +151,7 @@ impl Tuning {
     /// Lowers the limit of connections, so that clients cannot take the files that the log needs.
     fn fit_into(&mut self, files: usize) {
         let connections_max = (files / 4 * 3).max(TcpLimits::default().connections_max);
-        if connections_max < self.connections_max {
-            tracing::info!(
-                connections_max,
-                "the limit of open files allows only this many clients"
-            );
-            self.connections_max = connections_max;
-        }
+        self.connections_max = self.connections_max.min(connections_max);
     }
 
     /// Returns the limits of the node's connections. A new connection takes a round trip, and the
@@ -189,7 +186,7 @@ impl Default for Tuning {
 /// # Errors
 /// Returns an error if the node cannot start or stops by itself.
 pub async fn run(options: Options) -> Result<(), Failure> {
-    run_tuned(options, Tuning::default()).await
+    run_tuned(options, Tuning { connections_max: CONNECTIONS_MAX, ..Tuning::default() }).await
 }
 
 /// Does the same as [`run`], with more settings.

@@ -166,3 +166,17 @@ mod tests {
         assert_ne!(entries(&[1, 1]), entries(&[1]));
     }
 }
+
+#[test]
+fn only_consecutive_commands_of_one_term_are_plain() {
+    use crate::{EntryId, LogIndex, Term};
+    let command = |term, index| Entry::command(EntryId::new(Term(term), LogIndex(index)), "abc");
+    let with = |second| Entries::from_iter([command(1, 1), second]);
+    let empty = Entry { payload: Payload::Empty, ..command(1, 2) };
+    for second in [command(1, 1), command(1, 3), command(2, 2), empty] {
+        assert!(!with(second).is_plain());
+    }
+    let plain = with(command(1, 2));
+    assert!(plain.is_plain());
+    assert_eq!((plain.cost_bytes(), plain.slice(1..2).cost_bytes()), (134, 67));
+}

@@ -71,12 +71,12 @@ pub struct Options {
     /// delays nothing, and 0 turns the delays off.
     ///
     /// A leader delays commands while it writes earlier ones, and messages that carry only the commit
-    /// index. A follower delays applying entries until a query needs them.
+    /// index. A follower delays applying entries, unless a new query needs them.
     pub batch_delay_max: Duration,
     /// Shorter commands may overtake commands of at least this length. Default: `None`, with which
     /// commands enter the log in the order of their arrival.
     ///
-    /// While short commands arrive, the leader takes about 1 MB of large ones at a time. Short commands
+    /// While short commands arrive, the leader takes large ones in turns of about 512 KiB. Short commands
     /// then wait less, and large ones wait up to 200 ms more.
     pub large_command_bytes: Option<usize>,
     /// The longest time that a caller of [`crate::Raft::snapshot`] waits until the snapshot is

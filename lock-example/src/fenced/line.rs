@@ -28,8 +28,8 @@ pub(super) struct Line {
     prefix: String,
     /// Whether this client has seen another client ahead of it since it joined the queue.
     has_seen_others: AtomicBool,
-    /// A lease, and the greatest key among its own and those ahead of it. No key can get ahead of it
-    /// later, so the client need not read the queue beyond that key.
+    /// A lease, and the key up to which its client must read the queue: the greatest one among its
+    /// own key and the earlier entries. A lease enters the queue only once, so no earlier entry is added.
     bound: Mutex<Option<(LeaseId, String)>>,
 }
 

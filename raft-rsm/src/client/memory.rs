@@ -39,9 +39,9 @@ pub(super) struct Memory {
     /// The node to call first for requests that followers can carry out, too. If it is `None`,
     /// `leader` is called first.
     reader: Option<NodeId>,
-    /// The node that led when the client first learned the members, until a call to it fails.
+    /// The leader, from when the client first learns the members until a call to the leader fails.
     /// Linearizable queries go there, because a follower needs one more round trip for them.
-    first_leader: Option<NodeId>,
+    preferred: Option<NodeId>,
     /// When the client last asked for the members.
     asked_at: Option<Duration>,
     /// When the client last stored `members`.
@@ -60,7 +60,7 @@ impl Memory {
     pub(super) fn first(&self, asked: RequiredNode, nodes: &[NodeId]) -> Option<NodeId> {
         let remembered = match asked {
             RequiredNode::Leader => self.leader,
-            RequiredNode::AnyMember => self.first_leader.or(self.reader).or(self.leader),
+            RequiredNode::AnyMember => self.preferred.or(self.reader).or(self.leader),
             RequiredNode::AnyNode => self.reader.or(self.leader),
         };
         remembered.filter(|node| nodes.contains(node))
@@ -68,7 +68,10 @@ impl Memory {
 
     pub(super) fn remember(&mut self, asked: RequiredNode, node: NodeId) {
         match asked {
-            RequiredNode::Leader => self.leader = Some(node),
+            RequiredNode::Leader => {
+                self.leader = Some(node);
+                self.preferred = self.preferred.and(self.leader);
+            }
             RequiredNode::AnyMember | RequiredNode::AnyNode => self.reader = Some(node),
         }
     }
@@ -76,13 +79,13 @@ impl Memory {
     /// Prefers `leader` for linearizable queries, unless the client has learned the members before.
     pub(super) fn prefer(&mut self, leader: Option<NodeId>) {
         if self.learned_at.is_none() {
-            self.first_leader = leader;
+            self.preferred = leader;
         }
     }
 
     /// Ends the preference for `node`.
     pub(super) fn avoid(&mut self, node: NodeId) {
-        self.first_leader.take_if(|preferred| *preferred == node);
+        self.preferred.take_if(|preferred| *preferred == node);
     }
 
     /// Makes the next operation start at another node than `node`.
@@ -129,7 +132,7 @@ impl Memory {
             self.members = status.configuration.members().iter().map(|member| member.id).collect();
             // A removed node may keep answering from its old state, so no operation starts there
             // any more.
-            for remembered in [&mut self.leader, &mut self.reader, &mut self.first_leader] {
+            for remembered in [&mut self.leader, &mut self.reader, &mut self.preferred] {
                 *remembered = remembered.filter(|node| self.members.contains(node));
             }
         }
@@ -190,6 +193,17 @@ impl Drop for UnderWay<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn linearizable_queries_prefer_leader_until_it_fails() {
+        let (nodes, mut memory) = ([1, 2, 3].map(NodeId), Memory::default());
+        memory.prefer(Some(NodeId(3)));
+        memory.remember(RequiredNode::AnyMember, NodeId(1));
+        assert_eq!(memory.first(RequiredNode::AnyMember, &nodes), Some(NodeId(3)));
+        assert_eq!(memory.first(RequiredNode::AnyNode, &nodes), Some(NodeId(1)));
+        memory.forget(NodeId(3), &nodes);
+        assert_eq!(memory.first(RequiredNode::AnyMember, &nodes), Some(NodeId(1)));
+    }
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 

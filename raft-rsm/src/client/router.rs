@@ -88,20 +88,20 @@ impl Router {
         let mut unfit = BTreeMap::<NodeId, ClientError>::new();
         let mut unreachable = BTreeSet::new();
         let mut last = "the deadline is too short".to_owned();
-        let mut crowded = None;
+        let mut crowded: Option<String> = None;
         loop {
             let left = ends_at.saturating_sub(self.runtime.now());
             if left.is_zero() {
+                if let Some(crowded) = crowded.filter(|crowded| *crowded != last) {
+                    last = format!("{last}; earlier, {crowded}");
+                }
                 if !route.was_taken_up {
                     // No node has tried to carry out the request. Another cluster may have replaced
                     // this one, so the next operation accepts any cluster.
                     *lock(&self.memory) = Memory::default();
                     self.connector.stay_with(None);
                 }
-                return Err(unless(
-                    maybe,
-                    ClientError::Unavailable { reason: crowded.unwrap_or(last) },
-                ));
+                return Err(unless(maybe, ClientError::Unavailable { reason: last }));
             }
             let timeout = left.min(call_timeout);
             let under_way = UnderWay::begin(
@@ -146,9 +146,9 @@ impl Router {
                     route.next(&mut node, &nodes)
                 }
                 Try::Crowded(reason) => {
-                    crowded = Some(reason);
+                    last = crowded.insert(reason).clone();
                     route.was_taken_up = true;
-                    route.next(&mut node, &nodes).or_else(|| route.pause())
+                    route.next(&mut node, &nodes)
                 }
                 Try::Next(reason) => {
                     last = reason;

@@ -18,8 +18,7 @@
 //! The second form is for commands in a form that version 1 of the state machine does not have.
 //!
 //! When [`Draft`] encodes a command, it leaves space for the log time. The leader fills in the time
-//! when it proposes the command. So the command is encoded only once, into the buffer that goes to
-//! the disk and to every follower.
+//! when it proposes the command. The disk and all followers then share one buffer.
 //!
 //! `limits` are the limits of the leader for the table of sessions or of names. They are in the
 //! entry, so that all replicas apply the same limits.

@@ -1,5 +1,6 @@
 //! Runs the state machine. The [`Applier`] applies entries, answers queries, and takes and restores
 //! snapshots. The driver starts it on another thread, so that a slow command delays no heartbeat.
+//! With `Options::apply_inline_max`, the driver runs it for short work in its own task.
 
 mod apply;
 pub(crate) mod bookmark;
@@ -29,6 +30,9 @@ use crate::{Runtime, Storage, versions};
 
 /// If an entry takes less time, local callers get their responses together, from the driver.
 const QUICK: Duration = Duration::from_micros(20);
+
+/// In the driver's task, the applier reads the clock after this many entries and queries.
+const CLOCK_EACH_ITEMS: usize = 8;
 
 /// Owns the state machine and the rest of the replicated state, for example the sessions.
 pub(crate) struct Applier {
@@ -66,8 +70,12 @@ pub(crate) struct Applier {
     has_database: bool,
     /// The average time for one entry or query in the latest work.
     pace: Duration,
+    /// The result of [`Machine::due`] after the latest entries.
+    due: Option<Duration>,
     /// The number of entries and queries in the current work so far.
     items: usize,
+    /// When the applier must leave the driver's task. `None` on another thread.
+    until: Option<Duration>,
     /// A reused buffer for a serialized response.
     response: Vec<u8>,
     shared: Shared,
@@ -110,7 +118,9 @@ impl Applier {
             handed_out: LogIndex::ZERO,
             has_database: false,
             pace: Duration::MAX,
+            due: None,
             items: 0,
+            until: None,
             response: Vec::new(),
             shared,
         }
@@ -118,21 +128,43 @@ impl Applier {
 
     /// Returns how long the machine will probably take for this many entries and queries.
     pub(crate) fn expects(&self, items: usize) -> Duration {
+        // One entry may end any number of things that expire. The leader writes time marks, so the
+        // log time comes this close before it passes a deadline.
+        const SOON: Duration = Duration::from_secs(2);
+        if self.due.is_some_and(|due| due.saturating_sub(self.time) < SOON) {
+            return Duration::MAX;
+        }
         self.pace.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX).max(1))
     }
 
-    /// Works until the queue is empty or the node must stop.
-    pub(crate) fn run(mut self: Box<Self>) {
+    /// Works until the queue is empty or the node must stop. Returns the applier if the time `until`
+    /// passes first. The caller must then run it again.
+    pub(crate) fn run(mut self: Box<Self>, until: Option<Duration>) -> Option<Box<Applier>> {
         let queue = Arc::clone(&self.shared.work);
-        while let Some((applier, work)) = queue.take(self) {
-            self = applier;
+        self.until = until;
+        loop {
+            let work;
+            (self, work) = queue.take(self)?;
             let began_at = self.shared.runtime.now();
             if let Err(reason) = self.watched(String::new, |applier| applier.carry_out(work)) {
-                return self.shared.intake.complete(Completion::Stop(reason));
+                self.shared.intake.complete(Completion::Stop(reason));
+                return None;
             }
             let items = u32::try_from(mem::take(&mut self.items)).unwrap_or(u32::MAX).max(1);
-            self.pace = self.shared.runtime.now().saturating_sub(began_at) / items;
+            let now = self.shared.runtime.now();
+            self.pace = now.saturating_sub(began_at) / items;
+            if until.is_some_and(|until| now >= until) {
+                return Some(self);
+            }
         }
+    }
+
+    /// Counts an entry or a query. Returns whether the applier must leave the driver's task.
+    fn count_item(&mut self) -> bool {
+        self.items += 1;
+        self.until.is_some_and(|until| {
+            self.items.is_multiple_of(CLOCK_EACH_ITEMS) && self.shared.runtime.now() >= until
+        })
     }
 
     /// Runs `work`, which calls the state machine, and [reports](report_panic) a panic.
@@ -146,28 +178,40 @@ impl Applier {
             .unwrap_or_else(|panic| report_panic(&self.shared.intake, &place(), panic))
     }
 
-    fn carry_out(&mut self, work: VecDeque<Work>) -> Result<(), StopReason> {
-        for work in work {
+    fn carry_out(&mut self, mut queued: VecDeque<Work>) -> Result<(), StopReason> {
+        while let Some(work) = queued.pop_front() {
             if self.shared.work.is_closed() {
                 return Ok(());
             }
+            let mut rest = None;
             match work {
                 Work::Restore(meta) => self.restore(meta)?,
-                Work::Apply(applies) => self.apply(applies)?,
-                Work::Answer(group) => self.answer(group),
+                Work::Apply(applies) => rest = self.apply(applies)?,
+                Work::Answer(group) => rest = self.answer(group),
                 Work::AnswerLate => self.answer_late(),
                 Work::Snapshot { after } => self.snapshot(after)?,
                 Work::Save => self.save_with_stub()?,
+            }
+            if let Some(rest) = rest {
+                queued.push_front(rest);
+                self.shared.work.put_back(queued);
+                break;
             }
         }
         Ok(())
     }
 
-    fn apply(&mut self, applies: Applies) -> Result<(), StopReason> {
+    /// Applies entries. Returns the remaining work if the time in the driver's task is over.
+    fn apply(&mut self, applies: Applies) -> Result<Option<Work>, StopReason> {
         let Applies { entries, configuration } = applies;
         let has_callers = lock(&self.shared.waiters).len() > 0;
-        self.items += entries.len();
-        for entry in &entries {
+        for (at, entry) in entries.iter().enumerate() {
+            if self.count_item() {
+                return Ok(Some(Work::Apply(Applies {
+                    entries: entries.slice(at..entries.len()),
+                    configuration,
+                })));
+            }
             if entry.id.index <= self.applied.index {
                 self.passed_by_snapshot(entry.id.index);
             } else if entry.id.index == self.applied.index.next() {
@@ -188,31 +232,34 @@ impl Applier {
             if self.applied == last.id {
                 self.configuration = configuration;
             }
+            self.due = self.machine.due();
             self.shared.intake.complete(Completion::Applied {
                 last: last.id,
                 time: self.time,
-                due: self.machine.due(),
+                due: self.due,
                 fill: self.sessions.fill(),
                 version: self.version,
             });
             self.answer_waiting();
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Answers a group of queries. The state must already contain all entries that the answers
     /// depend on. If the machine is not ready for a query, the query waits, but only for the time
-    /// that its caller allows.
-    fn answer(&mut self, group: u64) {
-        let queries = &self.shared.queries;
+    /// that its caller allows. Returns the remaining work if the time in the driver's task is over.
+    fn answer(&mut self, group: u64) -> Option<Work> {
+        let (queries, mut is_late) = (&Arc::clone(&self.shared.queries), false);
         let mut next = lock(queries).begin(group);
         while let Some(NextQuery { query, may_wait }) = next {
-            self.items += 1;
+            is_late = self.count_item();
+            let begin_next =
+                |queries: &mut Queries| if is_late { None } else { queries.begin(group) };
             if may_wait && !self.machine.is_ready(&query, LogIndex::ZERO) {
                 let mut queries = lock(queries);
                 if let Some(number) = queries.wait() {
                     self.waiting.insert(number, query);
-                    next = queries.begin(group);
+                    next = begin_next(&mut queries);
                     continue;
                 }
             }
@@ -220,13 +267,14 @@ impl Applier {
             let respond;
             (respond, next) = {
                 let mut queries = lock(queries);
-                (queries.finish(), queries.begin(group))
+                (queries.finish(), begin_next(&mut queries))
             };
             if let (Some(respond), Some(answer)) = (respond, answer) {
                 respond.limited_to(self.version).answer(Ok(answer));
             }
         }
         self.shared.intake.queries_answered();
+        is_late.then_some(Work::Answer(group))
     }
 
     /// Answers the waiting queries for which the machine has become ready since the last call.

@@ -7,7 +7,8 @@
 //! that the core no longer keeps in memory.
 //!
 //! `inputs.rs` passes inputs to the core, and `carry_out.rs` starts the effects. `apply_stall.rs`
-//! notices a state machine that hangs, and `room.rs` a full disk. `batching.rs` gathers work.
+//! notices a state machine that hangs, and `room.rs` a full disk. `batching.rs` gathers work, and
+//! may run a quick machine in this task. `large.rs` lets short commands overtake large ones.
 
 mod apply_stall;
 mod batching;
@@ -198,7 +199,7 @@ impl Driver {
             applier.continue_from(bookmark);
         }
         // The queue is empty, so this only leaves the applier there.
-        Box::new(applier).run();
+        Box::new(applier).run(None);
         let apply_stall =
             ApplyStall::new(options.apply_stall_max.max(options.core.election_timeout));
         let receiver = snapshots.receiver(node.id(), &options, &parts);
@@ -248,6 +249,13 @@ impl Driver {
             if let Err(reason) = self.round() {
                 break reason;
             }
+            // The disk begins its work before the machine and the callers do theirs.
+            poll_fn(|cx| {
+                self.poll_write(cx);
+                Poll::Ready(())
+            })
+            .await;
+            self.start_applier();
             if self.pass_responses() > 1 {
                 // The next commands of these callers form one batch if the callers run first.
                 yield_now().await;
@@ -260,6 +268,10 @@ impl Driver {
             tracing::error!(node = %self.node.id(), %reason, "stopped");
         }
         self.send_notices();
+        if let Some(applier) = self.work.close() {
+            // Dropping a large machine takes long.
+            self.tasks.spawn_blocking(&*self.parts.runtime, "drop machine", || drop(applier));
+        }
         self.abandon();
         self.end().await;
         self.ended = true;
@@ -299,7 +311,6 @@ impl Driver {
         self.begin_snapshot_if_due();
         self.follow_addresses();
         self.publish();
-        self.start_applier();
         Ok(())
     }
 
@@ -309,16 +320,20 @@ impl Driver {
         poll_fn(|cx| self.poll_inputs(cx)).await;
     }
 
-    fn poll_inputs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut ready = self.room.poll(cx).is_ready();
+    fn poll_write(&mut self, cx: &mut Context<'_>) {
         if let Some(writing) = &mut self.writing
             && let Poll::Ready(result) = writing.done.poll_unpin(cx)
         {
             self.written = Some((writing.id, result));
             self.room.written(writing.entry_bytes);
             self.writing = None;
-            ready = true;
         }
+    }
+
+    fn poll_inputs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut ready = self.room.poll(cx).is_ready();
+        self.poll_write(cx);
+        ready |= self.written.is_some();
         if let Some(timer) = &mut self.timer
             && timer.due.poll_unpin(cx).is_ready()
         {
@@ -343,6 +358,10 @@ impl Driver {
         let mut at = self.node.next_tick().min(self.operations.next_deadline());
         at = at.min(self.routes.next_deadline()).min(self.snapshots.next_deadline());
         at = at.min(self.batching.next_deadline());
+        if self.now < self.batching.apply_at && lock(&self.handed_out).len() > 0 {
+            // If a command turns out to be slow, the responses before it must not wait for it.
+            at = at.min(self.batching.apply_at);
+        }
         if self.node.role() == Role::Leader && self.clock.runs_in(self.node.term()) {
             let mark_at = self.clock.mark_at(self.node.term()).unwrap_or(Duration::MAX);
             at = at.min(mark_at).min(self.versions.next_deadline());

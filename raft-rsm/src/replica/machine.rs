@@ -81,14 +81,14 @@ pub(crate) struct Serialized<'a> {
 }
 
 impl Serialized<'_> {
-    /// Decodes the command. A long command of the type [`Bytes`] shares the memory of the entry. A
-    /// short one is copied, so that a machine that keeps it does not keep its whole batch.
+    /// Decodes the command. A long command of the type [`Bytes`] shares the buffer of its entry, unless
+    /// other entries lie in this buffer too: a machine that keeps the command would keep all of them.
     fn decode<C: DeserializeOwned + 'static>(&self) -> Result<C, PayloadError> {
         let mut shared: Option<C> = None;
         if let Some(shared) = (&mut shared as &mut dyn Any).downcast_mut::<Option<Bytes>>()
             && let Ok((bytes, [])) = postcard::take_from_bytes::<&[u8]>(self.command)
         {
-            *shared = Some(match bytes.len() < SHORT_BYTES {
+            *shared = Some(match bytes.len() < SHORT_BYTES || !self.entry.is_unique() {
                 true => Bytes::copy_from_slice(bytes),
                 false => self.entry.slice_ref(bytes),
             });
@@ -284,4 +284,21 @@ impl Flavor for Append<'_> {
     fn finalize(self) -> postcard::Result<()> {
         Ok(())
     }
+}
+
+#[test]
+fn bytes_command_shares_only_a_buffer_of_its_own() {
+    let sent = Bytes::from(vec![7; SHORT_BYTES]);
+    let is_shared = |entry: &Bytes| {
+        let got: Bytes =
+            Serialized { entry, version: FIRST, command: entry, may_have_caller: false }
+                .decode()
+                .unwrap();
+        assert_eq!(got, sent);
+        entry.as_ptr_range().contains(&got.as_ptr())
+    };
+    let entry = postcard::to_stdvec(&sent).unwrap();
+    let batch = Bytes::from(entry.repeat(2));
+    assert!(!is_shared(&batch.slice(..entry.len())));
+    assert!(is_shared(&entry.into()));
 }

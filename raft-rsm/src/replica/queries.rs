@@ -98,11 +98,6 @@ impl Queries {
         self.load
     }
 
-    /// Returns the number of queries that do not wait for the machine to become ready.
-    pub(crate) fn active(&self) -> usize {
-        self.load.count - self.waiting.len()
-    }
-
     /// Adds queries that wait for the core to confirm `read`.
     pub(crate) fn wait_for_read(&mut self, read: ReadId, asked: Vec<PendingQuery>) {
         self.put(Stage::Read(read), asked);

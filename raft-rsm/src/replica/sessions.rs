@@ -135,8 +135,7 @@ pub(crate) struct Fill {
     pub(crate) session_bytes: u64,
     pub(crate) names: u64,
     pub(crate) name_bytes: u64,
-    /// The log time of the last command in the least recently used session. This session expires
-    /// before the other sessions that have had a command.
+    /// A log time at or before the last command of each session that has had a command.
     oldest_session_nanos: Option<u64>,
     /// The log time at which the oldest session without any command was opened. This session
     /// expires before the other sessions that have had no command.

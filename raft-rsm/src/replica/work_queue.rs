@@ -105,14 +105,21 @@ impl WorkQueue {
         }
     }
 
-    /// Closes the queue, and drops the work in it and an idle applier.
-    pub(crate) fn close(&self) {
+    /// Closes the queue, and drops the work in it. Returns the applier if it is idle.
+    pub(crate) fn close(&self) -> Option<Box<Applier>> {
         let mut inner = lock(&self.inner);
         inner.closed = true;
         inner.work.clear();
-        let idle = inner.idle.take();
-        drop(inner);
-        drop(idle);
+        inner.idle.take()
+    }
+
+    /// Returns work that the applier has taken and not done.
+    pub(crate) fn put_back(&self, mut work: VecDeque<Work>) {
+        let mut inner = lock(&self.inner);
+        if !inner.closed {
+            work.append(&mut inner.work);
+            inner.work = work;
+        }
     }
 
     pub(crate) fn is_closed(&self) -> bool {

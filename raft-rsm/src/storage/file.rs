@@ -318,7 +318,7 @@ impl Storage for FileStorage {
         self.blocking("load", |inner| {
             // Only a node calls this method. A program that uses the storage without a node may have
             // a runtime without tasks and timers.
-            inner.wal.start_work_beside();
+            inner.wal.start_work_beside()?;
             inner.load()
         })
         .await

@@ -162,10 +162,18 @@ impl Wal {
 
     /// Starts the task that syncs the mark, and allows spare files. Without the task, the operating
     /// system chooses the time of the sync.
-    pub(super) fn start_work_beside(&self) {
+    pub(super) fn start_work_beside(&self) -> Result<(), StorageError> {
         let mut writer = lock(&self.writer);
         writer.mark.start_syncs(&self.runtime);
         writer.works_beside = true;
+        // The previous run may have ended before it had removed all of them.
+        self.remove_dead_segments(&writer)
+    }
+
+    fn remove_dead_segments(&self, writer: &Writer) -> Result<(), StorageError> {
+        let first =
+            lock(&self.reader.view).positions.first().map_or(writer.segment, |at| at.segment);
+        self.removal.begin(first, writer.works_beside.then_some(&*self.runtime))
     }
 
     pub(super) fn state(&self) -> Result<LogState, StorageError> {
@@ -224,9 +232,7 @@ impl Wal {
         }
         self.publish(writer, write, before.terms.last().index, offset, bytes);
         if write.reset.is_some() || write.compact.is_some() {
-            let first =
-                lock(&self.reader.view).positions.first().map_or(writer.segment, |e| e.segment);
-            self.removal.begin(first, writer.works_beside.then_some(&*self.runtime))?;
+            self.remove_dead_segments(writer)?;
         }
         self.begin_spare_if_due(writer, bytes);
         then(writer.state.terms.last())?;

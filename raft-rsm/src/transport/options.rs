@@ -104,7 +104,8 @@ pub struct TcpLimits {
     pub handshake_timeout: Duration,
     /// How long a write may make no progress before the connection is closed.
     pub write_timeout: Duration,
-    /// The interval at which each side of a connection sends a keep-alive frame.
+    /// The interval at which each side of a connection sends a keep-alive frame. Between a client and
+    /// a node, other frames count as well.
     pub keep_alive: Duration,
     /// A connection on which no data arrives for this time is closed, since the other side or the
     /// network has failed. Use several times `keep_alive`.

@@ -26,6 +26,7 @@ impl Value {
         let float_end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, unit) = text.split_at(float_end);
         match (text, unit) {
+            ("0ns", _) => Some(Value::Time(Duration::ZERO)),
             ("None", _) => Some(Value::None),
             ("true" | "false", _) => Some(Value::Bool(text == "true")),
             (_, "") => number.parse().ok().map(Value::Number),

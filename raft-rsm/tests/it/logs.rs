@@ -91,3 +91,17 @@ fn node_logs_version_that_comes_into_force() {
     let cluster = Cluster::new(1, Arc::new(ThreadRuntime::new()));
     wait_for_line(&cluster, &["a version of the state machine is in force", "version=1 "]);
 }
+
+#[test]
+fn leader_logs_why_it_gives_up_leadership() {
+    record_logs();
+    let cluster = Cluster::new(3, Arc::new(ThreadRuntime::new()));
+    let leader = cluster.leader();
+    assert_eq!(cluster.block_on(cluster.raft(leader).propose(Command::Inc)), Ok(1));
+    cluster.replicas[&leader].storage.writes.hold();
+    let raft = cluster.raft(leader).clone();
+    let _caller = cluster.in_background(async move { raft.propose(Command::Inc).await });
+    wait_for_line(&cluster, &["a write to the disk takes longer", "transferring leadership"]);
+    cluster.network.isolate(cluster.leader_of(&cluster.others(leader)));
+    wait_for_line(&cluster, &["no majority has answered", "stepping down"]);
+}

@@ -3,6 +3,7 @@
 
 mod client;
 mod cluster;
+mod cluster_batching;
 mod cluster_commands;
 mod cluster_divergence;
 mod cluster_faults;

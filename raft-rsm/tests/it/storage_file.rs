@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use futures::executor::block_on;
 use raft_rsm::ClusterId;
-use raft_rsm::raft_core::{Configuration, NodeId};
+use raft_rsm::raft_core::{
+    Configuration, Entry, EntryId, LogIndex, NodeId, SnapshotMeta, Term, Write, WriteId,
+};
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, Storage};
 use raft_rsm::testing::storage::StorageUnderTest;
@@ -36,6 +38,39 @@ impl StorageUnderTest for Disk {
         let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
         Arc::new(block_on(FileStorage::open(self.options.clone(), fs, runtime)).unwrap())
     }
+}
+
+#[test]
+fn write_does_not_wait_for_removal_of_old_segments() {
+    let (mut disk, members) = (disk(1), Configuration::new([NodeId(1)], []));
+    drop(disk.create(members.clone()));
+    let start = |runtime: InlineRuntime| {
+        let open =
+            FileStorage::open(disk.options.clone(), Arc::new(StdFileSystem), Arc::new(runtime));
+        let storage = block_on(open).unwrap();
+        block_on(storage.load_partial()).unwrap();
+        storage
+    };
+    let files = || std::fs::read_dir(disk.options.dir.join("log")).unwrap().count();
+    let id = |index| EntryId::new(Term(1), LogIndex(index));
+    let storage = start(InlineRuntime::without("remove segments"));
+    for index in 1..=20 {
+        let entries = vec![Entry::command(id(index), "x")].into();
+        let compact = (index == 20).then(|| SnapshotMeta::new(id(19), members.clone()));
+        block_on(storage.write(Write {
+            id: WriteId(index),
+            reset: None,
+            compact,
+            entries,
+            hard_state: None,
+        }))
+        .unwrap();
+    }
+    drop(storage);
+    assert!(files() >= 20);
+    let storage = start(InlineRuntime::default());
+    assert!(files() <= 3, "the next start removes them");
+    assert!(block_on(storage.read(LogIndex(20), LogIndex(20), 1)).unwrap().is_some());
 }
 
 mod segments_of_the_usual_size {

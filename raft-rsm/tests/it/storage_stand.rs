@@ -19,6 +19,14 @@ pub(crate) struct InlineRuntime {
     drawn: AtomicU64,
     /// A sleep ends at once, and advances this time.
     now: Mutex<Duration>,
+    /// The name of blocking work that never runs.
+    omitted: Option<&'static str>,
+}
+
+impl InlineRuntime {
+    pub(crate) fn without(name: &'static str) -> InlineRuntime {
+        InlineRuntime { omitted: Some(name), ..InlineRuntime::default() }
+    }
 }
 
 impl Runtime for InlineRuntime {
@@ -26,8 +34,10 @@ impl Runtime for InlineRuntime {
         assert_eq!(name, "mark");
     }
 
-    fn spawn_blocking(&self, _name: &str, work: Box<dyn FnOnce() + Send>) {
-        work();
+    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
+        if self.omitted != Some(name) {
+            work();
+        }
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {

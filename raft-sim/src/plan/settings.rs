@@ -19,6 +19,15 @@ pub(super) fn draw(random: &Random, setups: &mut [NodeSetup], drift_ppm: u32) {
     draw_names(&mut random.fork("names"), setups);
     draw_lease(&mut random.fork("lease"), setups, drift_ppm);
     draw_programs(&mut random.fork("programs"), setups);
+    draw_batching(&mut random.fork("batching"), setups);
+}
+
+fn draw_batching(random: &mut Random, setups: &mut [NodeSetup]) {
+    for NodeSetup { options, .. } in setups {
+        options.apply_inline_max = MS * *random.choose(&[0, 0, 0, 1]);
+        options.batch_delay_max = MS * *random.choose(&[0, 2, 2, 10]);
+        options.large_command_bytes = *random.choose(&[None, None, Some(8), Some(64)]);
+    }
 }
 
 /// Draws timeouts, sizes and limits. Small sizes make a short run reach the states that large sizes

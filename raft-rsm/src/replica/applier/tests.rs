@@ -517,3 +517,16 @@ fn time_mark_advances_the_machine_without_a_command() {
     assert_eq!((applier.time, machine(&applier).times.clone()), (seconds(9), vec![seconds(5)]));
     assert_eq!(machine(&applier).advanced, [(1, seconds(5)), (2, seconds(9))]);
 }
+
+#[test]
+fn late_applier_leaves_remaining_entries_for_another_thread() {
+    let mut applier = Box::new(applier());
+    let queue = Arc::clone(&applier.shared.work);
+    queue.push(apply(1, &TEN));
+    queue.push(apply(11, &TEN));
+    for applied in [7, 14, 20] {
+        applier = applier.run(Some(Duration::ZERO)).expect("late");
+        assert_eq!(machine(&applier).times.len(), applied);
+    }
+    assert!(applier.run(None).is_none() && queue.close().is_some());
+}

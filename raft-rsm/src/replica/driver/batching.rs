@@ -2,7 +2,7 @@
 //! one sync, one message to each peer and one switch of threads, whatever its size.
 
 use std::mem;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -38,7 +38,7 @@ pub(super) struct Batching {
     pub(super) has_entries: bool,
     /// Whether other work was queued for the applier since its last start.
     pub(super) has_urgent_work: bool,
-    apply_at: Duration,
+    pub(super) apply_at: Duration,
 }
 
 impl Batching {
@@ -164,14 +164,22 @@ impl Driver {
             return;
         }
         (self.batching.has_entries, self.batching.apply_at) = (false, self.delayed());
-        let Some((applier, entries)) = self.work.wake() else { return };
-        let items = entries.map(|entries| entries + lock(&self.queries).active());
+        let Some((mut applier, entries)) = self.work.wake() else { return };
+        let items = entries.map(|entries| entries + lock(&self.queries).load().count);
         if items.is_some_and(|items| applier.expects(items) < self.options.apply_inline_max) {
-            // The applier has reported the panic, and the next round stops the node.
-            let _ = catch_unwind(AssertUnwindSafe(|| applier.run()));
-        } else {
-            self.tasks.spawn_blocking(&*self.parts.runtime, "apply", || applier.run());
+            let until = self.now.saturating_add(self.options.apply_inline_max.saturating_mul(2));
+            applier = match catch_unwind(AssertUnwindSafe(|| applier.run(Some(until)))) {
+                Ok(Some(late)) => late,
+                Ok(None) => return,
+                // The next round stops the node. The runtime gets the panic outside of this task.
+                Err(panic) => {
+                    return self
+                        .tasks
+                        .spawn_blocking(&*self.parts.runtime, "panic", || resume_unwind(panic));
+                }
+            };
         }
+        self.tasks.spawn_blocking(&*self.parts.runtime, "apply", || drop(applier.run(None)));
     }
 
     /// Gives local callers the responses that the applier has left for them, and returns their number.

@@ -2,7 +2,8 @@
 //! another dependency and more memory for each session.
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::hash::Hash;
 use std::sync::Arc;
 
 use super::SessionId;
@@ -14,8 +15,8 @@ const SHARDS: usize = 512;
 
 /// A map in parts. Two maps with the same content are iterated in the same order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Shards<K, V> {
-    shards: Box<[Arc<BTreeMap<K, V>>]>,
+pub(super) struct Shards<K: Eq + Hash, V> {
+    shards: Box<[Arc<HashMap<K, V>>]>,
     len: usize,
 }
 
@@ -39,26 +40,31 @@ impl Spread for [u8] {
     }
 }
 
-impl<K, V> Default for Shards<K, V> {
+impl<K: Eq + Hash, V> Default for Shards<K, V> {
     fn default() -> Shards<K, V> {
-        let empty = Arc::new(BTreeMap::new());
+        let empty = Arc::new(HashMap::new());
         Shards { shards: vec![empty; SHARDS].into(), len: 0 }
     }
 }
 
-impl<K: Ord + Clone, V: Clone> Shards<K, V> {
+impl<K: Ord + Hash + Clone, V: Clone> Shards<K, V> {
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
-        self.shards.iter().flat_map(|shard| shard.iter())
+        self.shards.iter().flat_map(|shard| {
+            // All replicas write the same image.
+            let mut pairs = Vec::from_iter(shard.iter());
+            pairs.sort_unstable_by_key(|(key, _)| *key);
+            pairs
+        })
     }
 
     pub(super) fn get<Q>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
-        Q: Ord + Spread + ?Sized,
+        Q: Eq + Hash + Spread + ?Sized,
     {
         self.shards[shard(key)].get(key)
     }
@@ -66,7 +72,7 @@ impl<K: Ord + Clone, V: Clone> Shards<K, V> {
     pub(super) fn get_mut<Q>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
-        Q: Ord + Spread + ?Sized,
+        Q: Eq + Hash + Spread + ?Sized,
     {
         let shard = &mut self.shards[shard(key)];
         // A key that is not in the map must not cause a copy of the part.
@@ -80,7 +86,7 @@ impl<K: Ord + Clone, V: Clone> Shards<K, V> {
     pub(super) fn insert<Q>(&mut self, key: K, value: V) -> Option<V>
     where
         K: Borrow<Q>,
-        Q: Ord + Spread + ?Sized,
+        Q: Eq + Hash + Spread + ?Sized,
     {
         let shard = &mut self.shards[shard(key.borrow())];
         let before = Arc::make_mut(shard).insert(key, value);
@@ -91,13 +97,17 @@ impl<K: Ord + Clone, V: Clone> Shards<K, V> {
     pub(super) fn remove<Q>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
-        Q: Ord + Spread + ?Sized,
+        Q: Eq + Hash + Spread + ?Sized,
     {
         let shard = &mut self.shards[shard(key)];
         if !shard.contains_key(key) {
             return None;
         }
-        let removed = Arc::make_mut(shard).remove(key);
+        let shard = Arc::make_mut(shard);
+        let removed = shard.remove(key);
+        if shard.len() < shard.capacity() / 4 {
+            shard.shrink_to_fit();
+        }
         self.len -= usize::from(removed.is_some());
         removed
     }

@@ -16,8 +16,8 @@ use crate::runtime::Runtime;
 pub(super) struct Removal {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
-    /// The number of the oldest segment. It is locked during a removal.
-    oldest: Mutex<u64>,
+    /// The number of the oldest segment, or `None` after an error. It is locked during a removal.
+    oldest: Mutex<Option<u64>>,
     /// The number of the first segment that must stay.
     needed: AtomicU64,
     /// The error of a removal on another thread.
@@ -29,7 +29,7 @@ impl Removal {
         Arc::new(Removal {
             fs,
             dir,
-            oldest: Mutex::new(oldest),
+            oldest: Mutex::new(Some(oldest)),
             needed: AtomicU64::new(oldest),
             error: Mutex::default(),
         })
@@ -69,11 +69,13 @@ impl Removal {
 
     fn remove(&self) {
         let mut oldest = lock(&self.oldest);
-        while *oldest < self.needed.load(Ordering::SeqCst) {
-            match segment::remove(&*self.fs, &self.dir, *oldest) {
-                Ok(()) => *oldest += 1,
+        while let Some(number) = *oldest
+            && number < self.needed.load(Ordering::SeqCst)
+        {
+            match segment::remove(&*self.fs, &self.dir, number) {
+                Ok(()) => *oldest = Some(number + 1),
                 // The segment may return after a crash, so all later ones must stay.
-                Err(error) => (*oldest, *lock(&self.error)) = (u64::MAX, Some(error)),
+                Err(error) => (*oldest, *lock(&self.error)) = (None, Some(error)),
             }
         }
     }

@@ -142,8 +142,7 @@ pub(crate) trait Outgoing: Send {
     /// Called when all encoded frames are written.
     fn written(&mut self) {}
 
-    /// Returns whether the connection is still needed. Called at each [`TcpLimits::keep_alive`]
-    /// interval.
+    /// Returns whether the connection is still needed. Called before each keep-alive frame.
     fn is_wanted(&mut self) -> bool {
         true
     }
@@ -155,7 +154,7 @@ enum Wake {
     Closed,
 }
 
-/// Writes the items of the queue in batches, and keep-alive frames at regular intervals. Ends when
+/// Writes the items of the queue in batches, and keep-alive frames when they are due. Ends when
 /// the queue is closed, the reader has ended, a write fails, or the connection is not needed. It
 /// then closes the socket.
 pub(crate) async fn write_frames<S: Socket, O: Outgoing>(

@@ -62,6 +62,7 @@ on_both_shells! {
     silent_connection_is_closed
     new_client_replaces_idle_one_at_limit
     node_refuses_clients_beyond_limit
+    refused_client_pauses_its_dials
     new_handshake_replaces_oldest_one_at_limit
     listed_peer_is_accepted_beyond_limit
     node_stops_reading_requests_at_inflight_limit
@@ -251,6 +252,17 @@ fn node_refuses_clients_beyond_limit(shell: &Shell) {
     let _peer = Raw::accepted(&node, PEER);
     drop(first);
     wait_until(|| Raw::new(&node).shake_hands(CLIENT).verdict.is_ok());
+}
+
+fn refused_client_pauses_its_dials(shell: &Shell) {
+    let node = Node::start(shell, ONE, TcpLimits { connections_max: 0, ..limits() });
+    let patient = TcpLimits { reconnect_min: 100 * LONG, ..limits() };
+    let connector = shell.connector(cluster_of(&[(ONE, node.address())]), None, patient);
+    for _ in 0..10 {
+        let error = block_on(connector.call(ONE, Bytes::from("x"), LONG)).unwrap_err();
+        assert!(error.to_string().contains("it is busy"), "{error}");
+    }
+    assert_eq!(node.counters().refused_busy, 1);
 }
 
 fn new_handshake_replaces_oldest_one_at_limit(shell: &Shell) {
