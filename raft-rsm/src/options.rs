@@ -65,7 +65,8 @@ pub struct Options {
     ///
     /// Set this option, for example to 1 ms, only if your state machine never blocks: it must not wait
     /// for a disk, a channel or a future. While the machine runs in the task, the node sends no
-    /// heartbeats and ends no requests. Snapshots always use another thread.
+    /// heartbeats and ends no requests. It reads the clock after every eight commands or queries, and
+    /// continues on another thread after twice this time. Snapshots always use another thread.
     pub apply_inline_max: Duration,
     /// How long a busy node may delay work to do it in larger batches. Default: 2 ms. An idle node
     /// delays nothing, and 0 turns the delays off.

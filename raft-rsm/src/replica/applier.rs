@@ -28,7 +28,7 @@ use crate::replica::watch::lock;
 use crate::replica::work_queue::{Work, WorkQueue};
 use crate::{Runtime, Storage, versions};
 
-/// If an entry takes less time, local callers get their responses together, from the driver.
+/// While [`Applier::pace`] is below this time, local callers get their responses together, from the driver.
 const QUICK: Duration = Duration::from_micros(20);
 
 /// In the driver's task, the applier reads the clock after this many entries and queries.
@@ -128,7 +128,7 @@ impl Applier {
 
     /// Returns how long the machine will probably take for this many entries and queries.
     pub(crate) fn expects(&self, items: usize) -> Duration {
-        // One entry may end any number of things that expire. The leader writes time marks, so the
+        // `advance` may take long at a deadline of the machine. The leader writes time marks, so the
         // log time comes this close before it passes a deadline.
         const SOON: Duration = Duration::from_secs(2);
         if self.due.is_some_and(|due| due.saturating_sub(self.time) < SOON) {

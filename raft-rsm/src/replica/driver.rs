@@ -63,6 +63,12 @@ use crate::{Runtime, Storage, Transport};
 /// The shortest time between two checks for expired deadlines.
 const SWEEP_EACH: Duration = Duration::from_millis(20);
 
+/// While the applier works, the driver passes its responses to the callers at least this often.
+const RESPONSES_EACH: Duration = Duration::from_millis(5);
+
+/// The driver lets other tasks run after this many rounds, even if it always has inputs.
+const ROUNDS_IN_A_ROW_MAX: u32 = 16;
+
 /// If a node has known no leader for this many election timeouts, it stops waiting for the outcome
 /// of entries that it proposed as a leader. In a healthy network, another node usually leads after
 /// two election timeouts at most, and its entries then decide the outcome.
@@ -101,6 +107,8 @@ pub(crate) struct Driver {
 
     batch: Batch,
     batching: Batching,
+    /// The number of rounds since other tasks last had their turn.
+    rounds_in_a_row: u32,
     /// The write in progress.
     writing: Option<Writing>,
     /// The result of a finished write, which the next round passes to the core.
@@ -215,6 +223,7 @@ impl Driver {
             log_bytes: 0,
             batch: Batch::default(),
             batching: Batching::default(),
+            rounds_in_a_row: 0,
             writing: None,
             written: None,
             timer: None,
@@ -256,7 +265,9 @@ impl Driver {
             })
             .await;
             self.start_applier();
-            if self.pass_responses() > 1 {
+            self.rounds_in_a_row += 1;
+            if self.pass_responses() > 1 || self.rounds_in_a_row >= ROUNDS_IN_A_ROW_MAX {
+                self.rounds_in_a_row = 0;
                 // The next commands of these callers form one batch if the callers run first.
                 yield_now().await;
             }
@@ -348,7 +359,11 @@ impl Driver {
         if self.parts.intake.poll_take(cx, &mut self.batch, pending).is_ready() {
             ready = true;
         }
-        if ready { Poll::Ready(()) } else { Poll::Pending }
+        if ready {
+            return Poll::Ready(());
+        }
+        self.rounds_in_a_row = 0;
+        Poll::Pending
     }
 
     /// Sets a timer for the next deadline. If the current timer fires before that deadline, it is
@@ -358,9 +373,9 @@ impl Driver {
         let mut at = self.node.next_tick().min(self.operations.next_deadline());
         at = at.min(self.routes.next_deadline()).min(self.snapshots.next_deadline());
         at = at.min(self.batching.next_deadline());
-        if self.now < self.batching.apply_at && lock(&self.handed_out).len() > 0 {
+        if !lock(&self.handed_out).is_settled() {
             // If a command turns out to be slow, the responses before it must not wait for it.
-            at = at.min(self.batching.apply_at);
+            at = at.min(self.now.saturating_add(RESPONSES_EACH));
         }
         if self.node.role() == Role::Leader && self.clock.runs_in(self.node.term()) {
             let mark_at = self.clock.mark_at(self.node.term()).unwrap_or(Duration::MAX);

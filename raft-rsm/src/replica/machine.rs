@@ -82,7 +82,7 @@ pub(crate) struct Serialized<'a> {
 
 impl Serialized<'_> {
     /// Decodes the command. A long command of the type [`Bytes`] shares the buffer of its entry, unless
-    /// other entries lie in this buffer too: a machine that keeps the command would keep all of them.
+    /// the buffer has other users. It may then hold a whole batch, which a kept command would keep too.
     fn decode<C: DeserializeOwned + 'static>(&self) -> Result<C, PayloadError> {
         let mut shared: Option<C> = None;
         if let Some(shared) = (&mut shared as &mut dyn Any).downcast_mut::<Option<Bytes>>()

@@ -60,6 +60,11 @@ impl Waiters {
         self.queue.len()
     }
 
+    /// Whether every caller has got its answer.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.queue.is_empty() && self.answered.is_empty()
+    }
+
     pub(crate) fn add(&mut self, id: EntryId, deadline: Duration, respond: Proposer) {
         let waiter = Waiter { id, deadline, respond };
         if self.queue.back().is_none_or(|last| last.id.index <= id.index) {

@@ -113,7 +113,7 @@ impl WorkQueue {
         inner.idle.take()
     }
 
-    /// Returns work that the applier has taken and not done.
+    /// Puts unfinished work back at the front of the queue.
     pub(crate) fn put_back(&self, mut work: VecDeque<Work>) {
         let mut inner = lock(&self.inner);
         if !inner.closed {

@@ -166,7 +166,7 @@ impl Wal {
         let mut writer = lock(&self.writer);
         writer.mark.start_syncs(&self.runtime);
         writer.works_beside = true;
-        // The previous run may have ended before it had removed all of them.
+        // The previous run may have ended before it had removed its dead segments.
         self.remove_dead_segments(&writer)
     }
 

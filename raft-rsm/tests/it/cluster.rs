@@ -95,6 +95,8 @@ pub(crate) struct Seen {
     pub(crate) value: u64,
     pub(crate) decs: u64,
     pub(crate) restores: u64,
+    /// The name of the thread that has applied the latest command.
+    pub(crate) thread: Option<String>,
     pub(crate) contexts: Vec<(LogIndex, Duration)>,
 }
 
@@ -144,6 +146,7 @@ impl StateMachine for Counter {
     fn apply(&mut self, context: &Context, command: Command) -> u64 {
         self.probe.pass(|held| held.commands);
         let mut seen = self.probe.seen.lock().unwrap();
+        seen.thread = std::thread::current().name().map(str::to_owned);
         seen.contexts.push((context.index, context.time));
         match command {
             Command::Inc => self.value += 1,

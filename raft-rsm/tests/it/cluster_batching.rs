@@ -1,4 +1,4 @@
-//! Work that a node delays, reorders or does in its own task.
+//! Work that a node delays, or does in its own task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,9 +66,10 @@ fn responses_before_a_panic_reach_their_callers(runtime: On) {
 fn panic_in_the_drivers_task_stops_the_node(runtime: On) {
     let cluster = Cluster::with(1, runtime, |options| options.apply_inline_max = HOUR);
     let raft = cluster.raft(cluster.leader());
-    for value in 1..=5 {
-        assert_eq!(cluster.block_on(raft.propose(Command::Inc)), Ok(value));
-    }
+    cluster.eventually("a command in the driver's task", || {
+        cluster.block_on(raft.propose(Command::Inc)).expect("applied");
+        cluster.seen(raft.status().id).thread.as_deref() != Some("raft-blocking")
+    });
     assert!(cluster.block_on(raft.propose(Command::Panic)).unwrap_err().may_take_effect());
     let reason = cluster.block_on(raft.stopped());
     assert!(

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
-use futures::future::try_join_all;
+use futures::future::{TryFutureExt, select_ok, try_join_all};
 use tokio::time::{sleep, timeout};
 
 use super::case::{Case, Contestant, Scenario, name};
@@ -126,6 +126,10 @@ impl Measurement {
         let database = D::start(self.server.as_ref().context("SERVER is missing")?).await?;
         let connections = database.connect_and_fill().await?;
         let load = || Load::timed(self.case.concurrency, 2 * self.window);
+        // The first put of each client replaces one of these values, and its first get checks this.
+        let marked = (0..self.case.concurrency as u64)
+            .map(|number| connections[0].clone().put(key(number % KEYS), payload(0, 1)));
+        try_join_all(marked.take(64)).await?;
         let puts = rate(load().over(&connections, load::put).await)?;
         let gets = rate(load().over(&connections, load::get).await)?;
         for key in (0..KEYS).step_by(200).map(key) {
@@ -174,14 +178,11 @@ async fn election<C: Cluster>(delay: Duration, fail: fn(&C, usize)) -> Result<f6
     let began = Instant::now();
     fail(&cluster, leader);
     let successor = eventually(async || {
-        for node in survivors {
-            // Some libraries queue a write during an election, and do not refuse it.
-            let write = cluster.write(node, payload(WRITES, SMALL_BYTES));
-            if let Ok(Ok(())) = timeout(Duration::from_millis(20), write).await {
-                return Ok(node);
-            }
-        }
-        bail!("no survivor accepts a write")
+        let write = |node| {
+            Box::pin(cluster.write(node, payload(WRITES, SMALL_BYTES)).map_ok(move |()| node))
+        };
+        // Some libraries queue a write during an election, and do not refuse it.
+        Ok(timeout(Duration::from_millis(20), select_ok(survivors.map(write))).await??.0)
     })
     .await?;
     let time = began.elapsed();

@@ -85,7 +85,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Adds an entry that the machine has not got to the running checksum. A refusal depends on the
+    /// Updates the running checksum for an entry that skips the machine. A refusal depends on the
     /// table of sessions, so the checksum also shows whether these tables are the same on all replicas.
     fn add_to_checksum(&mut self, context: &Context, body: &[u8], outcome: &Outcome) {
         let response: &dyn Encode = match outcome {

@@ -52,7 +52,8 @@ impl Applier {
             self.set_state(meta, header, sessions);
             self.save()?;
         }
-        let (time, due, fill) = (self.time, self.machine.due(), self.sessions.fill());
+        self.due = self.machine.due();
+        let (time, due, fill) = (self.time, self.due, self.sessions.fill());
         let version = self.version;
         let restored = Completion::Restored { meta: wanted, image_bytes, time, due, fill, version };
         self.shared.intake.complete(restored);

@@ -530,3 +530,24 @@ fn late_applier_leaves_remaining_entries_for_another_thread() {
     }
     assert!(applier.run(None).is_none() && queue.close().is_some());
 }
+
+#[test]
+fn late_applier_leaves_remaining_queries_for_another_thread() {
+    let applier = Box::new(applier());
+    let queries = Arc::clone(&applier.shared.queries);
+    let query = |_| PendingQuery {
+        query: Value::new(()),
+        respond: Responder::Local(oneshot::channel().0),
+        len_bytes: 1,
+        deadline: seconds(60),
+        wait_until: Duration::ZERO,
+    };
+    applier
+        .shared
+        .work
+        .push_answer(|group| lock(&queries).hand_to_machine((0..20).map(query).collect(), group));
+    let applier = applier.run(Some(Duration::ZERO)).expect("late");
+    assert_eq!(lock(&queries).load().count, 20 - CLOCK_EACH_ITEMS);
+    assert!(applier.run(None).is_none());
+    assert_eq!(lock(&queries).load().count, 0);
+}

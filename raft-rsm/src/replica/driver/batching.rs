@@ -1,5 +1,5 @@
-//! Delays work under load, so that it is done in batches (`Options::batch_delay_max`). A batch costs
-//! one sync, one message to each peer and one switch of threads, whatever its size.
+//! Delays work under load, so that it is done in batches (`Options::batch_delay_max`). The entries of
+//! a batch share syncs, messages and switches of threads.
 
 use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -36,9 +36,9 @@ pub(super) struct Batching {
     notify_at: Duration,
     /// Whether entries were queued for the applier since its last start.
     pub(super) has_entries: bool,
-    /// Whether other work was queued for the applier since its last start.
+    /// Whether the queued work has callers, or is not only entries. It then cannot wait.
     pub(super) has_urgent_work: bool,
-    pub(super) apply_at: Duration,
+    apply_at: Duration,
 }
 
 impl Batching {

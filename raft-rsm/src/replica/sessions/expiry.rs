@@ -12,7 +12,7 @@ use super::{Open, SessionId, Sessions, name_cost, nanos};
 /// The open sessions, in the order in which they expire.
 #[derive(Debug, Default)]
 pub(super) struct ByActivity {
-    /// The sessions with commands, by the log time of one of these. Further commands do not move a
+    /// The sessions with commands, by the log time of an early command. Further commands do not move a
     /// session, so their cost does not depend on the number of sessions. `expire` moves it instead.
     pub(super) used: BTreeSet<(u64, SessionId)>,
     /// The sessions without commands, by the log time at which they were opened.
