@@ -42,11 +42,10 @@ impl Configurations {
         let named = self.start.member(id).and_then(|member| member.incarnation);
         self.known = named == Some(incarnation);
         let latest = self.latest();
-        let votes = latest.voters().iter().chain(latest.outgoing()).any(|voter| self.is_own(voter));
         self.settled = !latest.is_joint()
             && latest.names_all_incarnations()
             && latest.without_learning_voters().is_none();
-        self.votes = votes;
+        self.votes = self.has_vote_in(self.latest());
     }
 
     /// Writes this node's incarnation into the configuration at the start of the log, if that
@@ -82,6 +81,14 @@ impl Configurations {
     /// Whether this node is a voter in the latest configuration.
     pub(crate) fn has_vote(&self) -> bool {
         self.votes
+    }
+
+    /// Whether this node is a voter in `configuration`. `configuration` must come from this node's
+    /// log. In any other configuration, a voter with this node's id but without an incarnation may
+    /// be an earlier incarnation of this node.
+    pub(crate) fn has_vote_in(&self, configuration: &Configuration) -> bool {
+        let mut voters = configuration.voters().iter().chain(configuration.outgoing());
+        voters.any(|voter| self.is_own(voter))
     }
 
     fn with_own(&self, configuration: &Configuration) -> Configuration {

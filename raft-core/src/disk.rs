@@ -6,7 +6,10 @@
 
 use core::time::Duration;
 
-use crate::{HardState, LogIndex, SnapshotMeta, Term, Vote, WriteId};
+use crate::node::RoleState;
+use crate::{
+    Effects, Entries, EntryId, HardState, LogIndex, Node, SnapshotMeta, Term, Vote, Write, WriteId,
+};
 
 /// The durable state, and the content of the next write.
 #[derive(Clone, Debug)]
@@ -165,5 +168,62 @@ impl Disk {
             out.covers = LogIndex::ZERO;
             out.reset = None;
         }
+    }
+}
+
+impl Node {
+    /// Starts a write if something has changed and no write is outstanding. The write contains all
+    /// changes since the last write, but no more entries than [`crate::Limits::write_bytes_max`]
+    /// allows.
+    pub(crate) fn drain_write(&mut self, effects: &mut Effects) {
+        if !self.disk.is_busy() && self.wants_write() {
+            self.begin_write(effects);
+        }
+    }
+
+    #[inline(always)]
+    fn wants_write(&self) -> bool {
+        self.disk.wants_write(self.hard_state(), self.log.last().index)
+    }
+
+    #[inline(never)]
+    fn begin_write(&mut self, effects: &mut Effects) {
+        let mut state = self.hard_state();
+        let (first, last) = (self.disk.written().next(), self.log.last().index);
+        let mut entries = Entries::new();
+        if first <= last {
+            let bytes_max = self.options.limits.write_bytes_max;
+            (entries, _) = self.log.entries(first, last, usize::MAX, bytes_max);
+        }
+        let written = entries.last().map_or(self.disk.written(), |entry| entry.id.index);
+        state.commit = state.commit.min(written);
+        let reset = self.disk.reset.take();
+        let compact = self.disk.compact.take();
+        let (id, hard_state) = self.disk.write_left(self.now(), state, written, reset.clone());
+        effects.write = Some(Write { id, reset, compact, entries, hard_state });
+    }
+
+    pub(crate) fn persisted(&mut self, write: WriteId) {
+        let Some(reset) = self.disk.persisted(write) else { return };
+        if let Some(snapshot) = reset {
+            self.snapshot_installed(snapshot);
+        }
+        if self.lost().is_none() {
+            self.has_forgotten = false;
+            if self.disk.durable() == self.log.last().index {
+                self.last_before_damage = EntryId::ZERO;
+            }
+        }
+        self.log.evict(self.disk.durable(), self.options.limits.tail_bytes_max);
+        match self.role {
+            RoleState::Candidate(_) => self.own_vote_may_count(),
+            RoleState::Leader(_) if self.disk.durable() > self.commit => self.advance_commit(),
+            RoleState::Leader(_) | RoleState::Follower | RoleState::PreCandidate(_) => {}
+        }
+        self.has_news = self.has_news
+            || self.applying.handed_out < self.commit
+            || self.applying.restore.is_some()
+            || self.wants_write()
+            || self.changes_members();
     }
 }

@@ -98,7 +98,7 @@ impl Node {
     /// may still lead. It may be the only node that can complete the change (diss. §4.2.2). As a
     /// leader, it does not count itself towards a majority of the new voters.
     pub(crate) fn is_electable(&self) -> bool {
-        let votes = |configuration: &Configuration| self.has_vote_in(configuration);
+        let votes = |configuration: &Configuration| self.configurations.has_vote_in(configuration);
         // `since` includes the latest configuration too. That one is checked first, because it
         // usually gives the answer.
         (self.configurations.has_vote() || self.configurations.since(self.commit).any(votes))
@@ -138,14 +138,6 @@ impl Node {
     fn campaigns(&mut self) -> bool {
         self.is_electable()
             || (self.is_needed() && self.random.next().is_multiple_of(Node::LEARNER_ONE_IN))
-    }
-
-    /// Whether this node is a voter in `configuration`. `configuration` must come from this node's
-    /// log. In any other configuration, a voter with this node's id but without an incarnation may
-    /// be an earlier incarnation of this node.
-    pub(crate) fn has_vote_in(&self, configuration: &Configuration) -> bool {
-        let mut voters = configuration.voters().iter().chain(configuration.outgoing());
-        voters.any(|voter| self.configurations.is_own(voter))
     }
 
     fn as_speaker(&self) -> Speaker {

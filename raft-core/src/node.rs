@@ -17,9 +17,9 @@ use crate::log::Log;
 use crate::random::Random;
 use crate::reads::FollowerReads;
 use crate::{
-    ChangeOutcome, Configuration, Counters, Effects, Entries, EntryId, Envelope, HardState,
-    Incarnation, Input, LogIndex, Message, NodeId, Options, Payload, ProposeError, Read,
-    RestoreError, Restored, Role, SnapshotMeta, Status, Term, Vote,
+    ChangeOutcome, Configuration, Counters, Effects, EntryId, Envelope, HardState, Incarnation,
+    Input, LogIndex, Message, NodeId, Options, Payload, ProposeError, Read, RestoreError, Restored,
+    Role, SnapshotMeta, Status, Term, Vote,
 };
 
 /// One replica of one Raft group.
@@ -468,8 +468,10 @@ impl Node {
         }
     }
 
-    fn changes_members(&self) -> bool {
-        matches!(&self.role, RoleState::Leader(leader) if leader.change.is_some() || !self.configurations.is_settled())
+    /// Whether this node leads and has a change of membership to continue.
+    pub(crate) fn changes_members(&self) -> bool {
+        let RoleState::Leader(leader) = &self.role else { return false };
+        leader.change.is_some() || !self.configurations.is_settled()
     }
 
     fn drain_answers(&mut self, effects: &mut Effects) {
@@ -526,7 +528,7 @@ impl Node {
         match input {
             Input::Tick(now) => *now >= self.next_tick(),
             Input::Applied(_) => self.applying.handed_out < self.commit,
-            // A leader's write is usually durable before a quorum has answered. `persisted` decides.
+            // At a leader, `persisted` sets `has_news` itself, and only if there is work to do.
             Input::Persisted(_) => self.role() != Role::Leader,
             Input::Receive(_)
             | Input::SnapshotTaken(_)
@@ -551,61 +553,6 @@ impl Node {
         } else {
             self.tick_election();
         }
-    }
-
-    /// Starts a write if something has changed and no write is outstanding. The write contains all
-    /// changes since the last write, but no more entries than [`crate::Limits::write_bytes_max`]
-    /// allows.
-    fn drain_write(&mut self, effects: &mut Effects) {
-        if !self.disk.is_busy() && self.wants_write() {
-            self.begin_write(effects);
-        }
-    }
-
-    #[inline(always)]
-    fn wants_write(&self) -> bool {
-        self.disk.wants_write(self.hard_state(), self.log.last().index)
-    }
-
-    #[inline(never)]
-    fn begin_write(&mut self, effects: &mut Effects) {
-        let mut state = self.hard_state();
-        let (first, last) = (self.disk.written().next(), self.log.last().index);
-        let mut entries = Entries::new();
-        if first <= last {
-            let bytes_max = self.options.limits.write_bytes_max;
-            (entries, _) = self.log.entries(first, last, usize::MAX, bytes_max);
-        }
-        let written = entries.last().map_or(self.disk.written(), |entry| entry.id.index);
-        state.commit = state.commit.min(written);
-        let reset = self.disk.reset.take();
-        let compact = self.disk.compact.take();
-        let (id, hard_state) = self.disk.write_left(self.now(), state, written, reset.clone());
-        effects.write = Some(crate::Write { id, reset, compact, entries, hard_state });
-    }
-
-    fn persisted(&mut self, write: crate::WriteId) {
-        let Some(reset) = self.disk.persisted(write) else { return };
-        if let Some(snapshot) = reset {
-            self.snapshot_installed(snapshot);
-        }
-        if self.lost().is_none() {
-            self.has_forgotten = false;
-            if self.disk.durable() == self.log.last().index {
-                self.last_before_damage = EntryId::ZERO;
-            }
-        }
-        self.log.evict(self.disk.durable(), self.options.limits.tail_bytes_max);
-        match self.role {
-            RoleState::Candidate(_) => self.own_vote_may_count(),
-            RoleState::Leader(_) if self.disk.durable() > self.commit => self.advance_commit(),
-            RoleState::Leader(_) | RoleState::Follower | RoleState::PreCandidate(_) => {}
-        }
-        self.has_news = self.has_news
-            || self.applying.handed_out < self.commit
-            || self.applying.restore.is_some()
-            || self.wants_write()
-            || self.changes_members();
     }
 
     #[cold]
