@@ -206,7 +206,7 @@ impl Driver {
         if let Some(bookmark) = bookmark {
             applier.continue_from(bookmark);
         }
-        // The queue is empty, so this only leaves the applier there.
+        // The queue is empty, so `run` only stores the idle applier in it.
         Box::new(applier).run(None);
         let apply_stall =
             ApplyStall::new(options.apply_stall_max.max(options.core.election_timeout));
@@ -258,7 +258,7 @@ impl Driver {
             if let Err(reason) = self.round() {
                 break reason;
             }
-            // The disk begins its work before the machine and the callers do theirs.
+            // The first poll starts the write, so that it overlaps with the work below.
             poll_fn(|cx| {
                 self.poll_write(cx);
                 Poll::Ready(())
@@ -268,7 +268,7 @@ impl Driver {
             self.rounds_in_a_row += 1;
             if self.pass_responses() > 1 || self.rounds_in_a_row >= ROUNDS_IN_A_ROW_MAX {
                 self.rounds_in_a_row = 0;
-                // The next commands of these callers form one batch if the callers run first.
+                // If the answered callers run first, their next commands form one batch.
                 yield_now().await;
             }
             self.wait().await;

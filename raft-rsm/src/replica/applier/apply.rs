@@ -29,7 +29,7 @@ enum Outcome {
     Nothing,
 }
 
-/// What the applier does with an entry.
+/// The applier's next step for an entry.
 enum Step<'a> {
     /// The machine gets this command. With a key, the response is stored for repetitions.
     Apply(&'a [u8], Option<AnswerKey<'a>>),

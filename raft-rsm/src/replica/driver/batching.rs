@@ -36,7 +36,7 @@ pub(super) struct Batching {
     notify_at: Duration,
     /// Whether entries were queued for the applier since its last start.
     pub(super) has_entries: bool,
-    /// Whether the queued work has callers, or is not only entries. It then cannot wait.
+    /// Whether the applier must start at once. Only entries without callers can wait.
     pub(super) has_urgent_work: bool,
     apply_at: Duration,
 }
