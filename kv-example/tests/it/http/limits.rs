@@ -137,19 +137,24 @@ fn watchers_that_do_not_read_hold_little_memory() {
     for _ in 0..8 {
         put(&node, "/v1/kv/zeros", &vec![0; 1024 * 1024]);
     }
-    let watching: Vec<_> = (0..200)
-        .map(|_| {
+    // The memory for responses suffices for about a dozen of these watches, and the others wait for
+    // it. Concurrent watches get it in any order, so the first ten open one after the other.
+    let _watching: Vec<_> = (0..200)
+        .map(|number| {
             let mut stream = connect(&node);
             let request = b"GET /v1/watch?from=1 HTTP/1.1\r\nhost: x\r\n\r\n";
             stream.write_all(request).unwrap();
+            if number < 10 {
+                let mut first = [0; 12];
+                stream.read_exact(&mut first).unwrap();
+                assert_eq!(&first, b"HTTP/1.1 200");
+            }
             stream
         })
         .collect();
-    for stream in &watching[..10] {
-        let mut first = [0; 12];
-        (&*stream).read_exact(&mut first).unwrap();
-        assert_eq!(&first, b"HTTP/1.1 200");
-    }
+    crate::process::eventually("all watches are open", || {
+        get(&node, "/metrics").is(200).text().contains("\nkv_http_watches 200\n").then_some(())
+    });
     put(&node, "/v1/kv/k", &vec![b'x'; 1024 * 1024]).is(201);
     get(&node, "/metrics").is(200);
     let process = cluster.node(1).id();
