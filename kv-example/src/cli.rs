@@ -3,12 +3,15 @@
 mod bench;
 #[cfg_attr(not(feature = "cloud"), path = "cli/no_bucket.rs")]
 mod bucket;
+mod certs;
 mod clients;
 mod inspect;
 mod lease;
 mod members;
 mod recover;
+mod serve;
 mod status;
+mod token;
 mod transact;
 mod view;
 mod watch;
@@ -19,16 +22,14 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
-use raft_rsm::raft_core::NodeId;
-use raft_rsm::{Begin, Cluster, check_address};
+use clap::{Args, CommandFactory, Parser, Subcommand};
+use raft_rsm::{Cluster, check_address};
+use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::connect::{Consistency, is_every_address};
 use crate::failure::Failure;
-use crate::limits::Limits;
-use crate::node::Tuning;
 use crate::stdio::{finish, tell};
-use crate::{demo, http, node, stdio};
+use crate::{demo, node, tls};
 
 const ABOUT: &str = "A replicated, versioned key/value store: server, client and demonstration";
 
@@ -43,6 +44,8 @@ A cluster of three nodes on one machine (run each node in its own terminal):
   kv-example node --id 3 --cluster $CLUSTER --data node3 --init
   kv-example put --cluster $CLUSTER greeting hello
   kv-example get --cluster $CLUSTER greeting
+
+Without TLS, any program that reaches a node has all rights: see `kv-example certs --help`.
 
 Exit codes:
   0  success
@@ -61,7 +64,11 @@ enum Action {
     /// Import a text into three nodes, kill the leader half-way, and check that no byte is lost
     Demo(DemoArgs),
     /// Run one node of a cluster until a signal stops it
-    Node(NodeArgs),
+    Node(Box<serve::NodeArgs>),
+    /// Create, renew or revoke the certificates of a cluster
+    Certs(certs::CertsArgs),
+    /// Create a bearer token for HTTPS
+    Token(token::TokenArgs),
     /// Write a value, and print the new version of the key
     Put(PutArgs),
     /// Print the value of a key
@@ -129,123 +136,6 @@ struct DemoArgs {
     /// The number of lines that are written concurrently
     #[arg(long, value_name = "N", default_value = "64", value_parser = window)]
     window: NonZeroUsize,
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Examples:
-  CLUSTER=1=10.0.0.1:7101,2=10.0.0.2:7101,3=10.0.0.3:7101
-  kv-example node --id 1 --cluster $CLUSTER --data /var/lib/kv --init    # the first start
-  kv-example node --id 1 --cluster $CLUSTER --data /var/lib/kv           # each later start
-  kv-example node --id 4 --cluster $CLUSTER --data /var/lib/kv --listen 10.0.0.4:7101 --join
-                                                    # another node, to be added with `kv-example add`
-
-The first start of a node needs --init, --join or --rejoin. Later starts must not have any of these options. An empty \
-directory can mean a new node or a lost disk, and only you know which. Use --init for the nodes that begin a new cluster \
-together. With --join, the node asks the others for the id of their cluster, and takes part in the cluster only after it \
-is added. A node that has lost its disk has also lost its votes and the entries that it acknowledged, so it must not \
-continue as before. Use --rejoin to start it with an empty directory, and add it again.
-
-The nodes that begin a cluster together must have the same --cluster at their first start. Later, a node reads from its \
-disk which cluster it belongs to. --cluster may then differ: it gives the address on which this node listens, unless \
---listen does, and addresses at which it may find other nodes.
-
-The line `ready: ...` on stdout means that the node listens. The node logs to stderr, and RUST_LOG sets the log level \
-(error, warn, info, debug, trace). SIGTERM and SIGINT stop the node cleanly.")]
-struct NodeArgs {
-    /// The id of this node in the cluster
-    #[arg(long, value_name = "ID")]
-    id: u64,
-    /// The nodes and their addresses: ID=HOST:PORT,ID=HOST:PORT,...
-    #[arg(long, value_name = "CLUSTER")]
-    cluster: Cluster,
-    /// Listen on this address [default: the address of this node in --cluster]
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
-    listen: Option<String>,
-    /// Tell the other nodes to reach this node at this address [default: where it listens]
-    #[arg(long, value_name = "HOST:PORT", value_parser = reachable)]
-    advertise: Option<String>,
-    /// The directory for the log and the snapshots of this node
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
-    /// First start of a node that begins a new cluster together with others: create the directory
-    #[arg(long, conflicts_with_all = ["join", "rejoin"])]
-    init: bool,
-    /// First start of a node that will be added to a running cluster: create the directory
-    #[arg(long, conflicts_with = "rejoin")]
-    join: bool,
-    /// Restart of a node that has lost its disk and will be added again: create the directory
-    #[arg(long)]
-    rejoin: bool,
-    /// Start an election after one to two times this long without a leader. Choose at least ten
-    /// times the longest round trip between two nodes: 1000 for 60 ms, 12000 for 1.2 s. If it is
-    /// too short, the nodes keep electing new leaders. If it is long, clients wait longer for a new
-    /// leader after a failure. Use the same value on all nodes
-    #[arg(long, value_name = "MS", default_value = "500", value_parser = milliseconds)]
-    election_timeout_ms: Duration,
-    /// Send heartbeats at this interval while this node leads. Choose at least the longest round
-    /// trip between two nodes, and at most half of --election-timeout-ms [default: a fifth of
-    /// --election-timeout-ms]
-    #[arg(long, value_name = "MS", value_parser = milliseconds)]
-    heartbeat_ms: Option<Duration>,
-    /// Take a snapshot and compact the log each time the log has grown by this many bytes
-    #[arg(long, value_name = "BYTES", default_value_t = node::SNAPSHOT_LOG_BYTES,
-        value_parser = clap::value_parser!(u64).range(1..))]
-    snapshot_log_bytes: u64,
-    /// Remember each `Idempotency-Key` of an HTTP request for this many seconds. A write that is
-    /// repeated later is made again. Use the same value on all nodes, because that of the leader
-    /// counts
-    #[arg(long, value_name = "SECONDS", default_value = "600", value_parser = seconds)]
-    idempotency_key_age: Duration,
-    /// Remember at most this many idempotency keys, and refuse writes with further ones. This and
-    /// --idempotency-key-age limit the rate of such writes: 1000000 keys in 600 s are 1666 a
-    /// second. Each key takes about 250 bytes of memory on every node. Use the same value on all
-    /// nodes
-    #[arg(long, value_name = "N", default_value_t = node::IDEMPOTENCY_KEYS_MAX,
-        value_parser = clap::value_parser!(u64).range(1..))]
-    idempotency_keys_max: u64,
-    /// Offer the cluster at most this version of the store, and so keep the way back to an older
-    /// program open after an upgrade: see docs/upgrades.md. 0 allows the first release of the
-    /// program. The version in force, which `status --json` shows, cannot be taken back [default:
-    /// the newest version]
-    #[arg(long, value_name = "N")]
-    version_max: Option<u32>,
-    /// Let the leader answer reads with `--consistency lease` without asking other nodes. This
-    /// relies on clocks that drift by at most N parts per million. Use the same value on all nodes,
-    /// and do not use such reads while some nodes run without this option [default: no leases]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..500_000))]
-    lease_drift_ppm: Option<u32>,
-    /// Keep at most this many connections from clients open; a further one replaces the connection
-    /// that has been idle longest. HTTP has a limit of its own. A low limit of open files
-    /// (`ulimit -Hn`) lowers this number
-    #[arg(long, value_name = "N", default_value_t = node::CONNECTIONS_MAX,
-        value_parser = connections)]
-    connections_max: usize,
-    /// Also serve HTTP on this address: see kv-example/docs/http.md [default: no HTTP]
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
-    http: Option<String>,
-    /// Advertise this HTTP address to clients of the other nodes [default: where it is served]
-    #[arg(long, value_name = "HOST:PORT", value_parser = reachable, requires = "http")]
-    http_advertise: Option<String>,
-    /// Keep at most this many HTTP connections open; a further one replaces the connection that has
-    /// been idle longest
-    #[arg(long, value_name = "N", default_value_t = http::CONNECTIONS_MAX, requires = "http",
-        value_parser = connections)]
-    http_connections_max: usize,
-    /// Let web pages of this origin use this node over HTTP, for example https://app.example.
-    /// Repeat the option for more origins [default: pages of other origins are refused]
-    #[arg(long, value_name = "ORIGIN", requires = "http")]
-    http_origin: Vec<http::Origin>,
-    /// Reject keys that are longer than this
-    #[arg(long, value_name = "BYTES", default_value_t = Limits::default().key_bytes_max)]
-    key_bytes_max: usize,
-    /// Reject values that are longer than this
-    #[arg(long, value_name = "BYTES", default_value_t = Limits::default().value_bytes_max)]
-    value_bytes_max: usize,
-    /// Remember this many bytes of recent changes for watches; a watch that needs older changes
-    /// fails
-    #[arg(long, value_name = "BYTES", default_value_t = Limits::default().history_bytes_max)]
-    history_bytes: usize,
 }
 
 #[derive(Debug, Args)]
@@ -363,7 +253,7 @@ older term. The role `removed` marks a node that the cluster has removed: stop i
 Of two logs, the one whose last entry has the higher term is newer, whatever the indexes. `log` is the size of the log on \
 disk. `sessions` and `names` are the numbers of open sessions and of remembered idempotency keys, with their limits. `refused` is the number of messages and requests that the \
 node has refused since its start; --json shows the count of each kind. Members are shown even if --cluster does not name \
-them. The exit code is 2 if no node can be reached.")]
+them. `tls` is `optional` while a node also accepts plain connections. The exit code is 2 if no node can be reached.")]
 struct StatusArgs {
     /// The nodes and their addresses: ID=HOST:PORT,ID=HOST:PORT,...
     #[arg(long, value_name = "CLUSTER")]
@@ -379,9 +269,9 @@ struct StatusArgs {
 /// Parses the command line, runs the command, and returns the exit code. Errors are printed to
 /// stderr.
 pub async fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli = match Cli::try_parse_from(args) {
+    let cli = match tls::parse::<Cli>(Cli::command(), args) {
         Ok(cli) => cli,
-        Err(error) => return stdio::usage(&error),
+        Err(code) => return code,
     };
     let code = match act(cli.action).await {
         Ok(()) => ExitCode::SUCCESS,
@@ -400,9 +290,11 @@ async fn act(action: Action) -> Result<(), Failure> {
             demo::run(demo::Options { data: args.data, window: args.window }).await
         }
         Action::Node(args) => {
-            let (options, tuning) = node_options(args)?;
+            let (options, tuning) = serve::node_options(*args)?;
             node::run_tuned(options, tuning).await
         }
+        Action::Certs(args) => certs::certs(&args),
+        Action::Token(args) => token::token(&args),
         Action::Put(args) => clients::put(args).await,
         Action::Get(args) => clients::get(args).await,
         Action::Delete(args) => clients::delete(args).await,
@@ -426,74 +318,6 @@ async fn act(action: Action) -> Result<(), Failure> {
     }
 }
 
-fn node_options(args: NodeArgs) -> Result<(node::Options, Tuning), Failure> {
-    let NodeArgs {
-        id,
-        cluster,
-        listen,
-        advertise,
-        data,
-        init,
-        join,
-        rejoin,
-        election_timeout_ms: election_timeout,
-        heartbeat_ms,
-        snapshot_log_bytes,
-        idempotency_key_age,
-        idempotency_keys_max,
-        version_max,
-        lease_drift_ppm,
-        connections_max,
-        http,
-        http_advertise,
-        http_connections_max,
-        http_origin,
-        key_bytes_max,
-        value_bytes_max,
-        history_bytes,
-    } = args;
-    let limits = Limits { key_bytes_max, value_bytes_max, history_bytes_max: history_bytes };
-    limits.check_possible().map_err(Failure::environment)?;
-    let heartbeat_interval = heartbeat_ms.unwrap_or(election_timeout / 5);
-    if election_timeout < 2 * heartbeat_interval {
-        return Err(Failure::environment(format!(
-            "--election-timeout-ms {} must be at least twice --heartbeat-ms {}, or one lost heartbeat causes an election",
-            election_timeout.as_millis(),
-            heartbeat_interval.as_millis()
-        )));
-    }
-    let begin = match (init, join || rejoin) {
-        (true, _) => Begin::Anew,
-        (false, true) => Begin::Join,
-        (false, false) => Begin::Again,
-    };
-    let http = http.map(|listen| http::Options {
-        listen,
-        advertise: http_advertise,
-        connections_max: http_connections_max,
-    });
-    let options = node::Options {
-        http,
-        listen,
-        advertise,
-        begin,
-        snapshot_log_bytes,
-        lease_drift_ppm,
-        limits,
-        ..node::Options::new(NodeId(id), cluster, data)
-    };
-    let tuning = Tuning {
-        election_timeout,
-        heartbeat_interval,
-        idempotency_key_age,
-        idempotency_keys_max,
-        version_max: version_max.unwrap_or(u32::MAX),
-        connections_max,
-        http_origins: http_origin,
-    };
-    Ok((options, tuning))
-}
-
 /// Parses a number of concurrent lines. It is limited because each of these lines is held in
 /// memory.
 fn window(text: &str) -> Result<NonZeroUsize, String> {
@@ -501,16 +325,6 @@ fn window(text: &str) -> Result<NonZeroUsize, String> {
     match text.parse::<NonZeroUsize>() {
         Ok(window) if window.get() <= WINDOW_MAX => Ok(window),
         Ok(_) | Err(_) => Err(format!("expected a number from 1 to {WINDOW_MAX}")),
-    }
-}
-
-/// Parses a number of connections. It is limited because each connection takes buffers and a file
-/// descriptor.
-fn connections(text: &str) -> Result<usize, String> {
-    const CONNECTIONS_POSSIBLE: usize = 65_536;
-    match text.parse::<usize>() {
-        Ok(connections) if (1..=CONNECTIONS_POSSIBLE).contains(&connections) => Ok(connections),
-        Ok(_) | Err(_) => Err(format!("expected a number from 1 to {CONNECTIONS_POSSIBLE}")),
     }
 }
 
@@ -534,10 +348,24 @@ fn reachable(text: &str) -> Result<String, String> {
     }
 }
 
-fn milliseconds(text: &str) -> Result<Duration, String> {
-    match text.parse::<u32>() {
-        Ok(milliseconds) if milliseconds > 0 => Ok(Duration::from_millis(milliseconds.into())),
-        Ok(_) | Err(_) => Err(format!("expected a number of milliseconds from 1 to {}", u32::MAX)),
+/// Parses a host name or an IP address.
+fn host(text: &str) -> Result<String, String> {
+    let host = text.trim_matches(['[', ']']);
+    match ServerName::try_from(host) {
+        Ok(_) => Ok(host.to_owned()),
+        Err(_) => Err("expected a host name or an IP address, without a port".to_owned()),
+    }
+}
+
+/// Parses the name of a cluster or a client. It becomes a part of URIs and of paths.
+fn name(text: &str) -> Result<String, String> {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    match is_plain && text.len() <= 48 && text.starts_with(char::is_alphanumeric) {
+        true => Ok(text.to_owned()),
+        false => {
+            Err("expected a name of up to 48 ASCII letters and digits, with - _ . between them"
+                .to_owned())
+        }
     }
 }
 
@@ -572,7 +400,7 @@ mod tests {
     fn node_timing_defaults_are_those_of_the_library() {
         let line = "kv-example node --id 1 --cluster 1=a:1 --data d";
         let Action::Node(args) = parse(line).unwrap().action else { panic!("{line}") };
-        let ((_, tuning), library) = (node_options(args).unwrap(), Tuning::default());
+        let ((_, tuning), library) = (serve::node_options(*args).unwrap(), node::Tuning::default());
         assert_eq!(tuning.election_timeout, library.election_timeout);
         assert_eq!(tuning.heartbeat_interval, library.heartbeat_interval);
         assert_eq!(tuning.idempotency_key_age, library.idempotency_key_age);
@@ -582,7 +410,7 @@ mod tests {
     fn node_heartbeat_interval_follows_from_election_timeout() {
         let line = "kv-example node --id 1 --cluster 1=a:1 --data d --election-timeout-ms 12000";
         let Action::Node(args) = parse(line).unwrap().action else { panic!("{line}") };
-        let (_, tuning) = node_options(args).unwrap();
+        let (_, tuning) = serve::node_options(*args).unwrap();
         assert_eq!(tuning.heartbeat_interval, Duration::from_millis(2400));
     }
 

@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 use crate::failure::Failure;
 use crate::store::Store;
+use crate::tls;
 
 /// Creates a client of the cluster on the tokio runtime of the caller. The client sends nothing
 /// before its first request.
@@ -26,7 +27,13 @@ pub fn connect(cluster: &Cluster, options: ClientOptions) -> Result<Client<Store
     // first. It then stays with the cluster of the first node that has answered a request.
     let mut limits = TcpLimits::default();
     limits.connect_timeout = limits.connect_timeout.max(options.call_timeout);
-    let connector = TokioConnector::new(cluster.clone(), None, limits, Arc::clone(&runtime));
+    let connector = TokioConnector::with_tls(
+        cluster.clone(),
+        None,
+        limits,
+        tls::current(),
+        Arc::clone(&runtime),
+    );
     Ok(Client::new(connector, runtime, options))
 }
 
@@ -55,11 +62,16 @@ pub(crate) fn for_command(timeout: Duration) -> ClientOptions {
     options
 }
 
+/// Returns the host of `HOST:PORT` or `HOST`, without the brackets of an IPv6 address.
+pub(crate) fn host_of(address: &str) -> &str {
+    let parts = address.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+    parts.map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
 /// Returns whether an address stands for every address of a machine, as `0.0.0.0:7101` does. A node
 /// can listen there, but other nodes cannot reach it there.
 pub(crate) fn is_every_address(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let host = host_of(address);
     host == "0" || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
 }
 

@@ -38,6 +38,14 @@ impl Failure {
         Failure::environment(raft_rsm::with_causes(&error))
     }
 
+    /// Returns the failure of an operator's request. A missing role counts as a refusal.
+    pub(crate) fn of_request(error: &raft_rsm::ClientError) -> Failure {
+        match matches!(error, raft_rsm::ClientError::NotAdmitted { .. }) {
+            true => Failure::refused(error),
+            false => Failure::environment(error),
+        }
+    }
+
     /// Returns the exit code: 1 for a refused request, 2 for wrong arguments or a missing resource.
     #[must_use]
     pub fn exit_code(&self) -> ExitCode {

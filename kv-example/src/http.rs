@@ -10,6 +10,7 @@
 //! | `room`, `held` | memory budgets, and responses that hold their memory until they are sent |
 //! | `routes` | the paths and their handlers |
 //! | `head` | checks the request line and the headers |
+//! | `guard`, `tokens` | TLS, and the role that a certificate or a bearer token gives a request |
 //! | `origins` | decides which web pages may use the node |
 //! | `error` | the common form of all error responses |
 //! | `body` | reads the body of a request within its limits |
@@ -26,6 +27,7 @@ mod entry;
 mod error;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod guard;
 mod head;
 mod held;
 mod key;
@@ -42,6 +44,7 @@ mod probes;
 mod room;
 mod routes;
 mod tags;
+pub(crate) mod tokens;
 mod transactions;
 mod watches;
 mod write;
@@ -58,12 +61,12 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use self::connections::Connections;
+pub(crate) use self::guard::Guard;
 use self::leader::Leader;
 use self::metrics::Metrics;
-pub(crate) use self::origins::Origin;
-use self::origins::Origins;
+pub(crate) use self::origins::{Origin, Origins};
 use self::room::Budget;
-use crate::connect::is_every_address;
+use crate::connect::{host_of, is_every_address};
 use crate::limits::Limits;
 use crate::store::{Repeats, Store};
 
@@ -133,6 +136,7 @@ pub struct Listening {
     /// The data directory of the node, if it is known.
     data: Option<PathBuf>,
     origins: Origins,
+    guard: Arc<Guard>,
     repeats: Option<Arc<RwLock<Repeats>>>,
 }
 
@@ -160,6 +164,8 @@ impl Listening {
     fn on(listener: TcpListener, name: Option<String>, options: &Options) -> io::Result<Listening> {
         let address = listener.local_addr()?;
         let advertised = options.advertise.clone().or(name).unwrap_or_else(|| address.to_string());
+        let hosts = [&options.listen, &advertised].map(|address| host_of(address).to_owned());
+        let origins = Origins { hosts: hosts.into(), ..Origins::default() };
         let connections_max = options.connections_max.max(1);
         Ok(Listening {
             listener,
@@ -167,7 +173,8 @@ impl Listening {
             advertised,
             connections_max,
             data: None,
-            origins: Origins::default(),
+            origins,
+            guard: Arc::default(),
             repeats: None,
         })
     }
@@ -184,8 +191,12 @@ impl Listening {
     }
 
     /// Lets web pages of these origins use the node.
-    pub(crate) fn with_origins(self, origins: Vec<Origin>) -> Listening {
-        Listening { origins: Origins(origins), ..self }
+    pub(crate) fn with_origins(self, origins: Origins) -> Listening {
+        Listening { origins, ..self }
+    }
+
+    pub(crate) fn with_guard(self, guard: Guard) -> Listening {
+        Listening { guard: Arc::new(guard), ..self }
     }
 
     /// Returns the address to which the port is bound.
@@ -206,8 +217,9 @@ impl Listening {
     #[must_use]
     pub fn serve(self, raft: Raft<Store>, limits: Limits, client: Client<Store>) -> Serving {
         let leader = Leader::new(client, raft.status().id, self.advertised());
-        let connections = Arc::new(Connections::new(self.connections_max));
+        let connections = Arc::new(Connections::new(self.connections_max, self.guard));
         let node = Arc::new(Node {
+            accepts_plain: raft.status().tls.is_some_and(|tls| tls.accepts_plain),
             raft,
             limits,
             leader,
@@ -259,6 +271,8 @@ struct Node {
     watches: Arc<Semaphore>,
     /// The data directory of the node, if it is known.
     data: Option<PathBuf>,
+    /// Whether a node with TLS also serves requests without it.
+    accepts_plain: bool,
     /// The origins whose web pages may use the node.
     origins: Origins,
     /// What the store knows about repeated versions, if the server has access to it.

@@ -7,6 +7,7 @@
 //! | [`clerk`] | the typed client, which reports whether a failed write may have taken effect |
 //! | [`node`] | one node: its disk, its ports and its replica |
 //! | [`connect`] | creates clients of a cluster |
+//! | [`tls`] | the option `--tls` of all three example programs |
 //! | [`http`] | the HTTP interface of a node |
 //! | [`text`] | imports a text, one key per line, and exports it again, byte for byte |
 //! | [`mod@bench`] | a load generator that can record a history for an external checker |
@@ -36,5 +37,6 @@ pub mod store;
 #[cfg(feature = "swarm")]
 pub mod swarm;
 pub mod text;
+pub mod tls;
 
 pub use store::limits;

@@ -14,12 +14,12 @@ use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError, is_unused
 use raft_rsm::transport::{BindError, TcpLimits, TcpOptions, TokioConnector, TokioTransport};
 use raft_rsm::{Begin, Cluster, Raft, Runtime, ServeError, StateMachine, StopReason, with_causes};
 
-use crate::connect::{connect, is_every_address, patient};
+use crate::connect::{connect, host_of, is_every_address, patient};
 use crate::failure::Failure;
-use crate::http;
 use crate::limits::Limits;
 use crate::stdio::{log_to_stderr, say};
 use crate::store::{About, Store};
+use crate::{http, tls};
 
 /// The default of [`Options::snapshot_log_bytes`].
 pub const SNAPSHOT_LOG_BYTES: u64 = 16 * MIB;
@@ -145,6 +145,10 @@ pub(crate) struct Tuning {
     pub(crate) connections_max: usize,
     /// The origins whose web pages may use the HTTP server.
     pub(crate) http_origins: Vec<http::Origin>,
+    /// Further host names of the HTTP server.
+    pub(crate) http_hosts: Vec<String>,
+    /// The file with the hashes of the bearer tokens for HTTPS.
+    pub(crate) http_tokens: Option<PathBuf>,
 }
 
 impl Tuning {
@@ -177,6 +181,8 @@ impl Default for Tuning {
             version_max: u32::MAX,
             connections_max: TcpLimits::default().connections_max,
             http_origins: Vec::new(),
+            http_hosts: Vec::new(),
+            http_tokens: None,
         }
     }
 }
@@ -199,12 +205,15 @@ pub(crate) async fn run_tuned(options: Options, mut tuning: Tuning) -> Result<()
     }
     // The signals are handled from here on, because a process that waits for the line `ready: ...`
     // may send a signal as soon as it has read that line.
-    let mut told_to_stop = Signals::new()
+    let mut told_to_stop = reload_at_hangup()
+        .and_then(|()| Signals::new())
         .map_err(|error| Failure::environment(format!("cannot listen for signals: {error}")))?;
     let listening = match &options.http {
         Some(http) => {
             let listening = listen_for_http(http, &options).await?.with_data(&options.data);
-            Some(listening.with_origins(tuning.http_origins.clone()))
+            let guard = http::Guard::new(tls::current(), tuning.http_tokens.clone())
+                .map_err(Failure::environment)?;
+            Some(listening.with_origins(origins(http, &options, &tuning)).with_guard(guard))
         }
         None => None,
     };
@@ -221,7 +230,14 @@ pub(crate) async fn run_tuned(options: Options, mut tuning: Tuning) -> Result<()
     }
     let mut serving = None;
     if let Some(listening) = listening {
-        ready.push_str(&format!(", serves HTTP on {}", listening.address()));
+        let (address, has_tls) = (listening.address(), tls::current().is_some());
+        ready
+            .push_str(&format!(", serves {} on {address}", if has_tls { "HTTPS" } else { "HTTP" }));
+        // If other machines can reach the node's own port, the transport has logged the warning.
+        let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+        if !has_tls && is_local(bound) && !is_local(address) {
+            tracing::warn!(%address, "this node has no TLS: any program that reaches it can read and change all data; see docs/tls.md");
+        }
         let patience = LEADER_ASKED_FOR.max(tuning.election_timeout / 2);
         let others = connect(&options.cluster, patient(patience))?;
         let listening = listening.with_repeats(repeats);
@@ -315,7 +331,7 @@ async fn start_tuned<M: StateMachine>(
         limits: tuning.tcp_limits(),
     };
     let transport = loop {
-        match TokioTransport::bind(tcp.clone(), Arc::clone(&runtime)) {
+        match TokioTransport::bind_with_tls(tcp.clone(), tls::current(), Arc::clone(&runtime)) {
             Err(error) if is_in_use(&error) && wait_until(give_up).await => {}
             bound => break bound.map_err(Failure::caused)?,
         }
@@ -387,6 +403,22 @@ async fn listen_for_http(http: &http::Options, node: &Options) -> Result<http::L
     }
 }
 
+/// Returns the origins and the host names under which web pages may use the node.
+fn origins(http: &http::Options, node: &Options, tuning: &Tuning) -> http::Origins {
+    let own = [&http.advertise, &node.listen, &node.advertise]
+        .into_iter()
+        .flatten()
+        .chain([&http.listen]);
+    let addresses = own.map(String::as_str).chain(node.cluster.address(node.id));
+    let hosts =
+        addresses.map(|address| host_of(address).to_owned()).chain(tuning.http_hosts.clone());
+    http::Origins {
+        allowed: tuning.http_origins.clone(),
+        hosts: hosts.collect(),
+        checks_all_clients: !tuning.http_hosts.is_empty(),
+    }
+}
+
 fn is_in_use(error: &BindError) -> bool {
     error.source.kind() == io::ErrorKind::AddrInUse
 }
@@ -412,8 +444,13 @@ async fn open(
     let mut file_options = FileStorageOptions::new(data, None, *id);
     file_options.segment_bytes =
         (*snapshot_log_bytes).clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end());
-    let others =
-        TokioConnector::new(cluster.clone(), None, tuning.tcp_limits(), Arc::clone(runtime));
+    let others = TokioConnector::with_tls(
+        cluster.clone(),
+        None,
+        tuning.tcp_limits(),
+        tls::current(),
+        Arc::clone(runtime),
+    );
     let (fs, runtime) = (Arc::new(StdFileSystem), Arc::clone(runtime) as Arc<dyn Runtime>);
     begin.storage(cluster, file_options, &*others, fs, runtime).await
 }
@@ -431,6 +468,23 @@ fn allow_open_files() -> Option<usize> {
     }
     #[cfg(not(unix))]
     None
+}
+
+/// Reads the certificate again at each SIGHUP. Without TLS, the signal keeps its default action.
+fn reload_at_hangup() -> io::Result<()> {
+    #[cfg(unix)]
+    if let Some(tls) = tls::current() {
+        let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup())?;
+        tokio::spawn(async move {
+            while hangups.recv().await.is_some() {
+                let tls = tls.clone();
+                if let Ok(Ok(())) = tokio::task::spawn_blocking(move || tls.reload()).await {
+                    tracing::info!(signal = "SIGHUP", "the current TLS files are in use");
+                }
+            }
+        });
+    }
+    Ok(())
 }
 
 /// The signals that stop the process.

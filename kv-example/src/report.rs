@@ -20,6 +20,7 @@ pub fn status_json(address: &str, status: &Status) -> Value {
         "lost": status.lost.map(log_end_json),
         "forgetful": status.forgetful.iter().map(|id| id.0).collect::<Vec<_>>(),
         "disk_full": status.disk_full,
+        "tls": status.tls,
         "log_bytes": status.log_bytes,
         "snapshot": status.snapshot.map(|last| json!({
             "index": last.index.0,

@@ -8,11 +8,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use kv_example::clerk::Clerk;
 use kv_example::connect::{connect, within};
 use kv_example::failure::Failure;
 use kv_example::stdio::{self, tell};
+use kv_example::tls;
 use raft_rsm::Cluster;
 use raft_rsm::runtime::TokioRuntime;
 
@@ -112,9 +113,9 @@ struct HoldArgs {
 /// Parses the command line, runs the command, and returns the exit code. Errors are printed on
 /// stderr.
 pub async fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let cli = match Cli::try_parse_from(args) {
+    let cli = match tls::parse::<Cli>(Cli::command(), args) {
         Ok(cli) => cli,
-        Err(error) => return stdio::usage(&error),
+        Err(code) => return code,
     };
     let code = act(cli.action).await;
     stdio::finish();

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::{Begin, Cluster};
 
@@ -267,10 +267,9 @@ pub async fn run(registry: Registry, args: impl IntoIterator<Item = OsString>) -
     let command = Cli::command()
         .mut_subcommand("run", |run| run.after_help(jobs.clone()))
         .mut_subcommand("submit", |submit| submit.after_help(jobs));
-    let parsed = command.try_get_matches_from(args);
-    let cli = match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let cli: Cli = match crate::tls::parse(command, args) {
         Ok(cli) => cli,
-        Err(error) => return stdio::usage(&error),
+        Err(code) => return code,
     };
     log_to_stderr(matches!(
         cli.action,

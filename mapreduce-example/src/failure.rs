@@ -54,6 +54,7 @@ impl From<ClerkError> for Failure {
     fn from(error: ClerkError) -> Failure {
         match error {
             ClerkError::Refused(_)
+            | ClerkError::Client(raft_rsm::ClientError::NotAdmitted { .. })
             | ClerkError::NoJob
             | ClerkError::HasEnded
             | ClerkError::HasNotEnded => Failure::refused(error),

@@ -41,4 +41,7 @@ pub mod stdio;
 #[cfg(feature = "swarm")]
 pub mod swarm;
 pub mod task;
+#[path = "../../kv-example/src/tls.rs"]
+#[expect(unreachable_pub, reason = "the module is public in `kv-example`")]
+mod tls;
 pub mod worker;

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use futures::FutureExt;
 use futures::channel::oneshot;
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{Begin, Cluster, StopReason, serve, with_causes};
+use raft_rsm::{Begin, Cluster, ServeOptions, StopReason, with_causes};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::coordinator::Coordinator;
@@ -51,7 +51,9 @@ pub async fn coordinate(options: CoordinatorOptions) -> Result<(), Failure> {
     let place = data.display().to_string();
     let in_place =
         |error: &dyn std::fmt::Display| Failure::environment(format!("{place}: {error}"));
-    let raft = serve(&cluster, id, data, begin, Coordinator::default())
+    let raft = ServeOptions::new(&cluster, id, data, begin)
+        .tls(crate::tls::current())
+        .serve(Coordinator::default())
         .await
         .map_err(|error| in_place(&with_causes(&error)))?;
     stdio::say(&format!(

@@ -80,6 +80,7 @@
 //! | Find out whether a failed command may take effect | [`ProposeError::may_take_effect`], [`ClientError::may_take_effect`] |
 //! | Add, replace or remove nodes | [`Begin::Join`], [`MembershipChange`], [`Client::change_membership`] |
 //! | Continue after the loss of a majority | [`storage::Recovery`] |
+//! | Encrypt connections, and give clients roles | the feature `tls`, [`Access`], [`StateMachine::authorization`] |
 //! | Tune times and limits | [`Options`], [`ClientOptions`], [`transport::TcpLimits`] |
 //! | Use your own storage, transport or runtime | [`Storage`], [`Transport`], [`Runtime`], combined by [`Raft::start`] |
 //! | Test these parts | [`testing`], with one conformance suite for each trait |
@@ -90,6 +91,7 @@
 //! | Feature | Default | Effect |
 //! |---|---|---|
 //! | `tokio` | off | adds the tokio runtime `runtime::TokioRuntime`, the TCP transport `transport::TokioTransport`, the client connector `transport::TokioConnector`, and `ServeOptions::tokio` |
+//! | `tls` | off | adds mutual TLS on rustls: `transport::Tls`, `ServeOptions::tls` and `connect_with_tls` |
 //! | `redb` | off | adds `storage::RedbStorage`, a [`Storage`] in a redb database |
 //!
 //! # Manual
@@ -110,11 +112,13 @@
 //! | `storage.md` | damaged data, old copies and full disks |
 //! | `metrics.md` | monitoring |
 //! | `troubleshooting.md` | symptoms, causes and remedies |
-//! | `security.md` | trusted networks, and protection of the ports |
+//! | `security.md` | roles, trust, and the limits of the protection |
+//! | `tls.md` | certificates, their rotation, and the move from plain TCP to TLS |
 //! | `formats.md` | the formats on disk and on the wire |
 //! | `testing.md` | the tests of this project |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod access;
 mod client;
 mod cluster;
 mod codec;
@@ -132,12 +136,15 @@ pub mod testing;
 pub mod transport;
 mod versions;
 
+pub use access::{Access, Principal};
 pub use client::{Answered, Client, ClientError, ClientOptions, Session};
 pub use cluster::identity::{
     Cluster, ClusterId, Identity, Incarnation, ParseClusterError, check_address,
 };
 pub use cluster::join::{JoinError, cluster_to_join};
 pub use cluster::membership::MembershipChange;
+#[cfg(feature = "tls")]
+pub use cluster::serve::connect_with_tls;
 pub use cluster::serve::{Begin, ServeError, ServeOptions, connect, serve};
 pub use codec::wire;
 pub use consistency::Consistency;
@@ -153,8 +160,8 @@ pub use raft_core::{Configuration, LogIndex, NodeId, Role, Term};
 pub use replica::raft::Raft;
 pub use replica::sessions::{IN_FLIGHT_MAX, ONCE_KEY_BYTES_MAX, SessionId, SessionRequest};
 pub use runtime::Runtime;
-pub use state_machine::{Admission, Context, SnapshotView, StateMachine};
-pub use status::{Divergence, Refused, Remembered, Status, StatusChanges, TableStatus};
+pub use state_machine::{Admission, Authorization, Context, SnapshotView, StateMachine};
+pub use status::{Divergence, Refused, Remembered, Status, StatusChanges, TableStatus, TlsStatus};
 pub use storage::Storage;
 pub use transport::Transport;
 pub use versions::Since;

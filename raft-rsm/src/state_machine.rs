@@ -8,7 +8,7 @@ use raft_core::{LogIndex, Term};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::versions;
+use crate::{Principal, versions};
 
 /// A deterministic state machine that is replicated.
 ///
@@ -111,6 +111,16 @@ pub trait StateMachine: Send + 'static {
         Arc::new(|_| Ok(()))
     }
 
+    /// Returns a function that checks whether a client may send a command, before the command enters
+    /// the log. The function gets `None` for a client on a connection without TLS.
+    ///
+    /// The node calls the function after it has checked the client's role, and before
+    /// [`StateMachine::admission`], whose rules apply here too. Commands from the node's own process
+    /// ([`crate::Raft::propose`]) have no client and skip this check. By default, the role suffices.
+    fn authorization(&self) -> Authorization<Self::Command> {
+        Arc::new(|_, _| Ok(()))
+    }
+
     /// Answers a query from the current state.
     fn query(&self, query: Self::Query) -> Self::Answer;
 
@@ -176,6 +186,10 @@ pub trait StateMachine: Send + 'static {
 /// A function that checks a command. It returns the reason as an error if the command is not
 /// allowed to enter the log. See [`StateMachine::admission`].
 pub type Admission<C> = Arc<dyn Fn(&C) -> Result<(), String> + Send + Sync>;
+
+/// A function that checks the sender of a command. It returns the reason as an error if the client
+/// may not send the command. See [`StateMachine::authorization`].
+pub type Authorization<C> = Arc<dyn Fn(Option<&Principal>, &C) -> Result<(), String> + Send + Sync>;
 
 /// A frozen view of the state, from which the node writes a snapshot.
 pub trait SnapshotView: Send + 'static {

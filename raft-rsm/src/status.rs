@@ -1,7 +1,8 @@
 //! The state of a node and its cluster, for monitoring.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use raft_core::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::Transport;
 use crate::options::Options;
 use crate::replica::sessions::{Fill, TableLimits};
 use crate::replica::watch::{Watch, Watcher};
@@ -92,9 +94,37 @@ pub struct Status {
     /// Whether the node's disk has no room for more commands.
     #[serde(with = "crate::Since::<2>")]
     pub disk_full: bool,
+    /// The state of the node's TLS, or `None` if the node uses no TLS.
+    #[serde(with = "crate::Since::<2>")]
+    pub tls: Option<TlsStatus>,
+}
+
+/// The state of a node's TLS. The counts begin when the node reads its certificate for the first time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct TlsStatus {
+    /// Whether the node also accepts connections without TLS, which have all rights.
+    pub accepts_plain: bool,
+    /// The number of open connections without TLS that the node has accepted.
+    pub plain_connections: u64,
+    /// When the node's certificate expires, in seconds since 1970.
+    pub expires_at_seconds: u64,
+    /// How often the node has put changed files to use.
+    pub reloads: u64,
+    /// Why the current files are unusable. The node then continues with their earlier contents.
+    pub reload_error: Option<String>,
+    /// The number of handshakes that have resumed an earlier session.
+    pub resumed: u64,
+    /// The number of refused connections and requests, by reason. `docs/tls.md` lists the reasons.
+    pub refused: BTreeMap<String, u64>,
 }
 
 impl Status {
+    /// Adds the fields that the transport knows. The event loop does not publish them.
+    pub(crate) fn completed_by(self, transport: &Weak<dyn Transport>) -> Status {
+        Status { tls: transport.upgrade().and_then(|transport| transport.tls_status()), ..self }
+    }
+
     /// Returns whether the cluster has removed this node, as far as the node's log shows: the node
     /// hears no leader, and the latest configuration has voters but lacks this incarnation of the
     /// node.
@@ -218,11 +248,12 @@ pub struct Refused {
 #[derive(Debug)]
 pub struct StatusChanges {
     watcher: Watcher<Status>,
+    transport: Weak<dyn Transport>,
 }
 
 impl StatusChanges {
-    pub(crate) fn new(watch: Arc<Watch<Status>>) -> StatusChanges {
-        StatusChanges { watcher: Watcher::new(watch) }
+    pub(crate) fn new(watch: Arc<Watch<Status>>, transport: Weak<dyn Transport>) -> StatusChanges {
+        StatusChanges { watcher: Watcher::new(watch), transport }
     }
 }
 
@@ -230,6 +261,6 @@ impl Stream for StatusChanges {
     type Item = Status;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Status>> {
-        self.watcher.poll_next(cx)
+        self.watcher.poll_next(cx).map(|status| Some(status?.completed_by(&self.transport)))
     }
 }

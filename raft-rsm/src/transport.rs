@@ -6,6 +6,8 @@ pub(crate) mod net;
 mod options;
 mod shell;
 mod tcp;
+#[cfg(feature = "tls")]
+mod tls;
 #[cfg(feature = "tokio")]
 mod tokio;
 
@@ -21,10 +23,12 @@ pub use self::listen::listen;
 pub use self::net::counters::TransportCounters;
 pub use self::options::{BindError, TcpLimits, TcpOptions};
 pub use self::tcp::{TcpConnector, TcpTransport};
+#[cfg(feature = "tls")]
+pub use self::tls::{Certificate, Tls, TlsError};
 #[cfg(feature = "tokio")]
 pub use self::tokio::{TokioConnector, TokioTransport};
-use crate::Identity;
 use crate::codec::configuration_codec::encode_configuration;
+use crate::{Access, Identity, Principal, TlsStatus};
 
 /// Carries packets between nodes, and passes client requests to a [`Service`]. Each rule in the
 /// documentation of this trait has a test in [`crate::testing::transport`].
@@ -77,6 +81,11 @@ pub trait Transport: Send + Sync + 'static {
     /// A node refuses to start with options that need longer packets, since every attempt to send
     /// them would fail.
     fn packet_bytes_max(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns the value of [`crate::Status::tls`]. `None` means that the transport uses no TLS.
+    fn tls_status(&self) -> Option<TlsStatus> {
         None
     }
 
@@ -256,6 +265,17 @@ pub trait Service: Send + Sync + 'static {
     /// Takes one request and returns at once. The service passes the answer to `reply` later, on
     /// any thread.
     fn call(&self, request: Bytes, reply: Reply);
+
+    /// Takes one request of a client that the transport has authenticated. A service that wraps
+    /// another one must forward this method. The default implementation does not know which role a
+    /// request needs, so it serves only operators.
+    ///
+    /// # Errors
+    /// The client may not send this request. The service has ended the request, and returns the
+    /// reason for the log of the transport.
+    fn call_as(&self, client: &Principal, request: Bytes, reply: Reply) -> Result<(), String> {
+        client.require(Access::Operator).map(|()| self.call(request, reply))
+    }
 }
 
 /// Returns an answer to the client of one request. If the reply is dropped unused, the client
@@ -267,6 +287,11 @@ impl Reply {
     /// `send` must not block.
     pub fn new(send: impl FnOnce(Option<Bytes>) + Send + 'static) -> Reply {
         Reply(Some(Box::new(send)))
+    }
+
+    /// Moves the reply out. The remaining value sends nothing.
+    pub(crate) fn take(&mut self) -> Reply {
+        Reply(self.0.take())
     }
 
     /// Sends the answer to the client.
@@ -360,6 +385,8 @@ pub struct IdentifyError {
 
 /// The reason of a [`CallError::NotSent`] begins with this text if the node has too many connections.
 pub(crate) const BUSY: &str = "it is busy: ";
+/// The reason begins with this text if the node requires TLS, or if one side refuses a certificate.
+pub(crate) const DENIED: &str = "no secure connection: ";
 
 /// Why a call has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,6 +1,7 @@
 //! The program `growth`: its command line.
 
 mod library;
+mod overhead;
 mod store;
 
 use std::io::Write;
@@ -31,7 +32,7 @@ struct Arguments {
     /// The longest log in `log`, as a power of ten. 7 needs a few GB of memory
     #[arg(long, default_value_t = 7, value_parser = value_parser!(u32).range(5..=8))]
     log_exponent: u32,
-    /// The number of pairs of measurements in `log` and `sessions`
+    /// The number of pairs of measurements in `log`, `sessions` and `tls`
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u16).range(1..))]
     rounds: u16,
     /// The numbers of clients in `connections`, separated by commas
@@ -41,7 +42,8 @@ struct Arguments {
     /// The number of keys in `keys`
     #[arg(long, default_value_t = 500_000, value_parser = value_parser!(u64).range(100..))]
     keys: u64,
-    /// The length of a measurement in `connections` and `large-values`, and of the pause in `keys`
+    /// The length of a measurement in `connections`, `large-values` and `handshakes`, and of
+    /// the pause in `keys`
     #[arg(long, default_value = "5", value_parser = process::parse_seconds)]
     seconds: Duration,
     /// The program kv-example. Default: the one beside this program
@@ -63,6 +65,10 @@ enum Part {
     Lock,
     /// Memory, stalls and elections while keys are loaded and 98 % of them are deleted. Needs Linux
     Keys,
+    /// Puts and linearizable gets per second of 64 clients, with and without TLS
+    Tls,
+    /// Latency and memory while 10,000 TLS handshakes arrive and never finish. Needs Linux
+    Handshakes,
 }
 
 /// Runs the program `growth` with the arguments of this process.
@@ -85,6 +91,8 @@ pub fn growth() -> Result<()> {
                 Part::Connections => store::connections(&program()?, &clients, seconds).await,
                 Part::LargeValues => store::large_values(&program()?, seconds).await,
                 Part::Lock => store::lock(&program()?).await,
+                Part::Tls => overhead::tls(&program()?, rounds).await,
+                Part::Handshakes => overhead::handshakes(&program()?, seconds).await,
                 Part::Keys => store::keys(&program()?, keys, seconds).await,
             }
         })?;

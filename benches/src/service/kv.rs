@@ -1,14 +1,17 @@
 //! This library in three processes: the program `kv-example` with its default options.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use kv_example::clerk::Clerk;
-use kv_example::connect::{connect, free_ports, within};
+use kv_example::connect::{free_ports, within};
 use kv_example::store::{Answer, Command, Query, Response};
-use raft_rsm::{Cluster, NodeId, Role, Status};
+use raft_rsm::runtime::TokioRuntime;
+use raft_rsm::transport::{TcpLimits, Tls, TokioConnector};
+use raft_rsm::{Client, Cluster, NodeId, Role, Status};
 
 use super::contestant::{Connection, Database, eventually};
 use super::network::id_of;
@@ -16,7 +19,8 @@ use super::process::Servers;
 
 pub(super) struct Kv {
     pub(super) servers: Servers,
-    members: Cluster,
+    pub(super) members: Cluster,
+    tls: Option<Tls>,
     observer: Clerk,
 }
 
@@ -34,11 +38,15 @@ pub(super) fn program(given: Option<&Path>) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn clerk(members: &Cluster) -> Result<Clerk> {
+fn clerk(members: &Cluster, tls: Option<Tls>) -> Result<Clerk> {
     let mut options = within(Duration::from_secs(10));
     // A slow answer should count as latency, and not as a failure.
     options.call_timeout = options.deadline;
-    Ok(Clerk::new(connect(members, options)?))
+    let runtime = Arc::new(TokioRuntime::current()?);
+    let limits = TcpLimits { connect_timeout: options.deadline, ..TcpLimits::default() };
+    let connector =
+        TokioConnector::with_tls(members.clone(), None, limits, tls, Arc::clone(&runtime));
+    Ok(Clerk::new(Client::new(connector, runtime, options)))
 }
 
 async fn leader(observer: &Clerk) -> Result<Status> {
@@ -52,6 +60,32 @@ async fn leader(observer: &Clerk) -> Result<Status> {
 }
 
 impl Kv {
+    /// With `certs`, an empty folder for certificates, the cluster uses TLS.
+    pub(super) async fn start_with(
+        program: &Path,
+        certs: Option<&Path>,
+        options: &[&str],
+    ) -> Result<Kv> {
+        let members = free_ports(3)?;
+        if let Some(certs) = certs {
+            let made = std::process::Command::new(program)
+                .args(["certs", "--cluster", &members.to_string(), "--out"])
+                .arg(certs)
+                .output()?;
+            ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        }
+        let mut servers = Servers::start(program, |command, node, data| {
+            command.args(["node", "--init", "--id", &id_of(node).to_string()]).args(options);
+            command.args(["--cluster", &members.to_string(), "--data"]).arg(data);
+            let own = certs.map(|certs| certs.join(format!("node{}", id_of(node))));
+            command.env(kv_example::tls::VARIABLE, own.unwrap_or_default());
+        })?;
+        let tls = certs.map(|certs| Tls::open(certs.join("write"))).transpose()?;
+        let observer = clerk(&members, tls.clone())?;
+        servers.watch(leader(&observer)).await?;
+        Ok(Kv { servers, members, tls, observer })
+    }
+
     pub(super) async fn leader(&self) -> Result<Status> {
         leader(&self.observer).await
     }
@@ -61,7 +95,7 @@ impl Kv {
         let id = self.leader().await?.id;
         let address = self.members.address(id).context("the leader is not a member")?;
         let members = format!("{id}={address}").parse()?;
-        (0..count).map(|_| clerk(&members)).collect()
+        (0..count).map(|_| clerk(&members, self.tls.clone())).collect()
     }
 }
 
@@ -69,18 +103,11 @@ impl Database for Kv {
     type Connection = Clerk;
 
     async fn start(program: &Path) -> Result<Kv> {
-        let members = free_ports(3)?;
-        let mut servers = Servers::start(program, |command, node, data| {
-            command.args(["node", "--init", "--id", &id_of(node).to_string()]);
-            command.args(["--cluster", &members.to_string(), "--data"]).arg(data);
-        })?;
-        let observer = clerk(&members)?;
-        servers.watch(leader(&observer)).await?;
-        Ok(Kv { servers, members, observer })
+        Kv::start_with(program, None, &[]).await
     }
 
     async fn connect(&self) -> Result<Clerk> {
-        clerk(&self.members)
+        clerk(&self.members, self.tls.clone())
     }
 
     async fn get_at(&self, node: usize, key: String) -> Result<Bytes> {

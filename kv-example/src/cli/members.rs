@@ -272,7 +272,7 @@ fn progress_bar(id: NodeId) -> ProgressBar {
 
 fn change_failure(cluster: &Cluster, error: &ClientError) -> Failure {
     let ClientError::Membership(membership) = error else {
-        return Failure::environment(error);
+        return Failure::of_request(error);
     };
     match membership {
         MembershipError::NotCaughtUp { id, configuration } => Failure::refused(format!(
@@ -346,7 +346,7 @@ pub(super) async fn transfer(args: TransferArgs) -> Result<(), Failure> {
         // The requested node is the leader already.
         (Err(ClientError::Transfer(TransferError::LeadsAlready)), Some(to)) => NodeId(to),
         (Err(error @ ClientError::Transfer(_)), _) => return Err(Failure::refused(error)),
-        (Err(error), _) => return Err(Failure::environment(error)),
+        (Err(error), _) => return Err(Failure::of_request(&error)),
     };
     match json {
         true => print_line(&json!({ "leader": leader.0 }).to_string()),
@@ -384,7 +384,7 @@ pub(super) async fn snapshot(args: SnapshotArgs) -> Result<(), Failure> {
     for (id, taken) in taken {
         match taken {
             Ok(_) => {}
-            Err(error @ ClientError::Snapshot(_)) => {
+            Err(error @ (ClientError::Snapshot(_) | ClientError::NotAdmitted { .. })) => {
                 return Err(Failure::refused(format!("node {id}: {error}")));
             }
             Err(ClientError::Unavailable { reason }) => return Err(Failure::environment(reason)),

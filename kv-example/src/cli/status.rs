@@ -1,7 +1,9 @@
 //! The command `status`: shows the state of each node.
 
+use std::time::UNIX_EPOCH;
+
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{ClientError, Cluster, Status, TableStatus};
+use raft_rsm::{ClientError, Cluster, Status, TableStatus, TlsStatus};
 use serde_json::{Value, json};
 
 use super::StatusArgs;
@@ -10,7 +12,10 @@ use crate::connect::{connect, patient};
 use crate::failure::Failure;
 use crate::output::{self, print_line};
 use crate::report::{refused, role, status_json};
-use crate::stdio::tell;
+use crate::stdio::{one_line, tell};
+
+/// The command warns of a certificate that expires within this many hours.
+const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
 
 struct Row<'a> {
     id: NodeId,
@@ -40,6 +45,7 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
             "sessions",
             "names",
             "refused",
+            "tls",
         ];
         let cells: Vec<_> = rows.iter().map(row_cells).collect();
         print_line(output::table(heading, &cells).trim_end())?;
@@ -63,7 +69,29 @@ fn warnings(Row { id, status, .. }: &Row<'_>) -> Vec<String> {
     let forgetful = status.forgetful.iter().map(|member| {
         format!("node {id} has noticed that node {member} forgot acknowledged entries; do not start nodes from old copies of their disks")
     });
-    forgetful.chain(status.disk_full.then(|| format!("the disk of node {id} is full"))).collect()
+    forgetful
+        .chain(status.disk_full.then(|| format!("the disk of node {id} is full")))
+        .chain(status.tls.iter().flat_map(|tls| tls_warnings(*id, tls)))
+        .collect()
+}
+
+fn tls_warnings(id: NodeId, tls: &TlsStatus) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if tls.accepts_plain {
+        warnings.push(format!(
+            "node {id} accepts connections without TLS, and has {} now",
+            tls.plain_connections
+        ));
+    }
+    if let Some(error) = &tls.reload_error {
+        warnings.push(format!("node {id} cannot use its changed TLS files: {}", one_line(error)));
+    }
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let hours = tls.expires_at_seconds.saturating_sub(now) / 3600;
+    if hours < EXPIRY_WARNING_HOURS {
+        warnings.push(format!("the certificate of node {id} expires in {hours} h"));
+    }
+    warnings
 }
 
 /// Returns a row for each node in `cluster`, and for each member that is not in `cluster`.
@@ -100,7 +128,7 @@ fn row_json(row: &Row<'_>) -> Value {
     }
 }
 
-fn row_cells(row: &Row<'_>) -> [String; 14] {
+fn row_cells(row: &Row<'_>) -> [String; 15] {
     let none = || "-".to_owned();
     let fill = |table: TableStatus| format!("{}/{}", table.count, table.count_max);
     let (id, address) = (row.id.to_string(), row.address.to_owned());
@@ -131,5 +159,11 @@ fn row_cells(row: &Row<'_>) -> [String; 14] {
         fill(status.remembered.sessions),
         fill(status.remembered.names),
         refused(status).iter().map(|(_, count)| count).sum::<u64>().to_string(),
+        match &status.tls {
+            None => "off",
+            Some(tls) if tls.accepts_plain => "optional",
+            Some(_) => "required",
+        }
+        .to_owned(),
     ]
 }

@@ -16,12 +16,13 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::timeout;
 
 use super::error::HttpError;
+use super::guard::{Guard, Stream, Visitor};
 use super::held::holding;
 use super::lingering::{Arrival, linger};
-use super::patience::Patient;
-use super::{HEAD_BYTES_MAX, HEAD_TIMEOUT, HEADERS_MAX};
+use super::{FAREWELL, HEAD_BYTES_MAX, HEAD_TIMEOUT, HEADERS_MAX};
 
 /// The pause after a failed accept. If the process has no free file descriptor, a retry without a
 /// pause would fail again.
@@ -40,6 +41,7 @@ const PARSER_HEADERS_MAX: usize = 2 * HEADERS_MAX;
 /// The open connections.
 pub(super) struct Connections {
     open_max: usize,
+    pub(super) guard: Arc<Guard>,
     open: Mutex<BTreeMap<u64, Arc<Connection>>>,
     /// A logical clock, which counts the connections and requests so far.
     clock: AtomicU64,
@@ -59,9 +61,10 @@ struct Connection {
 }
 
 impl Connections {
-    pub(super) fn new(open_max: usize) -> Connections {
+    pub(super) fn new(open_max: usize, guard: Arc<Guard>) -> Connections {
         Connections {
             open_max,
+            guard,
             open: Mutex::default(),
             clock: AtomicU64::new(0),
             refused: AtomicU64::new(0),
@@ -114,7 +117,10 @@ impl Connections {
     fn enter(&self) -> Option<Arc<Connection>> {
         let mut open = self.lock();
         if open.len() >= self.open_max {
-            let quiet = open.values().filter(|other| other.is_quiet());
+            // A flood of connections that send no request displaces only its own kind.
+            let is_flood = open.values().filter(|other| other.is_unused()).count() * 2 > open.len();
+            let quiet =
+                open.values().filter(|other| other.is_quiet() && (other.is_unused() || !is_flood));
             let longest = quiet.min_by_key(|other| other.active_at.load(Ordering::Relaxed))?;
             let (id, longest) = (longest.id, Arc::clone(longest));
             open.remove(&id);
@@ -157,6 +163,10 @@ impl Connections {
 }
 
 impl Connection {
+    fn is_unused(&self) -> bool {
+        self.active_at.load(Ordering::Relaxed) == self.id
+    }
+
     fn is_quiet(&self) -> bool {
         self.under_way.load(Ordering::Relaxed) == 0
     }
@@ -171,8 +181,14 @@ struct CountedConnection {
 impl CountedConnection {
     async fn serve(self, stream: TcpStream, router: Router, mut stopping: watch::Receiver<bool>) {
         let _ = stream.set_nodelay(true);
-        let mut stream = Patient::new(stream);
-        let is_read = self.answer(&mut stream, router, &mut stopping).await;
+        let greeted = tokio::select! {
+            biased;
+            greeted = timeout(HEAD_TIMEOUT, self.connections.guard.greet(stream)) => greeted,
+            () = self.connection.to_be_closed.notified() => return,
+            _ = stopping.wait_for(|stop| *stop) => return,
+        };
+        let Ok(Some((mut stream, visitor))) = greeted else { return };
+        let is_read = self.answer(&mut stream, &visitor, router, &mut stopping).await;
         if !is_read {
             // This connection is idle now, so it may have to make room for another one.
             tokio::select! {
@@ -185,7 +201,8 @@ impl CountedConnection {
     /// Answers the requests on a connection. Returns `false` if the client may still be sending.
     async fn answer(
         &self,
-        stream: &mut Patient,
+        stream: &mut Box<dyn Stream>,
+        visitor: &Arc<Visitor>,
         router: Router,
         stopping: &mut watch::Receiver<bool>,
     ) -> bool {
@@ -197,7 +214,8 @@ impl CountedConnection {
             // removes. RFC 9112, section 6.1, requires to close the connection after such a
             // request, because a proxy may disagree about the end of its body.
             let is_last = request.headers().contains_key(TRANSFER_ENCODING);
-            let (request, arrival) = Arrival::of(request);
+            let (mut request, arrival) = Arrival::of(request);
+            request.extensions_mut().insert(Arc::clone(visitor));
             let response = router.call(request);
             let is_read = &is_read;
             async move {
@@ -221,8 +239,14 @@ impl CountedConnection {
         let told_to_stop = async {
             let _ = stopping.wait_for(|stop| *stop).await;
         };
+        let mut revoked = std::pin::pin!(self.connections.guard.revoked(visitor));
         let ended = tokio::select! {
             biased;
+            () = revoked.as_mut() => {
+                served.as_mut().graceful_shutdown();
+                let _ = timeout(FAREWELL, served).await;
+                return true;
+            }
             ended = served.as_mut() => Some(ended),
             () = self.connection.to_be_closed.notified() => {
                 if self.connection.is_quiet() {
@@ -236,7 +260,10 @@ impl CountedConnection {
             Some(ended) => ended,
             None => {
                 served.as_mut().graceful_shutdown();
-                served.await
+                tokio::select! {
+                    ended = served => ended,
+                    () = revoked => return true,
+                }
             }
         };
         // After an error of the parser, an unknown part of the request is still to come.

@@ -38,7 +38,7 @@ pub fn http(input: &[u8]) {
     let _ = tags::precondition(headers, &HeaderValue::from_static("\"7\""));
     let errors = [
         head::check(&request).err(),
-        Origins::default().check(headers).err(),
+        Origins::default().check(&request, false).err(),
         condition::condition(headers).err(),
         write::idempotency_key(headers).err(),
     ];

@@ -223,6 +223,14 @@ fn of_http(text: &mut Text, node: &Node) {
     text.single("kv_http_connections", "gauge", "Connections that are open.", open);
     let help = "Connections that were refused because too many were open.";
     text.single("kv_http_connections_refused_total", "counter", help, node.connections.refused());
+    let refused = node
+        .connections
+        .guard
+        .refused()
+        .into_iter()
+        .map(|(code, count)| ([("reason", code)], count));
+    let help = "TLS handshakes that failed, and requests without TLS or a sufficient role.";
+    text.family("kv_http_access_refused_total", "counter", help, refused);
     let watches = (WATCHES_MAX - node.watches.available_permits()) as u64;
     text.single("kv_http_watches", "gauge", "Watches that are open.", watches);
 }

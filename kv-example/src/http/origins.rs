@@ -3,14 +3,19 @@
 //! A browser lets every page send some requests to every server, such as the `POST` of a form. It
 //! names the origin of the page in the header `Origin`. The node refuses requests from pages of
 //! unknown origins. For the others, CORS headers let the page read the responses.
+//!
+//! The owner of a host name can make it point to the node (DNS rebinding). The browser then takes the
+//! node for the origin of that owner's pages, so the node also checks the header `Host`.
 
 use std::net::IpAddr;
 use std::str::FromStr;
 use std::time::Duration;
 
 use axum::Router;
+use axum::extract::Request;
 use axum::http::header::{
-    CONTENT_TYPE, ETAG, HOST, IF_MATCH, IF_NONE_MATCH, LOCATION, ORIGIN, RETRY_AFTER,
+    ACCEPT_LANGUAGE, AUTHORIZATION, CONTENT_TYPE, ETAG, HOST, IF_MATCH, IF_NONE_MATCH, LOCATION,
+    ORIGIN, RETRY_AFTER, USER_AGENT, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
@@ -20,6 +25,7 @@ use super::error::HttpError;
 use super::keys::{KV_CREATED_REVISION, KV_LEASE, KV_MODIFIED_REVISION};
 use super::watches::LAST_EVENT_ID;
 use super::write::IDEMPOTENCY_KEY;
+use crate::connect::host_of;
 
 /// How long a browser may remember the answer to a preflight request.
 const PREFLIGHT_AGE_MAX: Duration = Duration::from_secs(600);
@@ -46,36 +52,82 @@ impl FromStr for Origin {
     }
 }
 
-/// The origins whose pages may use the node, besides the origin of the node itself.
+/// The origins whose pages may use the node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Origins(pub(super) Vec<Origin>);
+pub(crate) struct Origins {
+    /// The origins besides those of the node itself.
+    pub(crate) allowed: Vec<Origin>,
+    /// The host names of the node, besides `localhost` and IP addresses.
+    pub(crate) hosts: Vec<String>,
+    /// Whether other programs than browsers must use these names too.
+    pub(crate) checks_all_clients: bool,
+}
 
 impl Origins {
     /// # Errors
-    /// The request comes from a page of an unknown origin.
-    pub(super) fn check(&self, headers: &HeaderMap) -> Result<(), HttpError> {
-        let Some(origin) = headers.get(ORIGIN) else { return Ok(()) };
-        let is_known = self.0.iter().any(|known| known.0 == *origin);
-        if is_known || headers.get(HOST).is_some_and(|host| is_own(origin, host)) {
-            return Ok(());
+    /// The request may come from a page that is not allowed to use the node.
+    pub(super) fn check(&self, request: &Request, is_tls: bool) -> Result<(), HttpError> {
+        let headers = request.headers();
+        let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
+        let (host, is_browser) = (text(HOST).unwrap_or_default(), is_browser(headers));
+        // Over TLS, the browser has checked that the node's certificate has the name.
+        if (self.checks_all_clients || (is_browser && !is_tls)) && !self.knows(host_of(host)) {
+            let message = format!(
+                "this node does not have the name {:?}: see its option --http-host",
+                host_of(host)
+            );
+            return Err(HttpError::new(StatusCode::FORBIDDEN, "unknown-host", message));
         }
-        let message = format!(
-            "pages of the origin {} may not use this node: see its option --http-origin",
-            origin.to_str().unwrap_or("?")
-        );
-        Err(HttpError::new(StatusCode::FORBIDDEN, "unknown-origin", message))
+        if let Some(origin) = text(ORIGIN)
+            && origin.strip_prefix(if is_tls { "https://" } else { "http://" }) != Some(host)
+            && !self.allowed.iter().any(|allowed| allowed.0 == origin)
+        {
+            let message = format!(
+                "pages of the origin {origin} may not use this node: see its option --http-origin"
+            );
+            return Err(HttpError::new(StatusCode::FORBIDDEN, "unknown-origin", message));
+        }
+        // A browser asks the node before it sends this type, or a PUT or DELETE, to another origin.
+        let media_type = text(CONTENT_TYPE).and_then(|value| value.split(';').next());
+        let is_json =
+            media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"));
+        if is_browser && request.method() == Method::POST && !is_json {
+            let message = "a POST from a browser needs the header Content-Type: application/json";
+            return Err(HttpError::new(
+                StatusCode::UNSUPPORTED_MEDIA_TYPE,
+                "bad-content-type",
+                message,
+            ));
+        }
+        Ok(())
+    }
+
+    fn knows(&self, host: &str) -> bool {
+        let of_pages = self
+            .allowed
+            .iter()
+            .filter_map(|origin| Some(host_of(origin.0.to_str().ok()?.split_once("://")?.1)));
+        let mut names = self.hosts.iter().map(String::as_str).chain(of_pages).chain(["localhost"]);
+        host.parse::<IpAddr>().is_ok() || names.any(|name| name.eq_ignore_ascii_case(host))
     }
 
     /// Adds CORS headers to the responses of `router`, and answers preflight requests.
     pub(super) fn admit_to(&self, router: Router) -> Router {
-        if self.0.is_empty() {
+        if self.allowed.is_empty() {
             return router;
         }
-        let origins = self.0.iter().map(|origin| origin.0.clone());
+        let origins = self.allowed.iter().map(|origin| origin.0.clone());
         let cors = CorsLayer::new()
             .allow_origin(origins.collect::<Vec<_>>())
             .allow_methods([Method::GET, Method::HEAD, Method::PUT, Method::POST, Method::DELETE])
-            .allow_headers([CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH, IDEMPOTENCY_KEY, LAST_EVENT_ID])
+            .allow_headers([
+                AUTHORIZATION,
+                CONTENT_TYPE,
+                IF_MATCH,
+                IF_NONE_MATCH,
+                IDEMPOTENCY_KEY,
+                LAST_EVENT_ID,
+            ])
             .expose_headers(EXPOSED)
             .max_age(PREFLIGHT_AGE_MAX);
         router.layer(cors)
@@ -86,16 +138,21 @@ impl Origins {
 const EXPOSED: [HeaderName; 6] =
     [ETAG, LOCATION, RETRY_AFTER, KV_CREATED_REVISION, KV_MODIFIED_REVISION, KV_LEASE];
 
-/// Returns whether a page comes from the node itself. A host name proves nothing, because the owner
-/// of any name can make it point to the node's address.
-fn is_own(origin: &HeaderValue, host: &HeaderValue) -> bool {
-    let of_page = origin.to_str().ok().and_then(|origin| origin.strip_prefix("http://"));
-    let Some(authority) = of_page.filter(|of_page| of_page.as_bytes() == host.as_bytes()) else {
-        return false;
-    };
-    let Ok(authority) = authority.parse::<Authority>() else { return false };
-    let name = authority.host().trim_start_matches('[').trim_end_matches(']');
-    name == "localhost" || name.parse::<IpAddr>().is_ok()
+/// Returns whether a browser has sent the request. Over plain HTTP, a page can avoid all of these signs
+/// except `Accept-Language`, which it can change but not remove. Node.js sends that header too. Unlike a
+/// browser, it sends `Sec-Fetch-Mode` without `Sec-Fetch-Site`, and a page can set neither.
+pub(super) fn is_browser(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+    headers.contains_key(ORIGIN)
+        || headers.contains_key("sec-fetch-site")
+        || (agent.starts_with("Mozilla/") && !agent.contains("PowerShell"))
+        || (headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key("sec-fetch-mode"))
+}
+
+/// Keeps other pages from loading a value as a script or an image. Such requests have no `Origin`.
+pub(super) fn forbid_embedding(headers: &mut HeaderMap) {
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert("cross-origin-resource-policy", HeaderValue::from_static("same-origin"));
 }
 
 #[cfg(test)]
@@ -126,13 +183,19 @@ mod tests {
 
     #[test]
     fn origins_admit_known_pages_and_those_of_the_node() {
-        let origins = Origins(vec!["https://app.example".parse().unwrap()]);
+        let origins = Origins {
+            allowed: vec!["https://app.example".parse().unwrap()],
+            hosts: vec!["node1".to_owned()],
+            checks_all_clients: false,
+        };
         let admits = |origin: Option<&str>, host: &str| {
-            let mut headers = HeaderMap::new();
+            let mut request = Request::default();
+            let headers = request.headers_mut();
             headers.insert(HOST, host.parse().unwrap());
             headers.extend(origin.map(|origin| (ORIGIN, origin.parse().unwrap())));
-            origins.check(&headers).is_ok()
+            origins.check(&request, false).is_ok()
         };
+        assert!(admits(Some("http://node1:8101"), "node1:8101"));
         assert!(admits(None, "node1:8101"));
         assert!(admits(Some("https://app.example"), "node1:8101"));
         assert!(admits(Some("http://10.0.0.1:8101"), "10.0.0.1:8101"));

@@ -14,6 +14,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::error::HttpError;
+use super::guard::Visitor;
+use super::origins::{forbid_embedding, is_browser};
 use super::{Node, head, keys, leases, metrics, pages, probes, transactions, watches};
 
 pub(super) fn router(node: Arc<Node>) -> Router {
@@ -54,16 +56,23 @@ async fn no_method(method: Method, request: Request) -> Result<StatusCode, HttpE
     Err(HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "no-method", message))
 }
 
-/// Applies to every request: checks its head and its origin, counts it, and forbids caching.
+/// Applies to every request: checks its head, its origin and its role, counts it, and forbids caching.
 async fn around(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
     let route = request.extensions().get::<MatchedPath>().cloned();
     let method = request.method().clone();
     let under_way = node.metrics.begin();
-    let checked = head::check(&request).and_then(|()| node.origins.check(request.headers()));
+    let visitor = request.extensions().get::<Arc<Visitor>>().cloned().unwrap_or_default();
+    let is_browser = is_browser(request.headers());
+    let checked = head::check(&request)
+        .and_then(|()| node.origins.check(&request, visitor.is_tls))
+        .and_then(|()| node.connections.guard.check(&visitor, &request, node.accepts_plain));
     let mut response = match checked {
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),
     };
+    if is_browser {
+        forbid_embedding(response.headers_mut());
+    }
     // A cache that answered instead of the node would return old values.
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     let route = route.as_ref().map_or("other", MatchedPath::as_str);

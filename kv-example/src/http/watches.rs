@@ -57,13 +57,16 @@ pub(super) struct WatchParameters {
     #[serde(default)]
     prefix: String,
     from: Option<String>,
+    /// The guard has checked the token.
+    #[serde(rename = "access_token")]
+    _token: Option<String>,
 }
 
 /// Sends the events of all keys with a prefix. The stream starts at a given position, or after the
 /// current revision.
 pub(super) async fn get(
     State(node): State<Arc<Node>>,
-    Parameters(WatchParameters { prefix, from }): Parameters<WatchParameters>,
+    Parameters(WatchParameters { prefix, from, .. }): Parameters<WatchParameters>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
     let from = match only(&headers, &LAST_EVENT_ID)? {

@@ -24,3 +24,4 @@ mod scenarios;
 mod stored;
 mod swarm;
 mod system_calls;
+mod tls;

@@ -123,6 +123,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Starts nodes 1 to `count` for the first time, with `options` added to their command lines.
+    /// `{id}` in an option stands for the id of the node.
     pub(crate) fn start(count: usize, options: &[&str]) -> Cluster {
         Cluster::start_as(PROGRAM, count, options)
     }
@@ -175,7 +176,7 @@ impl Cluster {
         if let Some(address) = self.moved.get(&id.parse().expect("a number")) {
             args.extend(["--listen".to_owned(), address.clone()]);
         }
-        args.extend(self.options.iter().cloned());
+        args.extend(self.options.iter().map(|option| option.replace("{id}", &id)));
         args
     }
 
@@ -352,8 +353,9 @@ impl NodeProcess {
         });
         match receiver.recv_timeout(PATIENCE) {
             Ok(line) if line.starts_with("ready: ") => {
-                let http = line.trim_end().split_once(", serves HTTP on ");
-                node.http = http.map(|(_, address)| address.to_owned());
+                let http =
+                    line.trim_end().rsplit(' ').next().filter(|_| line.contains(", serves HTTP"));
+                node.http = http.map(str::to_owned);
                 Ok(node)
             }
             _ => Err(node.logged()),

@@ -34,6 +34,7 @@ impl Holder {
             .args(["hold", "--cluster", cluster, "--name", name, "--file"])
             .arg(file)
             .args(["--ttl", &format!("{}ms", ttl.as_millis())])
+            .env_remove(kv_example::tls::VARIABLE)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)

@@ -9,3 +9,4 @@ mod scenarios;
 mod suspension;
 mod swarm;
 mod terminal;
+mod tls;

@@ -313,6 +313,8 @@ impl Children {
 
     fn begin(&mut self, role: Role, is_first: bool) -> Result<(), Failure> {
         let mut command = Command::new(&self.program);
+        // A certificate in the environment belongs to another cluster.
+        command.env_remove(crate::tls::VARIABLE);
         let cluster = self.cluster.to_string();
         match role {
             Role::Coordinator(id) => {

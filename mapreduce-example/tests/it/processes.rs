@@ -10,6 +10,7 @@ mod hangs;
 mod runs;
 mod staged;
 mod stored;
+mod tls;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;

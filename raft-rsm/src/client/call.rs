@@ -12,7 +12,7 @@ use crate::StateMachine;
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
 use crate::error::{DISK_FULL, ProposeError, SnapshotError};
 use crate::status::Status;
-use crate::transport::{BUSY, CallError, Connector};
+use crate::transport::{BUSY, CallError, Connector, DENIED};
 use crate::versions::FIRST;
 
 /// The result of one call to one node.
@@ -24,6 +24,8 @@ pub(super) enum Try {
     Unreachable(String),
     /// The call had no effect, because the node has too many connections.
     Crowded(String),
+    /// The call had no effect, because the node requires TLS, or one side refuses a certificate.
+    Denied(String),
     /// The call had no effect. Another node may carry out the request.
     Next(String),
     /// The call had no effect. The same node may carry out the request a little later.
@@ -67,6 +69,7 @@ pub(super) async fn ask_once<T: DeserializeOwned>(
         }
         Try::Unreachable(reason)
         | Try::Crowded(reason)
+        | Try::Denied(reason)
         | Try::Next(reason)
         | Try::Later(reason)
         | Try::NoRoom(reason)
@@ -113,6 +116,9 @@ async fn call(connector: &dyn Connector, node: NodeId, request: Bytes, timeout: 
         Ok(answer) => answer,
         Err(CallError::NotSent { reason, .. }) if reason.starts_with(BUSY) => {
             return Try::Crowded(format!("node {node} is busy: {}", &reason[BUSY.len()..]));
+        }
+        Err(CallError::NotSent { reason, .. }) if reason.starts_with(DENIED) => {
+            return Try::Denied(format!("node {node}: {reason}"));
         }
         Err(error @ CallError::NotSent { .. }) => return Try::Unreachable(error.to_string()),
         Err(error @ CallError::MaybeSent { .. }) => {

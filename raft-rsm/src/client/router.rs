@@ -23,6 +23,10 @@ use crate::transport::Connector;
 /// write of a healthy cluster, but most answers arrive much earlier.
 const SILENT_PART: u32 = 4;
 
+/// An operation ends before its deadline if no node answers for this long, and most nodes deny a
+/// secure connection. The time suffices for both sides to read new certificates.
+const DENIED_FOR_MAX: Duration = Duration::from_secs(3);
+
 /// The reaction of the client to a call that brought no response, but may have taken effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum AfterMaybe {
@@ -88,12 +92,14 @@ impl Router {
         let mut unfit = BTreeMap::<NodeId, ClientError>::new();
         let mut unreachable = BTreeSet::new();
         let mut last = "the deadline is too short".to_owned();
-        let mut crowded: Option<String> = None;
+        // The latest reason why a running node has refused the connection.
+        let mut refusal: Option<String> = None;
+        let mut denied_since = None;
         loop {
             let left = ends_at.saturating_sub(self.runtime.now());
             if left.is_zero() {
-                if let Some(crowded) = crowded.filter(|crowded| *crowded != last) {
-                    last = format!("{last}; earlier, {crowded}");
+                if let Some(refusal) = refusal.filter(|refusal| *refusal != last) {
+                    last = format!("{last}; earlier, {refusal}");
                 }
                 if !route.was_taken_up {
                     // No node has tried to carry out the request. Another cluster may have replaced
@@ -117,6 +123,9 @@ impl Router {
             under_way.ended();
             if !matches!(tried, Try::Answered(_)) {
                 lock(&self.memory).avoid(node);
+            }
+            if !matches!(tried, Try::Denied(_) | Try::Unreachable(_)) {
+                denied_since = None;
             }
             let pause = match tried {
                 Try::Answered(answer) => {
@@ -145,8 +154,21 @@ impl Router {
                     unreachable.insert(node);
                     route.next(&mut node, &nodes)
                 }
+                Try::Denied(reason) => {
+                    let now = self.runtime.now();
+                    let (since, by) = denied_since.get_or_insert((now, BTreeSet::new()));
+                    if !by.insert(node)
+                        && now.saturating_sub(*since) >= DENIED_FOR_MAX
+                        && by.len() * 2 > nodes.len()
+                    {
+                        return Err(unless(maybe, ClientError::Unavailable { reason }));
+                    }
+                    last = refusal.insert(reason).clone();
+                    lock(&self.memory).forget(node, &nodes);
+                    route.next(&mut node, &nodes)
+                }
                 Try::Crowded(reason) => {
-                    last = crowded.insert(reason).clone();
+                    last = refusal.insert(reason).clone();
                     route.was_taken_up = true;
                     route.next(&mut node, &nodes)
                 }

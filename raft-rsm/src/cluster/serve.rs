@@ -16,6 +16,9 @@ use crate::runtime::ThreadRuntime;
 use crate::runtime::TokioRuntime;
 use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::{FileStorage, FileStorageOptions, IDENTITY, StorageError, is_unused};
+#[cfg(feature = "tls")]
+use crate::transport::Tls;
+use crate::transport::net::security::MaybeTls;
 use crate::transport::{BindError, Connector, TcpConnector, TcpLimits, TcpOptions, TcpTransport};
 #[cfg(feature = "tokio")]
 use crate::transport::{TokioConnector, TokioTransport};
@@ -212,6 +215,7 @@ pub struct ServeOptions {
     options: Options,
     limits: TcpLimits,
     ground: Ground,
+    tls: MaybeTls,
 }
 
 /// The runtime of a replica. It determines the kind of sockets.
@@ -238,6 +242,7 @@ impl ServeOptions {
             options: Options::new(id),
             limits: TcpLimits::default(),
             ground: Ground::Std(Arc::new(ThreadRuntime::new())),
+            tls: None,
         }
     }
 
@@ -292,12 +297,20 @@ impl ServeOptions {
         self
     }
 
+    /// Protects all connections of the replica with mutual TLS. Default: `None`, which is plain TCP.
+    #[cfg(feature = "tls")]
+    #[must_use]
+    pub fn tls(mut self, tls: impl Into<Option<Tls>>) -> ServeOptions {
+        self.tls = Tls::erased(tls);
+        self
+    }
+
     /// Starts the replica. It serves clients when this method returns.
     ///
     /// # Errors
     /// The same as those of [`serve`].
     pub async fn serve<M: StateMachine>(self, machine: M) -> Result<Raft<M>, ServeError> {
-        let ServeOptions { cluster, dir, begin, mut options, mut limits, ground } = self;
+        let ServeOptions { cluster, dir, begin, mut options, mut limits, ground, tls } = self;
         let core = &mut options.core;
         core.write_stall_max = core.write_stall_max.max(core.election_timeout);
         limits.place_held = limits.place_held.max(core.election_timeout);
@@ -312,7 +325,7 @@ impl ServeOptions {
             check_port(address)?;
         }
         let runtime = ground.runtime();
-        let others = ground.connector(cluster.clone(), limits.clone());
+        let others = ground.connector(cluster.clone(), limits.clone(), tls.clone());
         let (file_options, fs) = (FileStorageOptions::new(dir, None, id), Arc::new(StdFileSystem));
         let storage = begin
             .storage(&cluster, file_options, &*others, fs, Arc::clone(&runtime))
@@ -321,7 +334,7 @@ impl ServeOptions {
         let mut listen =
             TcpOptions::of_cluster(storage.identity(), cluster.clone()).ok_or_else(not_a_member)?;
         listen.limits = limits;
-        let transport = ground.bind(listen)?;
+        let transport = ground.bind(listen, tls)?;
         Ok(Raft::start(options, machine, Arc::new(storage), transport, runtime).await?)
     }
 }
@@ -334,13 +347,14 @@ fn check_port(address: &str) -> Result<(), BindError> {
 
 impl std::fmt::Debug for ServeOptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let ServeOptions { cluster, dir, begin, options, limits, ground: _ } = self;
+        let ServeOptions { cluster, dir, begin, options, limits, ground: _, tls } = self;
         f.debug_struct("ServeOptions")
             .field("cluster", cluster)
             .field("dir", dir)
             .field("begin", begin)
             .field("options", options)
             .field("limits", limits)
+            .field("tls", &tls.is_some())
             .finish_non_exhaustive()
     }
 }
@@ -354,19 +368,23 @@ impl Ground {
         }
     }
 
-    fn connector(&self, nodes: Cluster, limits: TcpLimits) -> Arc<dyn Connector> {
+    fn connector(&self, nodes: Cluster, limits: TcpLimits, tls: MaybeTls) -> Arc<dyn Connector> {
         match self {
-            Ground::Std(runtime) => TcpConnector::new(nodes, None, limits, Arc::clone(runtime)),
+            Ground::Std(runtime) => {
+                TcpConnector::create(nodes, None, limits, tls, Arc::clone(runtime))
+            }
             #[cfg(feature = "tokio")]
-            Ground::Tokio(runtime) => TokioConnector::new(nodes, None, limits, Arc::clone(runtime)),
+            Ground::Tokio(runtime) => {
+                TokioConnector::create(nodes, None, limits, tls, Arc::clone(runtime))
+            }
         }
     }
 
-    fn bind(self, options: TcpOptions) -> Result<Arc<dyn Transport>, BindError> {
+    fn bind(self, options: TcpOptions, tls: MaybeTls) -> Result<Arc<dyn Transport>, BindError> {
         Ok(match self {
-            Ground::Std(runtime) => TcpTransport::bind(options, runtime)?,
+            Ground::Std(runtime) => TcpTransport::create(options, tls, runtime)?,
             #[cfg(feature = "tokio")]
-            Ground::Tokio(runtime) => TokioTransport::bind(options, runtime)?,
+            Ground::Tokio(runtime) => TokioTransport::create(options, tls, runtime)?,
         })
     }
 }
@@ -400,8 +418,22 @@ pub async fn serve<M: StateMachine>(
 /// first answer, the client uses only nodes of the cluster that has answered.
 #[must_use]
 pub fn connect<M: StateMachine>(cluster: &Cluster) -> Client<M> {
+    client(cluster, None)
+}
+
+/// Does the same as [`connect`], over mutual TLS. `None` means plain TCP.
+#[cfg(feature = "tls")]
+#[must_use]
+pub fn connect_with_tls<M: StateMachine>(
+    cluster: &Cluster,
+    tls: impl Into<Option<Tls>>,
+) -> Client<M> {
+    client(cluster, Tls::erased(tls))
+}
+
+fn client<M: StateMachine>(cluster: &Cluster, tls: MaybeTls) -> Client<M> {
     let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
     let limits = TcpLimits::default();
-    let connector = TcpConnector::new(cluster.clone(), None, limits, Arc::clone(&runtime));
+    let connector = TcpConnector::create(cluster.clone(), None, limits, tls, Arc::clone(&runtime));
     Client::new(connector, runtime, ClientOptions::default())
 }

@@ -19,6 +19,7 @@ use raft_core::NodeId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::Access;
 use crate::codec::payload::decode_body;
 use crate::consistency::Consistency;
 use crate::error::{
@@ -93,6 +94,19 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
+    /// Returns the role that a client needs for this kind of request.
+    pub(crate) fn access(self) -> Access {
+        match self {
+            Kind::Query(_) | Kind::QueryWhenReady | Kind::Status => Access::Read,
+            Kind::Propose
+            | Kind::ProposeInSession
+            | Kind::ProposeOnce
+            | Kind::OpenSession
+            | Kind::CloseSession => Access::Write,
+            Kind::Change | Kind::Transfer | Kind::Snapshot => Access::Operator,
+        }
+    }
+
     fn byte(self) -> u8 {
         match self {
             Kind::Propose => PROPOSE,

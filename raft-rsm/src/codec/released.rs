@@ -240,6 +240,7 @@ fn status() -> Bytes {
         lost: None,
         forgetful: Vec::new(),
         disk_full: false,
+        tls: None,
     };
     encode_response(Ok(&status))
 }

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use crate::codec::payload::{PayloadError, SHORT_BYTES, decode_body};
 use crate::codec::protocol::{self, ProtocolError, RequestVersions};
 use crate::versions::FIRST;
-use crate::{Admission, Context, SnapshotView, StateMachine};
+use crate::{Admission, Authorization, Context, Principal, SnapshotView, StateMachine};
 
 /// Appends the postcard form of a value to a buffer.
 pub(crate) trait Encode {
@@ -188,18 +188,35 @@ impl<M: StateMachine> Machine for M {
     }
 }
 
+/// Why a request of a remote client does not reach the driver.
+pub(crate) enum Objection {
+    Unreadable(ProtocolError),
+    /// This client may not send the request.
+    NotAuthorized(String),
+    /// No client may send the command.
+    NotAdmitted(String),
+}
+
+impl From<ProtocolError> for Objection {
+    fn from(error: ProtocolError) -> Objection {
+        Objection::Unreadable(error)
+    }
+}
+
 /// Checks the commands and queries of remote clients before they reach the driver.
 pub(crate) trait Gate: Send + Sync {
     /// Decodes `command`, which has the form of `versions.body`. Returns the version in which this
-    /// kind of command was added, or the machine's objection to the command.
+    /// kind of command was added.
     ///
     /// # Errors
-    /// `command` cannot be decoded. If the command were committed, every node would stop at it.
+    /// The machine refuses the command, or cannot decode it. Every node would stop at a committed
+    /// command that it cannot decode.
     fn admit(
         &self,
         versions: RequestVersions,
         command: &[u8],
-    ) -> Result<Result<u32, String>, ProtocolError>;
+        client: Option<&Principal>,
+    ) -> Result<u32, Objection>;
 
     /// Returns the decoded query, and its size that counts toward the limit for queries, in bytes.
     /// `query` has the form of `versions.body`.
@@ -216,14 +233,15 @@ pub(crate) trait Gate: Send + Sync {
 /// The gate of one type of machine.
 pub(crate) struct MachineGate<M: StateMachine> {
     admission: Admission<M::Command>,
+    authorization: Authorization<M::Command>,
     /// The version of the machine at this node.
     own: u32,
 }
 
 impl<M: StateMachine> MachineGate<M> {
     pub(crate) fn of(machine: &M, own: u32) -> (Admission<M::Command>, Arc<dyn Gate>) {
-        let admission = machine.admission();
-        (Arc::clone(&admission), Arc::new(MachineGate::<M> { admission, own }))
+        let (admission, authorization) = (machine.admission(), machine.authorization());
+        (Arc::clone(&admission), Arc::new(MachineGate::<M> { admission, authorization, own }))
     }
 
     fn read<T: DeserializeOwned>(
@@ -248,9 +266,12 @@ impl<M: StateMachine> Gate for MachineGate<M> {
         &self,
         versions: RequestVersions,
         command: &[u8],
-    ) -> Result<Result<u32, String>, ProtocolError> {
+        client: Option<&Principal>,
+    ) -> Result<u32, Objection> {
         let command = self.read(versions, command)?;
-        Ok((self.admission)(&command).map(|()| M::since(&command)))
+        (self.authorization)(client, &command).map_err(Objection::NotAuthorized)?;
+        (self.admission)(&command).map_err(Objection::NotAdmitted)?;
+        Ok(M::since(&command))
     }
 
     fn decode_query(

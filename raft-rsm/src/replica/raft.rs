@@ -1,7 +1,7 @@
 //! The handle of a replica.
 
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::channel::oneshot;
@@ -34,6 +34,7 @@ pub struct Raft<M: StateMachine> {
     intake: Arc<Intake>,
     status: Arc<Watch<Status>>,
     stopped: Arc<Watch<Option<StopReason>>>,
+    transport: Weak<dyn Transport>,
     admission: Admission<M::Command>,
     session_limits: TableLimits,
     name_limits: TableLimits,
@@ -45,6 +46,7 @@ impl<M: StateMachine> Clone for Raft<M> {
             intake: Arc::clone(&self.intake),
             status: Arc::clone(&self.status),
             stopped: Arc::clone(&self.stopped),
+            transport: Weak::clone(&self.transport),
             admission: Arc::clone(&self.admission),
             session_limits: self.session_limits,
             name_limits: self.name_limits,
@@ -106,6 +108,7 @@ impl<M: StateMachine> Raft<M> {
         let server = Server::new(
             Arc::clone(&intake),
             Arc::clone(&status),
+            Arc::downgrade(&transport),
             gate,
             session_limits,
             name_limits,
@@ -115,6 +118,7 @@ impl<M: StateMachine> Raft<M> {
             intake: Arc::clone(&intake),
             status: Arc::clone(&status),
             stopped: Arc::clone(&stopped),
+            transport: Arc::downgrade(&transport),
             admission,
             session_limits,
             name_limits,
@@ -329,7 +333,7 @@ impl<M: StateMachine> Raft<M> {
     /// Returns the status of the replica, with its view of the cluster.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.status.read(Status::clone)
+        self.status.read(Status::clone).completed_by(&self.transport)
     }
 
     /// Returns a stream of the status: the current one, and then one after each change of role,
@@ -339,7 +343,7 @@ impl<M: StateMachine> Raft<M> {
     /// requests; [`Raft::stopped`] completes later, when no part of the replica runs any more.
     #[must_use]
     pub fn status_changes(&self) -> StatusChanges {
-        StatusChanges::new(Arc::clone(&self.status))
+        StatusChanges::new(Arc::clone(&self.status), Weak::clone(&self.transport))
     }
 
     /// Stops the replica. Returns when no part of it runs any more, or after
@@ -398,5 +402,6 @@ pub(crate) fn first_status(
         lost: node.lost(),
         forgetful: Vec::new(),
         disk_full: false,
+        tls: None,
     }
 }

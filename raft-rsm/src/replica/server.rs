@@ -1,7 +1,7 @@
 //! Receives the requests of remote clients ([`crate::Client`]), checks them, and passes them to the
 //! driver.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,20 +13,21 @@ use crate::codec::protocol::{
     self, Failure, Kind, ProtocolError, RequestVersions, STATUS_WITH_VERSIONS,
 };
 use crate::consistency::Consistency;
-use crate::error::ProposeError;
 use crate::replica::intake::{Intake, Request};
-use crate::replica::machine::Gate;
+use crate::replica::machine::{Gate, Objection};
 use crate::replica::responder::{Proposer, Responder};
 use crate::replica::sessions::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
 use crate::replica::watch::Watch;
 use crate::status::Status;
 use crate::transport::{Reply, Service};
 use crate::versions::FIRST;
+use crate::{Principal, Transport};
 
 /// Passes client requests from the transport to the driver.
 pub(crate) struct Server {
     intake: Arc<Intake>,
     status: Arc<Watch<Status>>,
+    transport: Weak<dyn Transport>,
     gate: Arc<dyn Gate>,
     session_limits: TableLimits,
     name_limits: TableLimits,
@@ -36,111 +37,106 @@ impl Server {
     pub(crate) fn new(
         intake: Arc<Intake>,
         status: Arc<Watch<Status>>,
+        transport: Weak<dyn Transport>,
         gate: Arc<dyn Gate>,
         session_limits: TableLimits,
         name_limits: TableLimits,
     ) -> Server {
-        Server { intake, status, gate, session_limits, name_limits }
+        Server { intake, status, transport, gate, session_limits, name_limits }
     }
 
+    /// Passes a request on, or answers that it is refused. Returns the reason if the client lacks the
+    /// right to send it.
+    fn serve(
+        &self,
+        client: Option<&Principal>,
+        request: &[u8],
+        mut reply: Reply,
+    ) -> Result<(), String> {
+        let (failure, authorized) = match self.take(client, request, &mut reply) {
+            Ok(()) => return Ok(()),
+            Err(Objection::Unreadable(error)) => {
+                (Failure::Unreadable { problem: error.to_string() }, Ok(()))
+            }
+            Err(Objection::NotAdmitted(problem)) => (Failure::NotAdmitted { problem }, Ok(())),
+            Err(Objection::NotAuthorized(problem)) => {
+                (Failure::NotAdmitted { problem: problem.clone() }, Err(problem))
+            }
+        };
+        reply.send(protocol::encode_response::<()>(Err(failure)));
+        authorized
+    }
+
+    /// After an error, `reply` is still unused.
     fn take(
         &self,
-        kind: Kind,
-        versions: RequestVersions,
-        body: &[u8],
-        reply: Reply,
-    ) -> Result<(), (ProtocolError, Reply)> {
-        match kind {
-            Kind::Propose => return self.propose(Deduplicated::Not, versions, body, reply),
-            Kind::ProposeInSession => match protocol::read_first::<SessionRequest>(body) {
-                Ok((request, command)) => {
-                    return self.propose(
-                        Deduplicated::InSession(request),
-                        versions,
-                        command,
-                        reply,
-                    );
-                }
-                Err(error) => return Err((error, reply)),
-            },
-            Kind::ProposeOnce => match protocol::read_first::<Vec<u8>>(body) {
-                Ok((name, command)) => match check_name(&name) {
-                    Ok(()) => {
-                        let known = Deduplicated::ByName(&name, self.name_limits);
-                        return self.propose(known, versions, command, reply);
-                    }
-                    Err(problem) => return Err((ProtocolError::Body(problem), reply)),
-                },
-                Err(error) => return Err((error, reply)),
-            },
-            Kind::OpenSession => {
-                let respond = Proposer::Session(Responder::remote(reply));
-                let draft = Draft::open(self.session_limits);
-                self.intake.request(Request::Propose { draft, respond });
+        client: Option<&Principal>,
+        request: &[u8],
+        reply: &mut Reply,
+    ) -> Result<(), Objection> {
+        let (kind, versions, body) = protocol::decode_versioned(request)?;
+        if let Some(client) = client {
+            client.require(kind.access()).map_err(Objection::NotAuthorized)?;
+        }
+        let request = match kind {
+            Kind::Propose => self.proposal(client, Deduplicated::Not, versions, body, reply)?,
+            Kind::ProposeInSession => {
+                let (request, command) = protocol::read_first::<SessionRequest>(body)?;
+                self.proposal(client, Deduplicated::InSession(request), versions, command, reply)?
             }
-            Kind::CloseSession => match protocol::read::<SessionId>(FIRST, body) {
-                Ok(session) => {
-                    let respond = Proposer::Session(Responder::remote(reply));
-                    let draft = Draft::close(session);
-                    self.intake.request(Request::Propose { draft, respond });
-                }
-                Err(error) => return Err((error, reply)),
+            Kind::ProposeOnce => {
+                let (name, command) = protocol::read_first::<Vec<u8>>(body)?;
+                check_name(&name).map_err(ProtocolError::Body)?;
+                let known = Deduplicated::ByName(&name, self.name_limits);
+                self.proposal(client, known, versions, command, reply)?
+            }
+            Kind::OpenSession => Request::Propose {
+                draft: Draft::open(self.session_limits),
+                respond: Proposer::Session(Responder::remote(reply.take())),
+            },
+            Kind::CloseSession => Request::Propose {
+                draft: Draft::close(protocol::read::<SessionId>(FIRST, body)?),
+                respond: Proposer::Session(Responder::remote(reply.take())),
             },
             Kind::Query(consistency) => {
-                return self.query(consistency, Duration::ZERO, versions, body, reply);
+                self.query(consistency, Duration::ZERO, versions, body, reply)?
             }
-            Kind::QueryWhenReady => match protocol::read_first::<Duration>(body) {
-                Ok((wait, query)) => {
-                    return self.query(Consistency::Linearizable, wait, versions, query, reply);
-                }
-                Err(error) => return Err((error, reply)),
-            },
-            Kind::Change => match protocol::read::<MembershipChange>(FIRST, body) {
-                Ok(change) => {
-                    self.intake
-                        .request(Request::Change { change, respond: Responder::remote(reply) });
-                }
-                Err(error) => return Err((error, reply)),
-            },
-            Kind::Transfer => match protocol::read::<Option<NodeId>>(FIRST, body) {
-                Ok(to) => {
-                    self.intake
-                        .request(Request::Transfer { to, respond: Responder::remote(reply) });
-                }
-                Err(error) => return Err((error, reply)),
-            },
-            Kind::Snapshot => self.intake.request(Request::Snapshot(Responder::remote(reply))),
+            Kind::QueryWhenReady => {
+                let (wait, query) = protocol::read_first::<Duration>(body)?;
+                self.query(Consistency::Linearizable, wait, versions, query, reply)?
+            }
+            Kind::Change => {
+                let change = protocol::read::<MembershipChange>(FIRST, body)?;
+                Request::Change { change, respond: Responder::remote(reply.take()) }
+            }
+            Kind::Transfer => {
+                let to = protocol::read::<Option<NodeId>>(FIRST, body)?;
+                Request::Transfer { to, respond: Responder::remote(reply.take()) }
+            }
+            Kind::Snapshot => Request::Snapshot(Responder::remote(reply.take())),
             Kind::Status => {
                 let version = versions.client.min(STATUS_WITH_VERSIONS);
-                let answer =
-                    self.status.read(|status| protocol::encode_response_in(version, Ok(status)));
-                reply.send(answer);
+                let status = self.status.read(Status::clone).completed_by(&self.transport);
+                reply.take().send(protocol::encode_response_in(version, Ok(&status)));
+                return Ok(());
             }
-        }
+        };
+        self.intake.request(request);
         Ok(())
     }
 
-    fn propose(
+    fn proposal(
         &self,
+        client: Option<&Principal>,
         known: Deduplicated<'_>,
         versions: RequestVersions,
         body: &[u8],
-        reply: Reply,
-    ) -> Result<(), (ProtocolError, Reply)> {
-        let admitted = match self.gate.admit(versions, body) {
-            Ok(admitted) => admitted,
-            Err(error) => return Err((error, reply)),
-        };
-        let respond = Responder::Remote { reply, version: versions.client };
-        match admitted {
-            Ok(since) => {
-                let draft = Draft::encoded_command(known, versions.body, body).since(since);
-                let respond = Proposer::Command(respond);
-                self.intake.request(Request::Propose { draft, respond });
-            }
-            Err(problem) => respond.answer(Err(ProposeError::NotAdmitted { problem })),
-        }
-        Ok(())
+        reply: &mut Reply,
+    ) -> Result<Request, Objection> {
+        let since = self.gate.admit(versions, body, client)?;
+        let draft = Draft::encoded_command(known, versions.body, body).since(since);
+        let respond = Responder::Remote { reply: reply.take(), version: versions.client };
+        Ok(Request::Propose { draft, respond: Proposer::Command(respond) })
     }
 
     fn query(
@@ -149,15 +145,11 @@ impl Server {
         wait: Duration,
         versions: RequestVersions,
         body: &[u8],
-        reply: Reply,
-    ) -> Result<(), (ProtocolError, Reply)> {
-        let (query, len_bytes) = match self.gate.decode_query(versions, body) {
-            Ok(query) => query,
-            Err(error) => return Err((error, reply)),
-        };
-        let respond = Responder::Remote { reply, version: versions.client };
-        self.intake.request(Request::Query { query, consistency, wait, len_bytes, respond });
-        Ok(())
+        reply: &mut Reply,
+    ) -> Result<Request, ProtocolError> {
+        let (query, len_bytes) = self.gate.decode_query(versions, body)?;
+        let respond = Responder::Remote { reply: reply.take(), version: versions.client };
+        Ok(Request::Query { query, consistency, wait, len_bytes, respond })
     }
 }
 
@@ -177,13 +169,11 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), String> {
 
 impl Service for Server {
     fn call(&self, request: Bytes, reply: Reply) {
-        let refused = match protocol::decode_versioned(&request) {
-            Ok((kind, versions, body)) => self.take(kind, versions, body, reply),
-            Err(error) => Err((error, reply)),
-        };
-        if let Err((error, reply)) = refused {
-            let failure = Failure::Unreadable { problem: error.to_string() };
-            reply.send(protocol::encode_response::<()>(Err(failure)));
-        }
+        // The client has got the reason for a refusal.
+        let _ = self.serve(None, &request, reply);
+    }
+
+    fn call_as(&self, client: &Principal, request: Bytes, reply: Reply) -> Result<(), String> {
+        self.serve(Some(client), &request, reply)
     }
 }

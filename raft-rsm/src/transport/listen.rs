@@ -34,11 +34,11 @@ pub fn listen(
     let mut addresses = look_up(address)?;
     if addresses.iter().any(is_public) {
         addresses.retain(is_public);
-        return Ok((TcpListener::bind(&*addresses)?, None));
+        return Ok((bind(&addresses)?, None));
     }
     let is_localhost = address.contains("localhost") || address.parse::<SocketAddr>().is_ok();
     if is_localhost || !has_peer_elsewhere(node, cluster) {
-        return Ok((TcpListener::bind(&*addresses)?, None));
+        return Ok((bind(&addresses)?, None));
     }
     for address in &mut addresses {
         let every_address = match address {
@@ -47,18 +47,27 @@ pub fn listen(
         };
         address.set_ip(every_address);
     }
-    let listener = TcpListener::bind(&*addresses)?;
+    let listener = bind(&addresses)?;
     let bound = listener.local_addr()?;
     tracing::warn!(name = address, address = %bound, "the name has only loopback addresses here; listening on all");
     let host = address.rsplit_once(':').map(|(host, _)| host);
     Ok((listener, host.map(|host| format!("{host}:{}", bound.port()))))
 }
 
+fn bind(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(addresses)?;
+    // The standard library lets only 128 connections wait, and each further one loses a second.
+    // Thousands of clients connect at once after a change of leader.
+    #[cfg(unix)]
+    rustix::net::listen(&listener, 4096)?;
+    Ok(listener)
+}
+
 fn look_up(name: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(name.to_socket_addrs()?.collect())
 }
 
-fn is_public(address: &SocketAddr) -> bool {
+pub(super) fn is_public(address: &SocketAddr) -> bool {
     !address.ip().to_canonical().is_loopback()
 }
 

@@ -85,7 +85,7 @@ pub struct TcpLimits {
     /// list. Peers in the list are always accepted.
     pub connections_max: usize,
     /// The maximum number of accepted connections with a handshake in progress. A further connection
-    /// replaces the oldest one.
+    /// replaces an old one, from the IP address that has the most.
     pub handshakes_max: usize,
     /// The maximum number of unanswered requests on one connection. At the limit, the server stops
     /// reading from the connection, and the client fails further calls without sending them.
@@ -98,7 +98,8 @@ pub struct TcpLimits {
     /// Beyond it, the client's requests end without an answer.
     pub answers_bytes_max: usize,
     /// How long a connection attempt may take. The attempt also waits up to this time for the look-up
-    /// of a host name. If the look-up takes longer, a later attempt uses its result.
+    /// of a host name. If the look-up takes longer, a later attempt uses its result. A shutdown
+    /// waits up to this time for clients to take their last answers.
     pub connect_timeout: Duration,
     /// How long a handshake may take.
     pub handshake_timeout: Duration,

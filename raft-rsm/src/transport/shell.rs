@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use super::listen::is_public;
 use super::options::{BindError, TcpOptions};
 use super::{Inbox, Service};
 use crate::Runtime;
 use crate::transport::net::endpoint::{Delivery, Endpoint};
 use crate::transport::net::pump::Setup;
+use crate::transport::net::security::{Denial, MaybeTls};
 use crate::transport::net::socket::{Listener, Network};
 
 /// An endpoint and its listening socket.
@@ -20,6 +22,7 @@ pub(super) struct Shell<N: Network, L: Listener<Socket = N::Socket>> {
 impl<N: Network, L: Listener<Socket = N::Socket>> Shell<N, L> {
     pub(super) fn new(
         options: TcpOptions,
+        tls: MaybeTls,
         listener: L,
         network: N,
         runtime: Arc<dyn Runtime>,
@@ -28,7 +31,7 @@ impl<N: Network, L: Listener<Socket = N::Socket>> Shell<N, L> {
         let local_address = listener.local_address().map_err(bind_error)?;
         let advertised = options.advertised(local_address).map_err(bind_error)?;
         let TcpOptions { identity, peers, limits, .. } = options;
-        let setup = Setup::new(runtime, limits);
+        let setup = Setup::new(runtime, limits, tls);
         Ok(Shell {
             endpoint: Endpoint::new(identity, network, peers, advertised, setup),
             listener: Mutex::new(Some(Arc::new(listener))),
@@ -39,13 +42,43 @@ impl<N: Network, L: Listener<Socket = N::Socket>> Shell<N, L> {
     pub(super) fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
         let listener = self.listener.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(listener) = listener {
+            self.warn_of_risks();
             self.endpoint.start(listener, Delivery { inbox, service });
         }
+    }
+
+    fn warn_of_risks(&self) {
+        let (me, address) = (self.endpoint.identity.node, self.local_address);
+        let Some(tls) = &self.endpoint.setup.tls else {
+            if is_public(&address) {
+                tracing::warn!(%me, %address, "this node has no TLS: any program that reaches it can read and change all data; see docs/tls.md");
+            }
+            return;
+        };
+        if tls.accepts_plain() {
+            tracing::warn!(%me, %address, "this node also accepts connections without TLS, which have all rights");
+        }
+        if let Err(Denial { reason, .. }) = tls.check_own(me) {
+            tracing::error!(%me, "others will refuse this node until its certificate is replaced: {reason}");
+        }
+    }
+
+    /// Lets the clients take their last answers, closes all connections, and waits for their tasks.
+    pub(super) async fn shutdown(&self) {
+        self.endpoint.leave();
+        self.stop_listener();
+        self.endpoint.clients_left().await;
+        self.endpoint.stop();
+        self.endpoint.ended().await;
     }
 
     /// Closes all connections and the listener, without waiting for their tasks.
     pub(super) fn stop(&self) {
         self.endpoint.stop();
+        self.stop_listener();
+    }
+
+    fn stop_listener(&self) {
         let listener = self.listener.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(listener) = listener {
             listener.stop();
@@ -93,9 +126,12 @@ macro_rules! transport_over_sockets {
                 Some(self.shell.endpoint.setup.limits.frame_bytes_max)
             }
 
+            fn tls_status(&self) -> Option<$crate::TlsStatus> {
+                self.shell.endpoint.tls_status()
+            }
+
             async fn shutdown(&self) {
-                self.shell.stop();
-                self.shell.endpoint.ended().await;
+                self.shell.shutdown().await;
             }
         }
 

@@ -5,11 +5,14 @@ mod socket;
 use std::sync::Arc;
 
 use self::socket::{StdListener, StdNetwork};
+#[cfg(feature = "tls")]
+use super::Tls;
 use super::listen;
 use super::options::{BindError, TcpLimits, TcpOptions};
 use super::shell::{Shell, connector_over_sockets, transport_over_sockets};
 use crate::transport::net::caller::Caller;
 use crate::transport::net::pump::Setup;
+use crate::transport::net::security::MaybeTls;
 use crate::{Cluster, ClusterId, Runtime};
 
 /// A node's TCP transport. Peers and clients use the same port.
@@ -24,12 +27,33 @@ impl TcpTransport {
     /// # Errors
     /// The listen address is invalid, or its port is in use.
     pub fn bind(
+        options: TcpOptions,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<Arc<TcpTransport>, BindError> {
+        TcpTransport::create(options, None, runtime)
+    }
+
+    /// Does the same as [`TcpTransport::bind`], with mutual TLS. `None` means plain TCP.
+    ///
+    /// # Errors
+    /// The listen address is invalid, or its port is in use.
+    #[cfg(feature = "tls")]
+    pub fn bind_with_tls(
+        options: TcpOptions,
+        tls: impl Into<Option<Tls>>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<Arc<TcpTransport>, BindError> {
+        TcpTransport::create(options, Tls::erased(tls), runtime)
+    }
+
+    pub(crate) fn create(
         mut options: TcpOptions,
+        tls: MaybeTls,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Arc<TcpTransport>, BindError> {
         let listener = StdListener::new(listen::open(&mut options)?);
         let network = StdNetwork::new(Arc::clone(&runtime));
-        Ok(Arc::new(TcpTransport { shell: Shell::new(options, listener, network, runtime)? }))
+        Ok(Arc::new(TcpTransport { shell: Shell::new(options, tls, listener, network, runtime)? }))
     }
 }
 
@@ -54,8 +78,31 @@ impl TcpConnector {
         limits: TcpLimits,
         runtime: Arc<dyn Runtime>,
     ) -> Arc<TcpConnector> {
+        TcpConnector::create(nodes, cluster, limits, None, runtime)
+    }
+
+    /// Does the same as [`TcpConnector::new`], with mutual TLS. `None` means plain TCP.
+    #[cfg(feature = "tls")]
+    #[must_use]
+    pub fn with_tls(
+        nodes: Cluster,
+        cluster: Option<ClusterId>,
+        limits: TcpLimits,
+        tls: impl Into<Option<Tls>>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Arc<TcpConnector> {
+        TcpConnector::create(nodes, cluster, limits, Tls::erased(tls), runtime)
+    }
+
+    pub(crate) fn create(
+        nodes: Cluster,
+        cluster: Option<ClusterId>,
+        limits: TcpLimits,
+        tls: MaybeTls,
+        runtime: Arc<dyn Runtime>,
+    ) -> Arc<TcpConnector> {
         let network = StdNetwork::new(Arc::clone(&runtime));
-        let setup = Setup::new(runtime, limits);
+        let setup = Setup::new(runtime, limits, tls);
         Arc::new(TcpConnector { caller: Caller::new(network, nodes, cluster, setup) })
     }
 }

@@ -5,12 +5,15 @@ mod socket;
 use std::sync::Arc;
 
 use self::socket::{TokioListener, TokioNetwork};
+#[cfg(feature = "tls")]
+use super::Tls;
 use super::listen;
 use super::options::{BindError, TcpLimits, TcpOptions};
 use super::shell::{Shell, connector_over_sockets, transport_over_sockets};
 use crate::runtime::TokioRuntime;
 use crate::transport::net::caller::Caller;
 use crate::transport::net::pump::Setup;
+use crate::transport::net::security::MaybeTls;
 use crate::{Cluster, ClusterId};
 
 /// A node's TCP transport on tokio. Peers and clients use the same port.
@@ -25,13 +28,36 @@ impl TokioTransport {
     /// # Errors
     /// The listen address is invalid, or its port is in use.
     pub fn bind(
+        options: TcpOptions,
+        runtime: Arc<TokioRuntime>,
+    ) -> Result<Arc<TokioTransport>, BindError> {
+        TokioTransport::create(options, None, runtime)
+    }
+
+    /// Does the same as [`TokioTransport::bind`], with mutual TLS. `None` means plain TCP.
+    ///
+    /// # Errors
+    /// The listen address is invalid, or its port is in use.
+    #[cfg(feature = "tls")]
+    pub fn bind_with_tls(
+        options: TcpOptions,
+        tls: impl Into<Option<Tls>>,
+        runtime: Arc<TokioRuntime>,
+    ) -> Result<Arc<TokioTransport>, BindError> {
+        TokioTransport::create(options, Tls::erased(tls), runtime)
+    }
+
+    pub(crate) fn create(
         mut options: TcpOptions,
+        tls: MaybeTls,
         runtime: Arc<TokioRuntime>,
     ) -> Result<Arc<TokioTransport>, BindError> {
         let listener = TokioListener::new(listen::open(&mut options)?, &runtime)
             .map_err(|source| BindError { address: options.listen.clone(), source })?;
         let network = TokioNetwork::new(Arc::clone(&runtime));
-        Ok(Arc::new(TokioTransport { shell: Shell::new(options, listener, network, runtime)? }))
+        Ok(Arc::new(TokioTransport {
+            shell: Shell::new(options, tls, listener, network, runtime)?,
+        }))
     }
 }
 
@@ -56,8 +82,31 @@ impl TokioConnector {
         limits: TcpLimits,
         runtime: Arc<TokioRuntime>,
     ) -> Arc<TokioConnector> {
+        TokioConnector::create(nodes, cluster, limits, None, runtime)
+    }
+
+    /// Does the same as [`TokioConnector::new`], with mutual TLS. `None` means plain TCP.
+    #[cfg(feature = "tls")]
+    #[must_use]
+    pub fn with_tls(
+        nodes: Cluster,
+        cluster: Option<ClusterId>,
+        limits: TcpLimits,
+        tls: impl Into<Option<Tls>>,
+        runtime: Arc<TokioRuntime>,
+    ) -> Arc<TokioConnector> {
+        TokioConnector::create(nodes, cluster, limits, Tls::erased(tls), runtime)
+    }
+
+    pub(crate) fn create(
+        nodes: Cluster,
+        cluster: Option<ClusterId>,
+        limits: TcpLimits,
+        tls: MaybeTls,
+        runtime: Arc<TokioRuntime>,
+    ) -> Arc<TokioConnector> {
         let network = TokioNetwork::new(Arc::clone(&runtime));
-        let setup = Setup::new(runtime, limits);
+        let setup = Setup::new(runtime, limits, tls);
         Arc::new(TokioConnector { caller: Caller::new(network, nodes, cluster, setup) })
     }
 }

@@ -24,19 +24,21 @@ impl Write for Recorder {
     }
 }
 
-fn record_logs() {
+pub(crate) fn record_logs() {
     // Another test may have called this function already.
     let _ = tracing_subscriber::fmt().with_ansi(false).with_writer(|| Recorder).try_init();
 }
 
-/// Waits until a line contains all of these texts.
+/// Returns whether a line contains all of these texts.
+pub(crate) fn has_line(texts: &[&str]) -> bool {
+    let log = String::from_utf8_lossy(&LOG.lock().unwrap()).into_owned();
+    // The space also ends the last field of a line.
+    let mut lines = log.lines().map(|line| format!("{line} "));
+    lines.any(|line| texts.iter().all(|text| line.contains(text)))
+}
+
 fn wait_for_line(cluster: &Cluster, texts: &[&str]) {
-    cluster.eventually(texts[0], || {
-        let log = String::from_utf8_lossy(&LOG.lock().unwrap()).into_owned();
-        // The space also ends the last field of a line.
-        let mut lines = log.lines().map(|line| format!("{line} "));
-        lines.any(|line| texts.iter().all(|text| line.contains(text)))
-    });
+    cluster.eventually(texts[0], || has_line(texts));
 }
 
 #[test]

@@ -35,6 +35,8 @@ mod storage_redb;
 mod storage_released;
 mod storage_repair;
 mod storage_stand;
+#[cfg(feature = "tls")]
+mod tls;
 mod transport_memory;
 mod transport_tcp;
 #[cfg(feature = "tokio")]

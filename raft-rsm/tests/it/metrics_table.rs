@@ -27,6 +27,7 @@ fn metrics_page_explains_all_fields() {
     check("raft_rsm::Status", &status);
     check("raft_rsm::Remembered", &status.remembered);
     check("raft_rsm::Refused", &Refused::default());
+    check("raft_rsm::TlsStatus", &raft_rsm::TlsStatus::default());
     check("raft_core::Counters", &Counters::default());
     check("TransportCounters", &TransportCounters::default());
 }

@@ -11,7 +11,7 @@ use raft_rsm::transport::{Connector, TcpLimits, TokioConnector, TokioTransport, 
 use crate::transport_tcp::{CLUSTER, cluster, options, peers};
 use raft_rsm::Runtime;
 
-fn runtime() -> Arc<TokioRuntime> {
+pub(crate) fn runtime() -> Arc<TokioRuntime> {
     static RUNTIME: OnceLock<tokio::runtime::Runtime> = OnceLock::new();
     let runtime = RUNTIME.get_or_init(|| {
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()

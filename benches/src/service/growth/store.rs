@@ -21,7 +21,7 @@ use crate::service::network::node_of;
 use crate::statistics::{median, percentile};
 
 /// Raises the limit of open files, and returns it.
-fn allow_open_files() -> Result<Option<u64>> {
+pub(super) fn allow_open_files() -> Result<Option<u64>> {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
         .context("cannot raise the limit of open files")?;
@@ -151,7 +151,7 @@ pub(super) async fn keys(program: &Path, keys: u64, pause: Duration) -> Result<S
 }
 
 /// Also returns the latency of every operation, in milliseconds.
-async fn with_latencies<F>(
+pub(super) async fn with_latencies<F>(
     load: Load,
     clerks: &[Clerk],
     operation: fn(Clerk, u64) -> F,
@@ -172,7 +172,7 @@ where
 }
 
 /// Returns the cell with the number of failures, and prints one of their causes.
-fn failures(tally: &Tally) -> String {
+pub(super) fn failures(tally: &Tally) -> String {
     if let Some(error) = &tally.error {
         eprintln!("{} operations failed, for example: {error:#}", tally.failed);
     }

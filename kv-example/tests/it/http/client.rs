@@ -85,7 +85,7 @@ pub(crate) fn try_ask(
     Ok(response)
 }
 
-fn request(
+pub(crate) fn request(
     address: &str,
     method: &str,
     path: &str,
@@ -126,7 +126,7 @@ pub(crate) fn connect(address: &str) -> TcpStream {
 }
 
 /// Reads a response to its end.
-pub(crate) fn read(stream: &mut BufReader<TcpStream>) -> Response {
+pub(crate) fn read(stream: &mut BufReader<impl Read>) -> Response {
     let mut response = read_head(stream);
     match response.headers.get("content-length").and_then(|len| len.parse().ok()) {
         Some(len) => {
@@ -140,11 +140,11 @@ pub(crate) fn read(stream: &mut BufReader<TcpStream>) -> Response {
 }
 
 /// Reads the status line and the headers of a response.
-pub(crate) fn read_head(stream: &mut BufReader<TcpStream>) -> Response {
+pub(crate) fn read_head(stream: &mut BufReader<impl Read>) -> Response {
     try_read_head(stream).expect("a response")
 }
 
-fn try_read_head(stream: &mut BufReader<TcpStream>) -> io::Result<Response> {
+fn try_read_head(stream: &mut BufReader<impl Read>) -> io::Result<Response> {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         if stream.read_line(&mut head)? == 0 {

@@ -1,6 +1,6 @@
 //! Tests of requests from web pages.
 
-use super::client::{Response, ask, get};
+use super::client::{Response, ask, get, send};
 use super::{cluster, leader};
 
 const APP: &str = "https://app.example";
@@ -55,4 +55,49 @@ fn page_of_the_node_needs_no_option() {
     let cluster = cluster(1, &[]);
     let node = leader(&cluster);
     from_page(node, &format!("http://{node}"), "PUT", "/v1/kv/k", b"v").is(201);
+}
+
+#[test]
+fn browser_must_use_a_name_of_the_node() {
+    let read = |node: &str, host: &str, headers: &str| {
+        send(node, format!("GET /v1/kv HTTP/1.1\r\nhost: {host}\r\n{headers}\r\n").as_bytes())
+    };
+    let mut cluster = cluster(1, &["--http-advertise", "kv.example:80"]);
+    let node = leader(&cluster);
+    for sign in
+        ["accept-language: *\r\n", "user-agent: Mozilla/5.0\r\n", "sec-fetch-site: none\r\n"]
+    {
+        for host in ["evil.example:8101", "localhost.evil.example", "127.0.0.1.evil.example"] {
+            read(node, host, sign).fails(403, "unknown-host");
+        }
+        for host in [node, "localhost:1", "[::1]", "KV.example"] {
+            assert_eq!(
+                read(node, host, sign).is(200).header("cross-origin-resource-policy"),
+                "same-origin"
+            );
+        }
+    }
+    // curl and Node.js may use any name, as in release 0.1.0.
+    read(node, "proxy.example", "").is(200);
+    read(node, "proxy.example", "accept-language: *\r\nsec-fetch-mode: cors\r\n").is(200);
+
+    cluster.kill(1);
+    cluster.restart_with(1, &["--http-host", "proxy.example"]);
+    read(leader(&cluster), "proxy.example", "accept-language: en\r\n").is(200);
+    read(leader(&cluster), "other.example", "").fails(403, "unknown-host");
+}
+
+#[test]
+fn post_of_a_browser_needs_json_type() {
+    let cluster = cluster(1, &["--http-origin", APP]);
+    let node = leader(&cluster);
+    let grant = |headers: &[_]| ask(node, "POST", "/v1/leases", headers, br#"{"ttl_seconds": 9}"#);
+    for sign in [("origin", APP), ("user-agent", "Mozilla/5.0")] {
+        grant(&[sign]).fails(415, "bad-content-type");
+        for form in ["text/plain; application/json", "application/x-www-form-urlencoded"] {
+            grant(&[sign, ("content-type", form)]).fails(415, "bad-content-type");
+        }
+        grant(&[sign, ("content-type", "Application/JSON; charset=utf-8")]).is(201);
+    }
+    grant(&[("content-type", "application/x-www-form-urlencoded")]).is(201);
 }

@@ -90,6 +90,12 @@ impl WriteBatch {
     }
 }
 
+impl From<BytesMut> for WriteBatch {
+    fn from(tail: BytesMut) -> WriteBatch {
+        WriteBatch { tail, ..WriteBatch::default() }
+    }
+}
+
 impl Buf for WriteBatch {
     fn remaining(&self) -> usize {
         self.segments_bytes + self.tail.len()

@@ -21,7 +21,7 @@ use super::handshake::Refusal;
 use super::pump::{FrameReader, Outgoing, Setup, write_frames};
 use super::socket::{Network, Socket};
 use super::tasks::Tasks;
-use crate::transport::{BUSY, CallError, IdentifyError};
+use crate::transport::{BUSY, CallError, DENIED, IdentifyError};
 use crate::{Cluster, ClusterId, Identity};
 
 /// A client's connections to nodes. It dials a node when a call needs it, and keeps one connection
@@ -42,11 +42,11 @@ struct State {
     /// The cluster of each node to which this client has connected.
     found: BTreeMap<NodeId, ClusterId>,
     connections: BTreeMap<NodeId, Arc<Calls>>,
-    busy: BTreeMap<NodeId, Busy>,
+    pauses: BTreeMap<NodeId, Pause>,
 }
 
-/// A node that has refused the latest connection, because it has too many.
-struct Busy {
+/// A node that has refused the latest connection, because it has too many or because of TLS.
+struct Pause {
     reason: String,
     /// Calls fail without a new connection until this time, on the runtime's clock.
     until: Duration,
@@ -74,7 +74,8 @@ impl<N: Network> Caller<N> {
     ) -> Arc<Caller<N>> {
         let (book, found, connections) =
             (AddressBook::new(nodes), BTreeMap::new(), BTreeMap::new());
-        let state = Mutex::new(State { cluster, book, found, connections, busy: BTreeMap::new() });
+        let state =
+            Mutex::new(State { cluster, book, found, connections, pauses: BTreeMap::new() });
         Arc::new(Caller { network, setup, tasks: Tasks::new(), told: cluster, state })
     }
 
@@ -217,9 +218,10 @@ impl<N: Network> Caller<N> {
                 }
             }
         }
-        if let Some(busy) = state.busy.get(&to).filter(|busy| self.setup.runtime.now() < busy.until)
+        if let Some(pause) =
+            state.pauses.get(&to).filter(|pause| self.setup.runtime.now() < pause.until)
         {
-            return Err(not_sent(busy.reason.clone()));
+            return Err(not_sent(pause.reason.clone()));
         }
         let addresses: Vec<String> =
             state.book.addresses(to).into_iter().map(str::to_owned).collect();
@@ -245,7 +247,7 @@ impl<N: Network> Caller<N> {
             Ok(dialled) => dialled,
             Err(reason) => return calls.close(&reason),
         };
-        self.lock().busy.remove(&to);
+        self.lock().pauses.remove(&to);
         self.setup.counters.connects.add(1);
         let (reading, reader_ended) = oneshot::channel();
         let (setup, table) = (Arc::clone(&self.setup), Arc::clone(calls));
@@ -263,7 +265,7 @@ impl<N: Network> Caller<N> {
         to: NodeId,
         addresses: Vec<String>,
     ) -> Result<Dialled<N::Socket>, String> {
-        let mut reasons = Vec::new();
+        let (mut reasons, mut is_denied) = (Vec::new(), false);
         for address in addresses {
             let hello = hello_of_client(self.lock().cluster, Some(to));
             let dialled =
@@ -273,26 +275,26 @@ impl<N: Network> Caller<N> {
                 Err(error) => {
                     tracing::debug!(%to, %error, "cannot connect");
                     self.setup.counters.failed_dials.add(1);
-                    if matches!(&error, DialError::Refused { refused, .. } if refused.refusal == Refusal::Busy)
-                    {
-                        return Err(self.found_busy(to, &error));
+                    if error.refusal() == Some(Refusal::Busy) {
+                        return Err(self.pause_dials(to, format!("{BUSY}{error}")));
                     }
+                    is_denied |= error.refusal() == Some(Refusal::Denied);
                     reasons.push(error.to_string());
                 }
             }
         }
-        Err(reasons.join("; "))
+        let reasons = reasons.join("; ");
+        Err(if is_denied { self.pause_dials(to, format!("{DENIED}{reasons}")) } else { reasons })
     }
 
-    /// Begins a pause in the dials of a node that has too many connections. Returns the reason for calls.
-    fn found_busy(&self, node: NodeId, error: &DialError) -> String {
+    /// Begins a pause in the dials of a node that has refused the connection. Returns the reason for calls.
+    fn pause_dials(&self, node: NodeId, reason: String) -> String {
         let Setup { runtime, limits, .. } = &*self.setup;
         let mut state = self.lock();
         let first = Backoff::new(limits.reconnect_min, limits.reconnect_max);
-        let mut backoff = state.busy.remove(&node).map_or(first, |busy| busy.backoff);
+        let mut backoff = state.pauses.remove(&node).map_or(first, |pause| pause.backoff);
         let until = runtime.now().saturating_add(backoff.next(runtime.random()));
-        let reason = format!("{BUSY}{error}");
-        state.busy.insert(node, Busy { reason: reason.clone(), until, backoff });
+        state.pauses.insert(node, Pause { reason: reason.clone(), until, backoff });
         reason
     }
 
@@ -343,10 +345,17 @@ async fn read_answers<S: Socket>(
     reading: oneshot::Sender<()>,
     setup: Arc<Setup>,
 ) {
+    let mut got_goodbye = false;
     let reason = loop {
+        if (got_goodbye || reader.channel().is_outdated()) && calls.retire() {
+            break "the connection was replaced".to_owned();
+        }
         let mut body = match reader.next(setup.limits.silence_max).await {
             Ok(Frame { kind: FrameKind::Response, body }) => body,
-            Ok(Frame { kind: FrameKind::KeepAlive, .. }) => continue,
+            Ok(frame @ Frame { kind: FrameKind::KeepAlive, .. }) => {
+                got_goodbye |= frame.is_goodbye();
+                continue;
+            }
             Ok(Frame { kind, .. }) => {
                 break format!("the node sent an unexpected frame of kind {kind:?}");
             }
@@ -458,7 +467,7 @@ mod tests {
     fn call_reports_reason_of_immediate_dial_failure() {
         let limits = TcpLimits::default();
         let runtime = Arc::new(ThreadRuntime::new());
-        let setup = Setup::new(runtime, limits);
+        let setup = Setup::new(runtime, limits, None);
         let caller = Caller::new(Hasty, "1=10.0.0.1:1".parse().unwrap(), None, setup);
         caller.learn(&[(NodeId(1), "10.0.0.2:2".to_owned())]);
         let call = caller.call(NodeId(1), Bytes::new(), Duration::from_secs(30));

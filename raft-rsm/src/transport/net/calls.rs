@@ -174,6 +174,13 @@ impl Calls {
         }
     }
 
+    /// Makes later calls use a new connection. Returns whether all calls on this one have ended.
+    pub(crate) fn retire(&self) -> bool {
+        let mut state = self.lock();
+        state.closed = true;
+        state.pending.is_empty()
+    }
+
     /// Closes the connection if no call is pending and none began since the last check. Returns
     /// whether it was closed.
     pub(crate) fn close_if_unused(&self) -> bool {

@@ -103,8 +103,9 @@ impl Counters {
             Refusal::DuplicateNode => self.refused_duplicate_node.add(1),
             Refusal::Busy => self.refused_busy.add(1),
             Refusal::OtherIncarnation => self.refused_incarnation.add(1),
-            // Another node has given a reason that this version does not know. This node never
-            // sends `Other`.
+            // `TlsStatus::refused` counts these by their cause.
+            Refusal::Denied => {}
+            // The node is shutting down.
             Refusal::Other => {}
         }
     }

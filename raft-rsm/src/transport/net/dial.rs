@@ -11,11 +11,14 @@ use futures::{FutureExt, StreamExt};
 use raft_core::NodeId;
 
 use super::batch::WriteBatch;
+use super::channel::Channel;
 use super::frame::FrameKind;
 use super::handshake::{
-    Dialler, HANDSHAKE_BODY_BYTES_MAX, Hello, HelloAnswer, NoHandshake, PROTOCOL_VERSION, Refused,
+    Dialler, HANDSHAKE_BODY_BYTES_MAX, Hello, HelloAnswer, NoHandshake, PROTOCOL_VERSION, Refusal,
+    Refused,
 };
 use super::pump::{FrameReader, ReadError, Setup};
+use super::security::{Denial, MaybeTls};
 use super::socket::{Network, Socket};
 use super::tasks::{OpenSocket, Tasks};
 use crate::{ClusterId, Identity, Incarnation, Runtime};
@@ -26,7 +29,7 @@ const NEXT_ADDRESS_AFTER: Duration = Duration::from_millis(250);
 
 /// A connection that this side has dialled, after a successful handshake.
 pub(crate) struct Dialled<S: Socket> {
-    pub(crate) socket: S,
+    pub(crate) socket: Channel<S>,
     pub(crate) reader: FrameReader<S>,
     pub(crate) open: OpenSocket,
     /// The identity of the node that accepted the connection.
@@ -50,10 +53,40 @@ pub(crate) enum DialError {
     OtherIncarnation { address: String, identity: Box<Identity>, named: Incarnation },
     #[error("the connection is shutting down on this side")]
     Stopped,
+    #[error("{address}: {denial}")]
+    Denied { address: String, denial: Denial },
+    #[error(
+        "{address} closed the connection at the start of TLS; the node has no TLS, or is overloaded"
+    )]
+    NoTls { address: String },
 }
 
-/// Dials a node and performs the handshake. If the host name has several addresses, dials each of
-/// them until one is that of the node.
+impl DialError {
+    /// Returns the kind of refusal, if one side has refused the other.
+    pub(crate) fn refusal(&self) -> Option<Refusal> {
+        match self {
+            DialError::Refused { refused, .. } => Some(refused.refusal),
+            DialError::Denied { .. } => Some(Refusal::Denied),
+            DialError::Misdirected { .. } => Some(Refusal::WrongNode),
+            DialError::OtherIncarnation { .. } => Some(Refusal::OtherIncarnation),
+            DialError::Unreachable { .. }
+            | DialError::Handshake { .. }
+            | DialError::NoHandshake { .. }
+            | DialError::NoTls { .. }
+            | DialError::Stopped => None,
+        }
+    }
+
+    fn of_handshake(address: &str, error: ReadError) -> DialError {
+        let address = address.to_owned();
+        match error {
+            ReadError::Denied(denial) => DialError::Denied { address, denial },
+            ReadError::Io(_) | ReadError::Frame(_) => DialError::Handshake { address, error },
+        }
+    }
+}
+
+/// Dials a node and performs the handshake.
 pub(crate) async fn dial<N: Network>(
     network: &N,
     setup: &Arc<Setup>,
@@ -61,14 +94,34 @@ pub(crate) async fn dial<N: Network>(
     address: String,
     hello: Hello,
 ) -> Result<Dialled<N::Socket>, DialError> {
-    let unreachable = |error| DialError::Unreachable { address: address.clone(), error };
+    let dialled = dial_with(setup.tls.clone(), network, setup, tasks, &address, &hello).await;
+    match (&dialled, &setup.tls) {
+        (Err(DialError::NoTls { .. }), Some(tls)) if tls.accepts_plain() => {
+            return dial_with(None, network, setup, tasks, &address, &hello).await;
+        }
+        (Err(DialError::Denied { denial, .. }), Some(tls)) => tls.count(denial.cause),
+        _ => {}
+    }
+    dialled
+}
+
+/// If the host name has several addresses, dials each of them until one is that of the node.
+async fn dial_with<N: Network>(
+    tls: MaybeTls,
+    network: &N,
+    setup: &Arc<Setup>,
+    tasks: &Arc<Tasks>,
+    address: &str,
+    hello: &Hello,
+) -> Result<Dialled<N::Socket>, DialError> {
+    let unreachable = |error| DialError::Unreachable { address: address.to_owned(), error };
     let (timeout, runtime) = (setup.limits.connect_timeout, &*setup.runtime);
-    let found = setup.resolver.resolve(&address, timeout, runtime).await.map_err(unreachable)?;
+    let found = setup.resolver.resolve(address, timeout, runtime).await.map_err(unreachable)?;
     let mut connecting = Connecting::new(network, tasks, found, timeout);
     let mut failed = None;
     while let Some(connected) = connecting.next(runtime).await {
         let greeted = match connected {
-            Ok(socket) => greet(socket, setup, tasks, &address, &hello).await,
+            Ok(socket) => greet(socket, tls.clone(), setup, tasks, address, hello).await,
             Err(error) => Err(unreachable(error)),
         };
         match greeted {
@@ -130,11 +183,14 @@ impl<'n, N: Network> Connecting<'n, N> {
 /// Performs the handshake on a new connection.
 async fn greet<S: Socket>(
     socket: S,
+    tls: MaybeTls,
     setup: &Arc<Setup>,
     tasks: &Arc<Tasks>,
     address: &str,
     hello: &Hello,
 ) -> Result<Dialled<S>, DialError> {
+    let socket = Channel::dialled(socket, tls, address)
+        .map_err(|error| DialError::of_handshake(address, error.into()))?;
     let closing = socket.clone();
     let Some(open) = tasks.socket(move || closing.close()) else {
         socket.close();
@@ -154,13 +210,20 @@ async fn greet<S: Socket>(
 }
 
 async fn shake_hands<S: Socket>(
-    socket: &S,
+    socket: &Channel<S>,
     reader: &mut FrameReader<S>,
     setup: &Setup,
     address: &str,
     hello: &Hello,
 ) -> Result<Identity, DialError> {
-    let failed = |error| DialError::Handshake { address: address.to_owned(), error };
+    let failed = |error| {
+        let is_closed =
+            matches!(&error, ReadError::Io(error) if error.kind() != io::ErrorKind::TimedOut);
+        if is_closed && socket.is_tls() && !socket.has_answered() {
+            return DialError::NoTls { address: address.to_owned() };
+        }
+        DialError::of_handshake(address, error)
+    };
     let mut batch = WriteBatch::default();
     // A hello is always far shorter than the limit, so this cannot fail.
     let _ = batch.frame(FrameKind::Hello, HANDSHAKE_BODY_BYTES_MAX, |out| {
@@ -179,6 +242,7 @@ async fn shake_hands<S: Socket>(
         return Err(DialError::Refused { address: address.to_owned(), refused });
     }
     let identity = answer.identity;
+    socket.authenticate_node(identity.node).map_err(|denial| failed(ReadError::Denied(denial)))?;
     let is_right_cluster = hello.cluster.is_none_or(|cluster| cluster == identity.cluster);
     let is_right_node = hello.to.is_none_or(|to| to == identity.node);
     if !is_right_cluster || !is_right_node {

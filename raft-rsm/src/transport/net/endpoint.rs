@@ -9,16 +9,20 @@ use futures::FutureExt;
 use futures::future::{Either, select};
 use raft_core::{Member, NodeId};
 
-use super::incoming::{Accepted, PeerPlace, accept_connections};
+use super::accepted::{Accepted, PeerPlace};
+use super::incoming::accept_connections;
 use super::link::Link;
 use super::pump::Setup;
 use super::socket::{Listener, Network};
 use super::tasks::Tasks;
 use crate::transport::{Inbox, Packet, Service};
-use crate::{Cluster, Identity, Incarnation};
+use crate::{Cluster, Identity, Incarnation, TlsStatus};
 
 /// The minimum time between two warnings of the same kind.
 const WARN_AGAIN: Duration = Duration::from_secs(10);
+
+/// The interval at which a shutdown checks whether all clients have left.
+const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
 /// A node's transport over any kind of sockets.
 pub(crate) struct Endpoint<N: Network> {
@@ -26,7 +30,7 @@ pub(crate) struct Endpoint<N: Network> {
     pub(crate) network: N,
     pub(crate) setup: Arc<Setup>,
     pub(crate) tasks: Arc<Tasks>,
-    pub(crate) accepted: Mutex<Accepted>,
+    pub(crate) accepted: Mutex<Accepted<N::Socket>>,
     /// The address that this node reports to the peers that it dials.
     pub(crate) advertised: Option<String>,
     /// The addresses of the peers from the options of the transport. The node dials a peer also at
@@ -69,7 +73,7 @@ impl<N: Network> Endpoint<N> {
             network,
             setup,
             tasks: Tasks::new(),
-            accepted: Mutex::default(),
+            accepted: Mutex::new(Accepted::new()),
             advertised,
             first_peers: peers,
             links: RwLock::default(),
@@ -209,6 +213,28 @@ impl<N: Network> Endpoint<N> {
         }
     }
 
+    pub(crate) fn tls_status(&self) -> Option<TlsStatus> {
+        let status = self.setup.tls.as_ref()?.status();
+        Some(TlsStatus { plain_connections: self.accepted().plain, ..status })
+    }
+
+    /// Closes the connections of peers, and asks the clients to leave. If the node closed their
+    /// connections, the clients could not know whether their last requests have arrived.
+    pub(crate) fn leave(&self) {
+        self.accepted().leave();
+        self.read_links().by_peer.values().for_each(|link| link.close());
+    }
+
+    /// Waits until all clients have closed their connections, for a limited time.
+    pub(crate) async fn clients_left(&self) {
+        let Setup { runtime, limits, .. } = &*self.setup;
+        let ends_at =
+            runtime.now().saturating_add(limits.connect_timeout.min(limits.shutdown_timeout));
+        while self.accepted().has_clients() && runtime.now() < ends_at {
+            runtime.sleep(LOOK_AGAIN).await;
+        }
+    }
+
     /// Closes all connections, without waiting for their tasks.
     pub(crate) fn stop(&self) {
         self.tasks.stop();
@@ -262,7 +288,7 @@ impl<N: Network> Endpoint<N> {
         is_due
     }
 
-    pub(crate) fn accepted(&self) -> MutexGuard<'_, Accepted> {
+    pub(crate) fn accepted(&self) -> MutexGuard<'_, Accepted<N::Socket>> {
         // No code that may panic runs under this lock, so the state is consistent.
         self.accepted.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -23,6 +23,10 @@ const READ_BYTES_MAX: usize = 256 << 10;
 /// keep a large buffer in memory. The payloads of longer frames are slices of the buffer.
 const COPY_BYTES_MAX: usize = 1 << 10;
 
+/// The body of a keep-alive frame by which the accepting side asks the dialling side to move to a new
+/// connection. Release 0.1.0 ignores the body.
+pub(crate) const GOODBYE: &[u8] = &[1];
+
 /// The kind of a frame's content.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -37,7 +41,7 @@ pub(crate) enum FrameKind {
     Request = 4,
     /// The answer to a request.
     Response = 5,
-    /// An empty frame. It shows that the sender is alive.
+    /// Shows that the sender is alive. The body is empty, or [`GOODBYE`].
     KeepAlive = 6,
 }
 
@@ -62,6 +66,12 @@ pub(crate) enum FrameError {
     Group(u64),
     #[error("the checksum of the frame is wrong")]
     Checksum,
+}
+
+impl Frame {
+    pub(crate) fn is_goodbye(&self) -> bool {
+        self.kind == FrameKind::KeepAlive && self.body == GOODBYE
+    }
 }
 
 impl FrameKind {
@@ -128,6 +138,11 @@ impl FrameDecoder {
         let wanted = self.read_bytes.max(missing);
         self.buffer.reserve(wanted);
         (&mut self.buffer, wanted)
+    }
+
+    /// Returns the bytes that have arrived and are not decoded yet.
+    pub(crate) fn received(&mut self) -> &mut BytesMut {
+        &mut self.buffer
     }
 
     /// Adapts the size of the next read. The latest read could return up to `wanted` bytes, and

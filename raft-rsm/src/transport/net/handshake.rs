@@ -6,6 +6,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::NodeId;
 
+use super::security::one_line;
 use crate::cluster::identity::check_address;
 use crate::{ClusterId, Identity, Incarnation};
 
@@ -89,7 +90,9 @@ pub(crate) enum Refusal {
     Busy = 6,
     /// The configuration names another incarnation of the dialling node.
     OtherIncarnation = 7,
-    /// An unknown kind, which a newer version has sent.
+    /// The dialling side uses no TLS, or its certificate does not allow the connection.
+    Denied = 8,
+    /// The node is shutting down, or a newer version has sent an unknown kind.
     Other = 255,
 }
 
@@ -223,7 +226,7 @@ impl HelloAnswer {
             node: NodeId(body.get_u64_le()),
             incarnation: Incarnation(body.get_u64_le()),
         };
-        let reason = String::from_utf8_lossy(&body).into_owned();
+        let reason = one_line(&String::from_utf8_lossy(&body));
         let verdict = match code {
             0 => Ok(()),
             code => Err(Refused { refusal: Refusal::decode(code), reason }),
@@ -242,6 +245,7 @@ impl Refusal {
             Refusal::DuplicateNode => "duplicate node",
             Refusal::Busy => "busy",
             Refusal::OtherIncarnation => "other incarnation",
+            Refusal::Denied => "denied",
             Refusal::Other => "other",
         }
     }
@@ -255,6 +259,7 @@ impl Refusal {
             Refusal::DuplicateNode,
             Refusal::Busy,
             Refusal::OtherIncarnation,
+            Refusal::Denied,
         ]
         .into_iter()
         .find(|known| *known as u8 == code)

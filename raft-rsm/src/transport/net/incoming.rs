@@ -1,13 +1,13 @@
-//! Accepted connections: their handshake, and the packets of peers. `admit` decides which
-//! connections are accepted.
+//! Accepted connections: their handshake, and the packets of peers.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::NodeId;
 
+use super::accepted::{PeerPlace, Place, PlaceKind, admit, welcome};
 use super::batch::WriteBatch;
+use super::channel::Channel;
 use super::endpoint::Endpoint;
 use super::frame::{Frame, FrameKind};
 use super::handshake::{
@@ -15,85 +15,18 @@ use super::handshake::{
     Refused,
 };
 use super::message_codec::decode_packet;
-use super::pump::{CloseOnDrop, FrameReader, ReadError, add_keep_alive};
-use super::session::{Session, serve_client};
+use super::pump::{CloseOnDrop, FrameReader, ReadError, add_goodbye, add_keep_alive};
+use super::security::Denial;
+use super::session::serve_client;
 use super::socket::{Listener, Network, Socket};
-use crate::Incarnation;
+use crate::{ClusterId, Identity, Incarnation};
 
 /// The wait after a failed accept. The usual cause is too many open files, which is temporary.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
-/// The open connections that this node has accepted. Each one has a serial number, in the order in
-/// which the node has accepted or admitted them.
-#[derive(Default)]
-pub(crate) struct Accepted {
-    /// For each connection with a handshake in progress, the function that closes it.
-    handshakes: BTreeMap<u64, Box<dyn Fn() + Send>>,
-    clients: BTreeMap<u64, Arc<Session>>,
-    peers: BTreeMap<NodeId, PeerConnection>,
-    last_serial: u64,
-}
-
-/// An accepted connection from a peer.
-pub(crate) struct PeerConnection {
-    pub(crate) incarnation: Incarnation,
-    serial: u64,
-    since: Duration,
-    close: Box<dyn Fn() + Send>,
-}
-
-/// Identifies an accepted connection from a peer.
-#[derive(Copy, Clone)]
-pub(crate) struct PeerPlace {
-    pub(crate) node: NodeId,
-    pub(crate) incarnation: Incarnation,
-    /// The serial number of the connection.
-    pub(crate) serial: u64,
-}
-
-/// Counts one connection in [`Accepted`] until this value is dropped. The limits for connections
-/// apply to these counts.
-pub(crate) struct Place<N: Network> {
-    endpoint: Arc<Endpoint<N>>,
-    kind: PlaceKind,
-}
-
-enum PlaceKind {
-    Handshake { serial: u64 },
-    Client { serial: u64, session: Arc<Session> },
-    Peer(PeerPlace),
-}
-
-impl Accepted {
-    fn next_serial(&mut self) -> u64 {
-        self.last_serial += 1;
-        self.last_serial
-    }
-
-    /// Makes room for another client: closes the connection that has been idle for longest. Returns
-    /// false if all clients wait for answers.
-    fn close_idle_client(&mut self) -> bool {
-        let idle =
-            self.clients.iter().filter_map(|(id, session)| Some((session.idle_since()?, *id)));
-        let longest = idle.min().and_then(|(_, id)| self.clients.remove(&id));
-        longest.is_some_and(|session| {
-            session.close();
-            true
-        })
-    }
-
-    /// Returns the open connections from peers.
-    pub(crate) fn peers(&self) -> impl Iterator<Item = (NodeId, &PeerConnection)> {
-        self.peers.iter().map(|(node, connection)| (*node, connection))
-    }
-}
-
-impl PeerConnection {
-    /// Closes the connection. It counts towards the limits until its reader has ended.
-    pub(crate) fn close(&self) {
-        (self.close)();
-    }
-}
+/// A node gives this identity to a program that has not proved its own.
+const UNDISCLOSED: Identity =
+    Identity { cluster: ClusterId(0), node: NodeId(0), incarnation: Incarnation(0) };
 
 /// Accepts connections until the listener is stopped.
 pub(crate) async fn accept_connections<N, L>(endpoint: Arc<Endpoint<N>>, listener: Arc<L>)
@@ -102,10 +35,15 @@ where
     L: Listener<Socket = N::Socket>,
 {
     let me = endpoint.identity.node;
-    while !endpoint.tasks.is_stopped() {
+    let has_ended = || endpoint.tasks.is_stopped() || endpoint.accepted().is_leaving;
+    while !has_ended() {
         match listener.accept().await {
-            Ok(socket) => welcome(&endpoint, socket),
-            Err(_) if endpoint.tasks.is_stopped() => return,
+            Ok(socket) => {
+                let socket = Channel::accepted(socket, endpoint.setup.tls.clone());
+                let place = welcome(&endpoint, &socket);
+                endpoint.spawn("net-in", serve(Arc::clone(&endpoint), CloseOnDrop(socket), place));
+            }
+            Err(_) if has_ended() => return,
             Err(error) => {
                 tracing::warn!(%me, %error, "cannot accept a connection");
                 endpoint.setup.runtime.sleep(ACCEPT_AGAIN).await;
@@ -114,28 +52,10 @@ where
     }
 }
 
-fn welcome<N: Network>(endpoint: &Arc<Endpoint<N>>, socket: N::Socket) {
-    let mut accepted = endpoint.accepted();
-    // The oldest handshake makes room for the new one. So connections on which no data arrives do
-    // not keep out the members of the cluster, which complete their handshakes at once.
-    if accepted.handshakes.len() >= endpoint.setup.limits.handshakes_max
-        && let Some((_, close)) = accepted.handshakes.pop_first()
-    {
-        close();
-        endpoint.setup.counters.refused_busy.add(1);
-    }
-    let (serial, closing) = (accepted.next_serial(), socket.clone());
-    accepted.handshakes.insert(serial, Box::new(move || closing.close()));
-    drop(accepted);
-    let socket = CloseOnDrop(socket);
-    let place = Place { endpoint: Arc::clone(endpoint), kind: PlaceKind::Handshake { serial } };
-    endpoint.spawn("net-in", serve(Arc::clone(endpoint), socket, place));
-}
-
 /// Serves one accepted connection until it ends.
 async fn serve<N: Network>(
     endpoint: Arc<Endpoint<N>>,
-    socket: CloseOnDrop<N::Socket>,
+    socket: CloseOnDrop<Channel<N::Socket>>,
     handshake: Place<N>,
 ) {
     let closing = socket.0.clone();
@@ -163,13 +83,18 @@ async fn serve<N: Network>(
             drop(place);
             // Tell the node that packets of this peer may be lost. This is not necessary if the
             // peer list names another incarnation of the peer, because the named incarnation did
-            // not use this connection.
-            if endpoint.counts(node, incarnation) {
+            // not use this connection. A peer that has moved to new certificates has not failed either.
+            let is_renewed = socket.0.is_tls()
+                && endpoint
+                    .accepted()
+                    .peers()
+                    .any(|(id, new)| (id, new.incarnation) == (node, incarnation));
+            if endpoint.counts(node, incarnation) && !is_renewed {
                 endpoint.disconnected(node);
             }
         }
         PlaceKind::Client { session, .. } => {
-            let error = serve_client(&endpoint, session, socket.0.clone(), &mut reader).await;
+            let error = serve_client(&endpoint, session, &mut reader).await;
             closed(&endpoint, &socket.0, "a client", &error);
         }
         // `shake_hands` returns the place of a client or a peer.
@@ -178,13 +103,18 @@ async fn serve<N: Network>(
 }
 
 /// Logs why an accepted connection has ended.
-fn closed<N: Network>(endpoint: &Endpoint<N>, socket: &N::Socket, whose: &str, error: &EndError) {
+fn closed<N: Network>(
+    endpoint: &Endpoint<N>,
+    socket: &Channel<N::Socket>,
+    whose: &str,
+    error: &EndError,
+) {
     let (me, from) = (endpoint.identity.node, socket.peer_address());
     match error {
         EndError::Read(ReadError::Io(error)) => {
             tracing::debug!(%me, ?from, %error, "the connection of {whose} has ended");
         }
-        EndError::Read(ReadError::Frame(_)) | EndError::Unexpected(_) => {
+        EndError::Read(ReadError::Frame(_) | ReadError::Denied(_)) | EndError::Unexpected(_) => {
             endpoint.setup.counters.bad_frames.add(1);
             if endpoint.warns("bad frame") {
                 tracing::warn!(%me, ?from, %error, "closed the connection of {whose}");
@@ -207,16 +137,25 @@ pub(crate) enum EndError {
 /// valid hello arrived.
 async fn shake_hands<N: Network>(
     endpoint: &Arc<Endpoint<N>>,
-    socket: &N::Socket,
+    socket: &Channel<N::Socket>,
     reader: &mut FrameReader<N::Socket>,
 ) -> Option<(Place<N>, Option<String>)> {
     let (setup, me) = (&endpoint.setup, endpoint.identity.node);
     let from = socket.peer_address();
+    let report = |denial: &Denial| {
+        if let Some(tls) = &setup.tls {
+            tls.report(denial, from);
+        }
+    };
     let hello = match reader.next_within(setup.limits.handshake_timeout).await {
         Ok(Frame { kind: FrameKind::Hello, body }) => {
             Hello::decode(body).map_err(|error| error.to_string())
         }
         Ok(_) => Err(NoHandshake.to_string()),
+        Err(ReadError::Denied(denial)) => {
+            report(&denial);
+            return None;
+        }
         Err(error) => Err(error.to_string()),
     };
     let hello = match hello {
@@ -229,8 +168,21 @@ async fn shake_hands<N: Network>(
             return None;
         }
     };
-    let verdict =
-        hello.judge(&endpoint.identity).and_then(|()| admit(endpoint, socket, &hello.dialler));
+    let client = match hello.dialler {
+        Dialler::Peer { node, .. } => socket.authenticate_node(node).map(|()| None),
+        Dialler::Client => socket.authenticate_client(),
+    };
+    let client = match client.inspect_err(report) {
+        Ok(client) => client,
+        Err(Denial { reason, .. }) => {
+            let refused = Refused { refusal: Refusal::Denied, reason };
+            answer(socket, UNDISCLOSED, Err(refused), setup.limits.handshake_timeout).await;
+            return None;
+        }
+    };
+    let verdict = hello
+        .judge(&endpoint.identity)
+        .and_then(|()| admit(endpoint, socket, &hello.dialler, client));
     let (verdict, place) = match verdict {
         Ok(place) => (Ok(()), Some(place)),
         Err(refused) => {
@@ -242,14 +194,7 @@ async fn shake_hands<N: Network>(
             (Err(refused), None)
         }
     };
-    let answer = HelloAnswer { version: PROTOCOL_VERSION, identity: endpoint.identity, verdict };
-    let mut batch = WriteBatch::default();
-    // The encoder cuts the reason to a length far below the limit, so this cannot fail.
-    let _ = batch.frame(FrameKind::HelloAnswer, HANDSHAKE_BODY_BYTES_MAX, |out| {
-        answer.encode(out);
-        None
-    });
-    socket.write(&mut batch, setup.limits.handshake_timeout).await.ok()?;
+    answer(socket, endpoint.identity, verdict, setup.limits.handshake_timeout).await?;
     let address = match hello.dialler {
         Dialler::Peer { address, .. } => address,
         Dialler::Client => None,
@@ -257,122 +202,27 @@ async fn shake_hands<N: Network>(
     place.map(|place| (place, address))
 }
 
-/// Accepts a connection with a valid hello, or refuses it because of the limits or its incarnation.
-fn admit<N: Network>(
-    endpoint: &Arc<Endpoint<N>>,
-    socket: &N::Socket,
-    dialler: &Dialler,
-) -> Result<Place<N>, Refused> {
-    let connections_max = endpoint.setup.limits.connections_max;
-    let busy = || Refused {
-        refusal: Refusal::Busy,
-        reason: format!("the node already has {connections_max} connections, and all are in use"),
-    };
-    let mut accepted = endpoint.accepted();
-    let (kind, replaced) = match dialler {
-        Dialler::Client => {
-            if accepted.clients.len() >= connections_max {
-                if !accepted.close_idle_client() {
-                    return Err(busy());
-                }
-                if endpoint.warns("too many clients") {
-                    let me = endpoint.identity.node;
-                    tracing::warn!(%me, connections_max, "too many clients: closed an idle one");
-                }
-            }
-            let session = Session::new(socket.clone(), &endpoint.setup);
-            let serial = accepted.next_serial();
-            accepted.clients.insert(serial, Arc::clone(&session));
-            (PlaceKind::Client { serial, session }, None)
-        }
-        Dialler::Peer { node, incarnation, .. } => {
-            let (node, incarnation) = (*node, *incarnation);
-            let now = endpoint.setup.runtime.now();
-            // `accepted` is locked during this lookup. If the peer list changes at the same time,
-            // either this lookup already finds the new list, or the change finds this connection
-            // and closes it.
-            let named = endpoint.named(node);
-            let held_for = endpoint.setup.limits.place_held;
-            let other = accepted.peers.get(&node).filter(|other| other.incarnation != incarnation);
-            let holder = other.filter(|other| now.saturating_sub(other.since) < held_for);
-            may_take_place(node, incarnation, named, holder.map(|holder| holder.incarnation))?;
-            if let Some(other) = other
-                && endpoint.warns("another incarnation takes the place")
-            {
-                let (me, before) = (endpoint.identity.node, other.incarnation);
-                tracing::warn!(%me, peer = %node, %before, now = %incarnation, "two nodes have the same id");
-            }
-            let is_known = accepted.peers.contains_key(&node) || endpoint.lists(node);
-            if !is_known && accepted.peers.len() >= connections_max {
-                return Err(busy());
-            }
-            let place = PeerPlace { node, incarnation, serial: accepted.next_serial() };
-            let closing = socket.clone();
-            let close = Box::new(move || closing.close());
-            let connection =
-                PeerConnection { incarnation, serial: place.serial, since: now, close };
-            (PlaceKind::Peer(place), accepted.peers.insert(node, connection))
-        }
-    };
-    drop(accepted);
-    // The older connection of this node id is closed. Either the same node has dialled again,
-    // possibly after a restart, or a process with another incarnation has replaced it.
-    if let Some(replaced) = replaced {
-        replaced.close();
-    }
-    Ok(Place { endpoint: Arc::clone(endpoint), kind })
-}
-
-/// Checks whether a process with this `incarnation` may connect as `node`. This node keeps only one
-/// connection for each node id, so the new connection would replace that of another process with
-/// the same id.
-///
-/// If the peer list names an incarnation, which is `named`, only this incarnation may connect.
-/// Otherwise this node cannot know which incarnation is valid, so the processes take turns: a
-/// connection cannot be replaced until it is `TcpLimits::place_held` old. Until then, `holder` is
-/// the incarnation of the connected process.
-fn may_take_place(
-    node: NodeId,
-    incarnation: Incarnation,
-    named: Option<Incarnation>,
-    holder: Option<Incarnation>,
-) -> Result<(), Refused> {
-    let (refusal, reason) = match (named, holder) {
-        (Some(named), _) if named == incarnation => return Ok(()),
-        (Some(named), _) => (
-            Refusal::OtherIncarnation,
-            format!("node {node} is incarnation {named}, and incarnation {incarnation} is refused"),
-        ),
-        (None, Some(holder)) => (
-            Refusal::DuplicateNode,
-            format!(
-                "two nodes have the id {node}: the one with data directory {holder} is connected"
-            ),
-        ),
-        (None, None) => return Ok(()),
-    };
-    Err(Refused { refusal, reason })
-}
-
-impl<N: Network> Drop for Place<N> {
-    fn drop(&mut self) {
-        let mut accepted = self.endpoint.accepted();
-        match &self.kind {
-            PlaceKind::Handshake { serial } => drop(accepted.handshakes.remove(serial)),
-            PlaceKind::Client { serial, .. } => drop(accepted.clients.remove(serial)),
-            PlaceKind::Peer(PeerPlace { node, serial, .. }) => {
-                if accepted.peers.get(node).is_some_and(|peer| peer.serial == *serial) {
-                    accepted.peers.remove(node);
-                }
-            }
-        }
-    }
+/// Answers a hello. Returns `None` if the connection has failed.
+async fn answer(
+    socket: &impl Socket,
+    identity: Identity,
+    verdict: Result<(), Refused>,
+    timeout: Duration,
+) -> Option<()> {
+    let answer = HelloAnswer { version: PROTOCOL_VERSION, identity, verdict };
+    let mut batch = WriteBatch::default();
+    // The encoder cuts the reason to a length far below the limit, so this cannot fail.
+    let _ = batch.frame(FrameKind::HelloAnswer, HANDSHAKE_BODY_BYTES_MAX, |out| {
+        answer.encode(out);
+        None
+    });
+    socket.write(&mut batch, timeout).await.ok()
 }
 
 /// Delivers the packets of a peer until its connection ends. Returns the reason for the end.
 async fn receive_packets<N: Network>(
     endpoint: &Endpoint<N>,
-    socket: &N::Socket,
+    socket: &Channel<N::Socket>,
     reader: &mut FrameReader<N::Socket>,
     peer: NodeId,
 ) -> EndError {
@@ -405,7 +255,11 @@ async fn receive_packets<N: Network>(
                 }
             }
             FrameKind::KeepAlive => {
-                add_keep_alive(&mut batch);
+                if socket.is_outdated() {
+                    add_goodbye(&mut batch);
+                } else {
+                    add_keep_alive(&mut batch);
+                }
                 if let Err(error) = socket.write(&mut batch, limits.write_timeout).await {
                     return ReadError::Io(error).into();
                 }

@@ -13,11 +13,12 @@ use raft_core::NodeId;
 
 use super::backoff::Backoff;
 use super::batch::WriteBatch;
+use super::channel::Channel;
 use super::dial::{DialError, Dialled, dial, hello_of_peer};
 use super::endpoint::Endpoint;
 use super::frame::FrameKind;
 use super::message_codec::{encode_packet, packet_bytes};
-use super::pump::{FrameReader, Outgoing, Setup, write_frames};
+use super::pump::{CloseOnDrop, FrameReader, Outgoing, Setup, write_frames};
 use super::queue::{BatchQueue, PushError};
 use super::socket::{Network, Socket};
 use super::target::{ADDRESSES_MAX, Dial, Target};
@@ -211,12 +212,19 @@ impl Link {
         let mut backoff = Backoff::new(setup.limits.reconnect_min, setup.limits.reconnect_max);
         let mut last_errors = VecDeque::new();
         let mut is_first = true;
+        // A connection with an old certificate stays open until its successor is connected. A follower
+        // would take a closed connection for a failure of its leader.
+        let mut outdated = None;
         while !self.queue.is_closed() && (self.is_wanted(setup) || !endpoint.forget(&self)) {
             let Some(Dial { address, asks_back, version }) = self.next_dial() else { return };
             let advertised = endpoint.advertised.clone().filter(|_| asks_back);
             let hello = hello_of_peer(&endpoint.identity, self.peer, advertised);
             let dialled = dial(&endpoint.network, setup, &endpoint.tasks, address.clone(), hello);
-            match dialled.await.and_then(|dialled| self.check(dialled, &address)) {
+            let dialled = dialled.await.and_then(|dialled| self.check(dialled, &address));
+            if outdated.take().is_some() && dialled.is_err() {
+                endpoint.disconnected(self.peer);
+            }
+            match dialled {
                 Ok(dialled) => {
                     let peer = self.peer;
                     tracing::info!(me = %endpoint.identity.node, %peer, address, "connected");
@@ -226,9 +234,12 @@ impl Link {
                     last_errors.clear();
                     let since = setup.runtime.now();
                     let reached = dialled.identity.incarnation;
-                    self.use_connection(&endpoint, dialled, &address, version).await;
+                    outdated = self.use_connection(&endpoint, dialled, &address, version).await;
                     if setup.runtime.now().saturating_sub(since) >= GOOD {
                         backoff.reset();
+                    }
+                    if outdated.is_some() {
+                        continue;
                     }
                     setup.counters.dropped_unreachable.add_len(self.queue.clear());
                     // The node must know when packets to a peer may be lost. If the peer list
@@ -245,13 +256,14 @@ impl Link {
         }
     }
 
+    /// Returns the connection if it is still open, but a new one should replace it.
     async fn use_connection<N: Network>(
         &self,
         endpoint: &Arc<Endpoint<N>>,
         dialled: Dialled<N::Socket>,
         address: &str,
         version: u64,
-    ) {
+    ) -> Option<CloseOnDrop<Channel<N::Socket>>> {
         let Dialled { socket, reader, open, identity } = dialled;
         let closing = socket.clone();
         if !self.connected(version, identity.incarnation, move || closing.close()) {
@@ -260,10 +272,14 @@ impl Link {
         let (reading, reader_ended) = oneshot::channel();
         endpoint.spawn("net-watch", watch(reader, reading, endpoint.setup.limits.silence_max));
         let packets = Packets { link: self, setup: &endpoint.setup };
-        write_frames(socket, &self.queue, packets, reader_ended, &endpoint.setup).await;
+        let outdated =
+            write_frames(socket, &self.queue, packets, reader_ended, &endpoint.setup).await;
         self.unconnected();
         drop(open);
-        tracing::info!(me = %endpoint.identity.node, peer = %self.peer, address, "disconnected");
+        if outdated.is_none() {
+            tracing::info!(me = %endpoint.identity.node, peer = %self.peer, address, "disconnected");
+        }
+        outdated
     }
 
     fn could_not_dial<N: Network>(
@@ -273,16 +289,7 @@ impl Link {
         last_errors: &mut VecDeque<String>,
     ) {
         let counters = &endpoint.setup.counters;
-        let is_refused = match error {
-            DialError::Refused { .. }
-            | DialError::Misdirected { .. }
-            | DialError::OtherIncarnation { .. } => true,
-            DialError::Unreachable { .. }
-            | DialError::Handshake { .. }
-            | DialError::NoHandshake { .. }
-            | DialError::Stopped => false,
-        };
-        if is_refused {
+        if error.refusal().is_some() {
             counters.refused_dials.add(1);
         } else {
             counters.failed_dials.add(1);
@@ -321,14 +328,19 @@ impl Link {
 }
 
 /// Reads the peer's keep-alive frames until the connection ends. The function then drops `reading`,
-/// which ends the writer.
+/// which ends the writer. If a new connection should replace this one, it sends a value instead.
 async fn watch<S: Socket>(
     mut reader: FrameReader<S>,
     reading: oneshot::Sender<()>,
     silence_max: Duration,
 ) {
-    while reader.next(silence_max).await.is_ok() {}
-    drop(reading);
+    while let Ok(frame) = reader.next(silence_max).await {
+        if frame.is_goodbye() || reader.channel().is_outdated() {
+            // The writer may have ended already.
+            let _ = reading.send(());
+            return;
+        }
+    }
 }
 
 /// Encodes packets for the writer.

@@ -13,10 +13,12 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 
 use super::batch::WriteBatch;
+use super::channel::Channel;
 use super::counters::Counters;
-use super::frame::{Frame, FrameDecoder, FrameError, FrameKind};
+use super::frame::{Frame, FrameDecoder, FrameError, FrameKind, GOODBYE};
 use super::queue::BatchQueue;
 use super::resolver::Resolver;
+use super::security::{Denial, MaybeTls};
 use super::socket::Socket;
 use crate::Runtime;
 use crate::runtime::yield_now;
@@ -31,12 +33,13 @@ pub(crate) struct Setup {
     pub(crate) limits: TcpLimits,
     pub(crate) counters: Counters,
     pub(crate) resolver: Resolver,
+    pub(crate) tls: MaybeTls,
 }
 
 impl Setup {
-    pub(crate) fn new(runtime: Arc<dyn Runtime>, limits: TcpLimits) -> Arc<Setup> {
+    pub(crate) fn new(runtime: Arc<dyn Runtime>, limits: TcpLimits, tls: MaybeTls) -> Arc<Setup> {
         let (counters, resolver) = (Counters::default(), Resolver::new());
-        Arc::new(Setup { runtime, limits, counters, resolver })
+        Arc::new(Setup { runtime, limits, counters, resolver, tls })
     }
 }
 
@@ -45,6 +48,8 @@ impl Setup {
 pub(crate) enum ReadError {
     #[error("{0}")]
     Io(io::Error),
+    #[error(transparent)]
+    Denied(Denial),
     #[error(transparent)]
     Frame(#[from] FrameError),
 }
@@ -59,7 +64,7 @@ impl From<io::Error> for ReadError {
             let reason = "the other side has sent nothing for too long";
             return ReadError::Io(io::Error::new(io::ErrorKind::TimedOut, reason));
         }
-        ReadError::Io(error)
+        error.downcast().map_or_else(ReadError::Io, ReadError::Denied)
     }
 }
 
@@ -71,14 +76,22 @@ fn is_timeout(error: &io::Error) -> bool {
 
 /// Reads the frames of one connection.
 pub(crate) struct FrameReader<S> {
-    socket: S,
+    socket: Channel<S>,
     decoder: FrameDecoder,
     setup: Arc<Setup>,
 }
 
 impl<S: Socket> FrameReader<S> {
-    pub(crate) fn new(socket: S, body_bytes_max: usize, setup: Arc<Setup>) -> FrameReader<S> {
+    pub(crate) fn new(
+        socket: Channel<S>,
+        body_bytes_max: usize,
+        setup: Arc<Setup>,
+    ) -> FrameReader<S> {
         FrameReader { socket, decoder: FrameDecoder::new(body_bytes_max), setup }
+    }
+
+    pub(crate) fn channel(&self) -> &Channel<S> {
+        &self.socket
     }
 
     pub(crate) fn set_body_bytes_max(&mut self, body_bytes_max: usize) {
@@ -152,18 +165,21 @@ enum Wake {
     Items,
     KeepAlive,
     Closed,
+    Renew,
 }
 
 /// Writes the items of the queue in batches, and keep-alive frames when they are due. Ends when
 /// the queue is closed, the reader has ended, a write fails, or the connection is not needed. It
 /// then closes the socket.
+///
+/// If the reader sends a value on `reader_ended`, the function returns the open socket instead.
 pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
     socket: S,
     queue: &BatchQueue<O::Item>,
     mut outgoing: O,
     mut reader_ended: oneshot::Receiver<()>,
     setup: &Setup,
-) {
+) -> Option<CloseOnDrop<S>> {
     let socket = CloseOnDrop(socket);
     let limits = &setup.limits;
     let mut batch = WriteBatch::default();
@@ -172,8 +188,8 @@ pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
     let mut keep_alive_at = setup.runtime.now() + limits.keep_alive;
     loop {
         let wake = poll_fn(|context| {
-            if reader_ended.poll_unpin(context).is_ready() {
-                return Poll::Ready(Wake::Closed);
+            if let Poll::Ready(ended) = reader_ended.poll_unpin(context) {
+                return Poll::Ready(if ended.is_ok() { Wake::Renew } else { Wake::Closed });
             }
             match queue.poll_take(context, &mut taken, BATCH_BYTES_MAX) {
                 Poll::Ready(Ok(())) => return Poll::Ready(Wake::Items),
@@ -197,7 +213,8 @@ pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
                 }
             }
             Wake::KeepAlive => {}
-            Wake::Closed => return,
+            Wake::Closed => return None,
+            Wake::Renew => return Some(socket),
         }
         let now = setup.runtime.now();
         if !O::IS_ECHOED && batch.has_remaining() {
@@ -205,7 +222,7 @@ pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
         } else if now >= keep_alive_at {
             keep_alive_at = now + limits.keep_alive;
             if !outgoing.is_wanted() {
-                return;
+                return None;
             }
             add_keep_alive(&mut batch);
             frames += 1;
@@ -216,7 +233,7 @@ pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
         let bytes = batch.remaining();
         if let Err(error) = socket.0.write(&mut batch, limits.write_timeout).await {
             tracing::debug!(peer = ?socket.0.peer_address(), %error, "cannot write");
-            return;
+            return None;
         }
         setup.counters.frames_out.add_len(frames);
         setup.counters.bytes_out.add_len(bytes);
@@ -229,6 +246,14 @@ pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
 pub(crate) fn add_keep_alive(batch: &mut WriteBatch) {
     // An empty body is never too long.
     let _ = batch.frame(FrameKind::KeepAlive, 0, |_| None);
+}
+
+/// Adds a keep-alive frame that asks the dialling side to move to a new connection.
+pub(crate) fn add_goodbye(batch: &mut WriteBatch) {
+    let _ = batch.frame(FrameKind::KeepAlive, GOODBYE.len(), |out| {
+        out.extend_from_slice(GOODBYE);
+        None
+    });
 }
 
 /// Closes a socket when this value is dropped.

@@ -12,9 +12,11 @@ use super::batch::WriteBatch;
 use super::endpoint::Endpoint;
 use super::frame::{Frame, FrameKind};
 use super::incoming::EndError;
-use super::pump::{FrameReader, Outgoing, Setup, write_frames};
+use super::pump::{FrameReader, Outgoing, Setup, add_goodbye, write_frames};
 use super::queue::{BatchQueue, PushError};
+use super::security::{Cause, Denial};
 use super::socket::{Network, Socket};
+use crate::Principal;
 use crate::transport::Reply;
 
 /// The length of the header before a request in a frame's body, in bytes. The header is the id of
@@ -31,7 +33,10 @@ const ANSWER_OVERHEAD_BYTES: usize = 64;
 
 /// The requests and answers on the connection of one client.
 pub(crate) struct Session {
-    answers: BatchQueue<Answer>,
+    /// The client, or `None` on a connection without TLS.
+    client: Option<Principal>,
+    /// `None` stands for a goodbye frame.
+    answers: BatchQueue<Option<Answer>>,
     slots: Mutex<Slots>,
     /// Closes the socket. The function holds a handle to the socket, and the operating system frees
     /// the socket only when all handles are dropped. So the function is dropped as soon as the
@@ -63,11 +68,10 @@ struct Slots {
 pub(crate) async fn serve_client<N: Network>(
     endpoint: &Arc<Endpoint<N>>,
     session: &Arc<Session>,
-    socket: N::Socket,
     reader: &mut FrameReader<N::Socket>,
 ) -> EndError {
     let (reading, reader_ended) = oneshot::channel();
-    let writer = Arc::clone(session);
+    let (writer, socket) = (Arc::clone(session), reader.channel().clone());
     let setup = Arc::clone(&endpoint.setup);
     let closing = CloseSession(Arc::clone(session));
     endpoint.spawn("net-answers", async move {
@@ -88,7 +92,11 @@ async fn read_requests<N: Network>(
 ) -> EndError {
     let setup = &endpoint.setup;
     let delivery = endpoint.delivery();
+    let mut said_goodbye = false;
     loop {
+        if !said_goodbye && reader.channel().is_outdated() {
+            said_goodbye = session.say_goodbye();
+        }
         let mut body = match reader.next(setup.limits.silence_max).await {
             Ok(Frame { kind: FrameKind::Request, body }) => body,
             Ok(Frame { kind: FrameKind::KeepAlive, .. }) => continue,
@@ -110,6 +118,7 @@ async fn read_requests<N: Network>(
         let Some(delivery) = delivery.as_ref().filter(|_| !endpoint.tasks.is_stopped()) else {
             return EndError::Unexpected("this node is shutting down".to_owned());
         };
+        let authenticated = session.client.as_ref().zip(setup.tls.as_ref());
         let (session, setup) = (Arc::clone(session), Arc::clone(setup));
         let reply = Reply::new(move |answer| {
             if session.answer(Answer { id, answer, request_bytes }) == Err(PushError::Full) {
@@ -118,23 +127,42 @@ async fn read_requests<N: Network>(
                 // no room, so the client's other requests are not affected. If the client reads no
                 // answers at all, the write timeout closes its connection.
                 let none = Answer { id, answer: None, request_bytes };
-                if session.answers.push(none, 0) == Err(PushError::Full) {
+                if session.answers.push(Some(none), 0) == Err(PushError::Full) {
                     session.close();
                 }
             }
         });
-        delivery.service.call(body, reply);
+        match authenticated {
+            Some((client, tls)) => {
+                if let Err(reason) = delivery.service.call_as(client, body, reply) {
+                    tls.report(&Denial::new(Cause::Role, reason), reader.channel().peer_address());
+                }
+            }
+            None => delivery.service.call(body, reply),
+        }
     }
 }
 
 impl Session {
-    pub(crate) fn new(socket: impl Socket, setup: &Setup) -> Arc<Session> {
-        let answers_max = setup.limits.requests_inflight_max.saturating_add(1);
+    pub(crate) fn new(
+        socket: impl Socket,
+        client: Option<Principal>,
+        setup: &Setup,
+    ) -> Arc<Session> {
+        // A change of certificates and a shutdown can each add a goodbye frame.
+        let answers_max = setup.limits.requests_inflight_max.saturating_add(3);
         Arc::new(Session {
+            client,
             answers: BatchQueue::new(answers_max, setup.limits.answers_bytes_max),
             slots: Mutex::new(Slots { active_at: setup.runtime.now(), ..Slots::default() }),
             close_socket: Mutex::new(Some(Box::new(move || socket.close()))),
         })
+    }
+
+    /// Asks the client to send no more requests on this connection, and to close it after the last
+    /// answer. Returns false if the queue has no room for this frame.
+    pub(crate) fn say_goodbye(&self) -> bool {
+        self.answers.push(None, 0).is_ok()
     }
 
     /// Returns the time of the latest request, or `None` if a request still waits for its answer.
@@ -173,7 +201,7 @@ impl Session {
 
     fn answer(&self, answer: Answer) -> Result<(), PushError> {
         let bytes = ANSWER_OVERHEAD_BYTES + answer.answer.as_ref().map_or(0, Bytes::len);
-        self.answers.push(answer, bytes)
+        self.answers.push(Some(answer), bytes)
     }
 
     fn free(&self, count: usize, bytes: usize) {
@@ -218,10 +246,10 @@ struct Answers<'s> {
 }
 
 impl Outgoing for Answers<'_> {
-    type Item = Answer;
+    type Item = Option<Answer>;
 
-    fn encode(&mut self, item: Answer, batch: &mut WriteBatch) {
-        let Answer { id, answer, request_bytes } = item;
+    fn encode(&mut self, item: Option<Answer>, batch: &mut WriteBatch) {
+        let Some(Answer { id, answer, request_bytes }) = item else { return add_goodbye(batch) };
         self.written.0 += 1;
         self.written.1 += request_bytes;
         let body_bytes_max = self.setup.limits.frame_bytes_max;

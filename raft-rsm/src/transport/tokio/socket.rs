@@ -88,10 +88,6 @@ impl TokioListener {
         runtime: &TokioRuntime,
     ) -> io::Result<TokioListener> {
         listener.set_nonblocking(true)?;
-        // The standard library lets only 128 connections wait, and each further one loses a second.
-        // Thousands of clients connect at once after a change of leader.
-        #[cfg(unix)]
-        rustix::net::listen(&listener, 4096)?;
         let _entered = runtime.handle().enter();
         let listener = TcpListener::from_std(listener)?;
         Ok(TokioListener { listener, closed: Closed::default() })

@@ -1,0 +1,112 @@
+//! Three processes of `kv-example`, with and without an additional burden.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use kv_example::output::{size, table};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::{sleep, sleep_until};
+
+use super::store::{allow_open_files, failures, with_latencies};
+use crate::service::contestant::Database;
+use crate::service::kv::Kv;
+use crate::service::load::{self, Load};
+use crate::service::network::node_of;
+use crate::statistics::{Ratio, median, percentile};
+
+/// Many short measurements in turn see the same machine, even if its speed varies.
+const WINDOW: Duration = Duration::from_millis(500);
+const CLIENTS: usize = 64;
+
+/// Measures without and with the burden in turn. Returns both medians and their ratio.
+async fn in_turn(
+    name: &str,
+    rounds: u16,
+    mut rate: impl AsyncFnMut(bool) -> Result<f64>,
+) -> Result<[String; 4]> {
+    let (mut without, mut with) = (Vec::new(), Vec::new());
+    for round in 1..=rounds {
+        eprintln!("{name}: round {round} of {rounds}");
+        for is_burdened in [round % 2 == 0, round % 2 == 1] {
+            let rates = if is_burdened { &mut with } else { &mut without };
+            rates.push(rate(is_burdened).await?);
+        }
+    }
+    let ratio = Ratio::paired(&with, &without);
+    Ok([
+        name.to_owned(),
+        format!("{:.0}", median(&without)),
+        format!("{:.0}", median(&with)),
+        ratio.to_string(),
+    ])
+}
+
+pub(super) async fn tls(program: &Path, rounds: u16) -> Result<String> {
+    let certs = tempfile::tempdir()?;
+    let (plain, secure) =
+        (Kv::start(program).await?, Kv::start_with(program, Some(certs.path()), &[]).await?);
+    let clerks = [plain.connect_and_fill().await?, secure.connect_and_fill().await?];
+    let puts = in_turn("durable puts", rounds, async |has_tls| {
+        let tally =
+            Load::timed(CLIENTS, WINDOW).over(&clerks[usize::from(has_tls)], load::put).await;
+        Ok(tally.without_failures()?.per_second)
+    });
+    let gets = in_turn("linearizable gets", rounds, async |has_tls| {
+        let tally =
+            Load::timed(CLIENTS, WINDOW).over(&clerks[usize::from(has_tls)], load::get).await;
+        Ok(tally.without_failures()?.per_second)
+    });
+    Ok(table(["per second", "plain", "TLS", "ratio"], &[puts.await?, gets.await?]))
+}
+
+pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<String> {
+    allow_open_files()?;
+    let certs = tempfile::tempdir()?;
+    let kv = Kv::start_with(program, Some(certs.path()), &[]).await?;
+    let (clerks, leader) = (kv.connect_and_fill().await?, kv.leader().await?.id);
+    let address = kv.members.address(leader).context("the leader is not a member")?;
+    let mut rows = Vec::new();
+    for count in [0, 10_000, 0, 10_000] {
+        eprintln!("handshakes: {count}");
+        let began = Instant::now();
+        let stall = async {
+            let mut stalled = Vec::new();
+            for number in 0..count {
+                let due = began + window * number / count;
+                if due > Instant::now() {
+                    sleep_until(due.into()).await;
+                }
+                let mut stream = TcpStream::connect(address).await?;
+                // This is the header of a handshake record of 16 KiB.
+                stream.write_all(&[22, 3, 1, 64, 0]).await?;
+                stalled.push(stream);
+            }
+            anyhow::Ok(stalled)
+        };
+        let newcomers = async {
+            let mut millis = Vec::new();
+            while began.elapsed() < window {
+                let (clerk, asked) = (kv.clerks_of_leader(1).await?.remove(0), Instant::now());
+                load::get(clerk, 0).await?;
+                millis.push(asked.elapsed().as_secs_f64() * 1e3);
+                sleep(Duration::from_millis(20)).await;
+            }
+            anyhow::Ok(millis)
+        };
+        let connected = with_latencies(Load::timed(1, window * 4 / 5), &clerks, load::put);
+        let (stalled, new, (tally, puts)) = tokio::join!(stall, newcomers, connected);
+        let spread =
+            |millis: &[f64]| format!("{:.2} / {:.2}", median(millis), percentile(millis, 99));
+        let memory = size(kv.servers.resident_bytes(node_of(leader.0))?);
+        rows.push([
+            stalled?.len().to_string(),
+            spread(&puts),
+            spread(&new?),
+            memory,
+            failures(&tally),
+        ]);
+    }
+    Ok(table(["stalled", "put, p50 / p99 ms", "connect and get", "leader's RSS", "failed"], &rows))
+}

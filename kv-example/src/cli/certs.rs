@@ -1,0 +1,124 @@
+//! The command `certs`: creates, renews and revokes the certificates of a cluster.
+
+mod authority;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use raft_rsm::{Access, Cluster};
+use serde_json::{Value, json};
+
+use self::authority::Authority;
+use super::{host, name};
+use crate::connect::{host_of, is_every_address};
+use crate::failure::Failure;
+use crate::output::{print_line, table};
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  kv-example certs --cluster $CLUSTER --out certs
+  kv-example node --id 1 --cluster $CLUSTER --data node1 --init --tls certs/node1
+  kv-example put --cluster $CLUSTER --tls certs/write greeting hello
+
+  kv-example certs --out certs --cluster 4=10.0.0.4:7101    # another node
+  kv-example certs --out certs --client alice=write         # a client with its own name
+  kv-example certs --out certs --renew                      # new keys and certificates for all
+  kv-example certs --out certs --revoke alice
+
+The first run creates an authority, and one folder for each node and for each of the roles read, write and operator. \
+Later runs keep the authority and add what is missing. Give each node or client only its own folder, and keep \
+authority.json away from all of them. After --renew or --revoke, copy the folders again: running programs read them \
+within a second. docs/tls.md shows the same with an authority of your own.")]
+pub(super) struct CertsArgs {
+    /// The nodes and their addresses: ID=HOST:PORT,ID=HOST:PORT,... The first run needs this option
+    #[arg(long, value_name = "CLUSTER")]
+    cluster: Option<Cluster>,
+    /// The folder for the authority and the certificates
+    #[arg(long, value_name = "DIR")]
+    out: PathBuf,
+    /// The name of the cluster in the certificates [default: a hash of --cluster at the first run]
+    #[arg(long, value_name = "NAME", value_parser = name)]
+    name: Option<String>,
+    /// Another host name or IP address of the nodes in --cluster, such as that of a load balancer; may
+    /// be repeated
+    #[arg(long, value_name = "HOST", value_parser = host, requires = "cluster")]
+    host: Vec<String>,
+    /// Create a certificate for this client too; may be repeated
+    #[arg(long, value_name = "NAME=ROLE", value_parser = client)]
+    client: Vec<(String, Access)>,
+    /// New certificates expire after this many days
+    #[arg(long, value_name = "DAYS", default_value = "365", value_parser = days)]
+    days: Duration,
+    /// Replace all keys and certificates, except those of the authority and of revoked folders
+    #[arg(long)]
+    renew: bool,
+    /// Revoke all certificates that this folder has ever had, such as node3; may be repeated. To give
+    /// its owner a new certificate later, delete the folder and name the owner again
+    #[arg(long, value_name = "FOLDER")]
+    revoke: Vec<String>,
+    /// Print a JSON array with one object per folder
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn certs(args: &CertsArgs) -> Result<(), Failure> {
+    let rows = update(args).map_err(Failure::environment)?;
+    if args.json {
+        let rows = rows
+            .iter()
+            .map(|[folder, uri, state]| json!({ "folder": folder, "uri": uri, "state": state }));
+        return print_line(&Value::from_iter(rows).to_string());
+    }
+    print_line(table(["folder", "uri", "state"], &rows).trim_end())
+}
+
+fn update(args: &CertsArgs) -> Result<Vec<[String; 3]>, String> {
+    let CertsArgs { cluster, out, name, .. } = args;
+    let mut authority = match (Authority::open(out)?, cluster) {
+        (Some(authority), _) => authority,
+        (None, Some(cluster)) => {
+            Authority::new(name.clone().unwrap_or_else(|| cluster.default_id().to_string()))?
+        }
+        (None, None) => {
+            return Err(format!("{} has no authority; use --cluster to create one", out.display()));
+        }
+    };
+    if name.as_ref().is_some_and(|name| *name != authority.cluster) {
+        return Err(format!(
+            "{} belongs to the cluster {:?}; use another --out",
+            out.display(),
+            authority.cluster
+        ));
+    }
+    if let Some(cluster) = cluster {
+        for (id, address) in cluster.addresses() {
+            let own = host(host_of(address)).ok().filter(|_| !is_every_address(address));
+            let own = own.ok_or_else(|| format!("no certificate can name {address}; use the address at which others reach node {id}"))?;
+            let hosts = args.host.iter().cloned().chain([own]).collect();
+            authority.enrol(out, &format!("node{id}"), &format!("node/{id}"), hosts)?;
+        }
+        for role in [Access::Read, Access::Write, Access::Operator].map(|role| role.to_string()) {
+            authority.enrol(out, &role, &role, BTreeSet::new())?;
+        }
+    }
+    for (name, role) in &args.client {
+        authority.enrol(out, name, &format!("{role}/{name}"), BTreeSet::new())?;
+    }
+    args.revoke.iter().try_for_each(|folder| authority.revoke(folder))?;
+    authority.write(out, args.days, args.renew)
+}
+
+fn client(text: &str) -> Result<(String, Access), String> {
+    let (client, role) = text.split_once('=').ok_or("expected NAME=ROLE, such as alice=write")?;
+    Ok((name(client)?, role.parse()?))
+}
+
+fn days(text: &str) -> Result<Duration, String> {
+    match text.parse::<f64>() {
+        Ok(days) if days > 0.0 && days <= 3650.0 => Ok(Duration::from_secs_f64(days * 86_400.0)),
+        Ok(_) | Err(_) => Err("expected a number of days above 0 and up to 3650".to_owned()),
+    }
+}

@@ -1,0 +1,243 @@
+//! A small certificate authority. One file holds its key and the list of its certificates.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    RevokedCertParams, SanType, SerialNumber, date_time_ymd,
+};
+use serde::{Deserialize, Serialize};
+
+const STATE: &str = "authority.json";
+const AUTHORITY_LIFETIME: Duration = Duration::from_secs(20 * 365 * 86_400);
+/// A certificate is valid from this long before its creation, for machines whose clocks are behind.
+const BACKDATED: Duration = Duration::from_secs(3600);
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Authority {
+    pub(super) cluster: String,
+    /// The common name. Each authority has another one, so that two can be trusted at the same time.
+    subject: String,
+    /// The private key and the certificate, in PEM form.
+    key: String,
+    certificate: String,
+    last_serial: u64,
+    revoked: BTreeSet<u64>,
+    /// The nodes and clients, by the names of their folders.
+    owners: BTreeMap<String, Owner>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Owner {
+    uri: String,
+    /// Empty for a client.
+    hosts: BTreeSet<String>,
+    /// The serial numbers of all its certificates.
+    serials: Vec<u64>,
+    is_revoked: bool,
+    #[serde(skip)]
+    needs_certificate: bool,
+}
+
+impl Authority {
+    pub(super) fn new(cluster: String) -> Result<Authority, String> {
+        let key = KeyPair::generate().map_err(cannot_sign)?;
+        let id: String =
+            key.public_key_raw().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
+        let subject = format!("{cluster} CA {id}");
+        let certificate = of_authority(&subject).self_signed(&key).map_err(cannot_sign)?.pem();
+        Ok(Authority {
+            cluster,
+            subject,
+            key: key.serialize_pem(),
+            certificate,
+            last_serial: 0,
+            revoked: BTreeSet::new(),
+            owners: BTreeMap::new(),
+        })
+    }
+
+    /// Returns `None` if `out` has no authority yet.
+    pub(super) fn open(out: &Path) -> Result<Option<Authority>, String> {
+        let path = out.join(STATE);
+        match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Ok(authority) => Ok(Some(authority)),
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound && !out.join("ca.crt").exists() =>
+            {
+                Ok(None)
+            }
+            Err(error) => {
+                Err(format!("{}: {error}; restore this file, or use another --out", path.display()))
+            }
+        }
+    }
+
+    /// Adds a node or client, or further hosts of a node. `path` is the end of its URI.
+    pub(super) fn enrol(
+        &mut self,
+        out: &Path,
+        folder: &str,
+        path: &str,
+        hosts: BTreeSet<String>,
+    ) -> Result<(), String> {
+        let (uri, dir) = (format!("raft://{}/{path}", self.cluster), out.join(folder));
+        let is_missing = !dir.join("tls.crt").exists();
+        let owner = self.owners.entry(folder.to_owned()).or_default();
+        let is_free = is_missing && (owner.uri.is_empty() || owner.is_revoked);
+        if dir.is_file() || (owner.uri != uri && !is_free) {
+            return Err(format!(
+                "{} has another owner or role; choose another name, or revoke and delete the folder",
+                dir.display()
+            ));
+        }
+        if is_free {
+            *owner = Owner { uri, ..Owner::default() };
+        }
+        owner.needs_certificate |= is_missing || !hosts.is_subset(&owner.hosts);
+        owner.hosts.extend(hosts);
+        Ok(())
+    }
+
+    pub(super) fn revoke(&mut self, folder: &str) -> Result<(), String> {
+        let Some(owner) = self.owners.get_mut(folder) else {
+            let known: Vec<_> = self.owners.keys().map(String::as_str).collect();
+            return Err(format!("cannot revoke {folder:?}; expected one of {}", known.join(", ")));
+        };
+        owner.is_revoked = true;
+        self.revoked.extend(&owner.serials);
+        Ok(())
+    }
+
+    /// Signs the new certificates, and writes all files. Returns folder, URI and state of each owner.
+    pub(super) fn write(
+        &mut self,
+        out: &Path,
+        lifetime: Duration,
+        renews: bool,
+    ) -> Result<Vec<[String; 3]>, String> {
+        let key = KeyPair::from_pem(&self.key).map_err(cannot_sign)?;
+        let issuer = Issuer::new(of_authority(&self.subject), key);
+        let revocations = self.revocations(&issuer).map_err(cannot_sign)?;
+        let mut files = vec![(out.join("ca.crt"), self.certificate.clone())];
+        let mut rows = Vec::new();
+        for (folder, owner) in &mut self.owners {
+            let dir = out.join(folder);
+            let state = if owner.is_revoked {
+                "revoked"
+            } else if renews || owner.needs_certificate {
+                self.last_serial += 1;
+                owner.serials.push(self.last_serial);
+                let (key, certificate) =
+                    owner.sign(folder, self.last_serial, lifetime, &issuer).map_err(cannot_sign)?;
+                // An existing file may name a second authority.
+                if !dir.join("ca.crt").exists() {
+                    files.push((dir.join("ca.crt"), self.certificate.clone()));
+                }
+                files.extend([(dir.join("tls.key"), key), (dir.join("tls.crt"), certificate)]);
+                "new"
+            } else {
+                "kept"
+            };
+            if !owner.is_revoked && !self.revoked.is_empty() {
+                files.push((dir.join("ca.crl"), revocations.clone()));
+            }
+            rows.push([dir.display().to_string(), owner.uri.clone(), state.to_owned()]);
+        }
+        // The state comes first, so that every certificate on the disk can be revoked.
+        files.insert(
+            0,
+            (
+                out.join(STATE),
+                serde_json::to_string_pretty(self).map_err(|error| error.to_string())?,
+            ),
+        );
+        for (path, text) in files {
+            replace(&path, &text)
+                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        }
+        Ok(rows)
+    }
+
+    fn revocations(&self, issuer: &Issuer<'_, KeyPair>) -> Result<String, rcgen::Error> {
+        let CertificateParams { not_before, not_after, .. } = of_authority(&self.subject);
+        let revoked = self.revoked.iter().map(|serial| RevokedCertParams {
+            serial_number: serial_number(*serial),
+            revocation_time: not_before,
+            reason_code: None,
+            invalidity_date: None,
+        });
+        let list = CertificateRevocationListParams {
+            this_update: not_before,
+            next_update: not_after,
+            crl_number: serial_number(self.revoked.len() as u64),
+            issuing_distribution_point: None,
+            revoked_certs: revoked.collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        list.signed_by(issuer)?.pem()
+    }
+}
+
+impl Owner {
+    /// Returns a new key and its certificate, in PEM form.
+    fn sign(
+        &self,
+        name: &str,
+        serial: u64,
+        lifetime: Duration,
+        issuer: &Issuer<'_, KeyPair>,
+    ) -> Result<(String, String), rcgen::Error> {
+        let mut params =
+            named(CertificateParams::new(Vec::from_iter(self.hosts.clone()))?, name, lifetime);
+        params.subject_alt_names.push(SanType::URI(self.uri.as_str().try_into()?));
+        params.serial_number = Some(serial_number(serial));
+        params.use_authority_key_identifier_extension = true;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if !self.hosts.is_empty() {
+            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        let key = KeyPair::generate()?;
+        Ok((key.serialize_pem(), params.signed_by(&key, issuer)?.pem()))
+    }
+}
+
+fn of_authority(subject: &str) -> CertificateParams {
+    let mut params = named(CertificateParams::default(), subject, AUTHORITY_LIFETIME);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+fn named(mut params: CertificateParams, name: &str, lifetime: Duration) -> CertificateParams {
+    let now = date_time_ymd(1970, 1, 1) + UNIX_EPOCH.elapsed().unwrap_or_default();
+    (params.not_before, params.not_after) = (now - BACKDATED, now + lifetime);
+    params.distinguished_name.push(DnType::CommonName, name);
+    params
+}
+
+fn serial_number(serial: u64) -> SerialNumber {
+    SerialNumber::from_slice(&serial.to_be_bytes())
+}
+
+fn cannot_sign(error: rcgen::Error) -> String {
+    format!("cannot create a certificate: {error}")
+}
+
+/// Replaces a file in one step. Only its owner can read the new file.
+fn replace(path: &Path, text: &str) -> io::Result<()> {
+    let dir = path.parent().unwrap_or(path);
+    fs::create_dir_all(dir)?;
+    let mut file = tempfile::NamedTempFile::new_in(dir)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().sync_all()?;
+    file.persist(path)?;
+    Ok(())
+}

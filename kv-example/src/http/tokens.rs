@@ -1,0 +1,146 @@
+//! The file of bearer tokens. Each line is `ROLE NAME sha256:HASH`.
+//!
+//! A token consists of 256 random bits, so its hash needs neither a salt nor a slow function. The node
+//! compares only hashes, so the duration of a look-up reveals nothing about a token.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::thread;
+use std::time::Duration;
+
+use raft_rsm::Principal;
+use ring::digest::{SHA256, digest};
+use ring::rand::{SystemRandom, generate};
+
+/// The maximum size of the file. It suffices for about 10,000 tokens.
+const FILE_BYTES_MAX: usize = 1 << 20;
+/// The interval at which the file is read. A change counts when two reads in a row agree, so that a
+/// half-written file is not used.
+const READ_EACH: Duration = Duration::from_millis(250);
+
+/// The owners of the tokens, by hash.
+type Owners = BTreeMap<String, Principal>;
+
+#[derive(Debug, Default)]
+pub(super) struct Tokens(Arc<RwLock<Owners>>);
+
+impl Tokens {
+    /// Reads the file. A thread follows its changes until this value is dropped.
+    pub(super) fn open(path: PathBuf) -> Result<Tokens, String> {
+        let owners = Arc::new(RwLock::new(read_valid(&path)?));
+        let followed = Arc::downgrade(&owners);
+        let started = thread::Builder::new()
+            .name("tokens".to_owned())
+            .spawn(move || follow(&path, &followed));
+        started.map(|_| Tokens(owners)).map_err(|error| format!("cannot start a thread: {error}"))
+    }
+
+    pub(super) fn owner(&self, hash: &str) -> Option<Principal> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).get(hash).cloned()
+    }
+}
+
+/// Creates a token, adds its hash to the file, and returns the token.
+pub(crate) fn add(path: &Path, owner: &Principal) -> Result<String, String> {
+    let failed = |error: io::Error| format!("cannot write {}: {error}", path.display());
+    let mut file = File::options().create(true).append(true).open(path).map_err(failed)?;
+    read_valid(path)?;
+    let random = generate::<[u8; 32]>(&SystemRandom::new())
+        .map_err(|_| "the system provides no random numbers")?;
+    let token = format!("kv_{}", hex(&random.expose()));
+    let open_line = if read(path)?.ends_with(|last| last != '\n') { "\n" } else { "" };
+    let line = format!("{open_line}{} {} sha256:{}\n", owner.access, owner.name, hash(&token));
+    file.write_all(line.as_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
+    Ok(token)
+}
+
+pub(super) fn hash(token: &str) -> String {
+    hex(digest(&SHA256, token.as_bytes()).as_ref())
+}
+
+fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+}
+
+/// Only the valid lines of a changed file count, so that a mistake cannot keep a revoked token alive.
+fn follow(path: &Path, owners: &Weak<RwLock<Owners>>) {
+    let (mut previous, mut is_used) = (read(path), false);
+    loop {
+        thread::sleep(READ_EACH);
+        let Some(owners) = owners.upgrade() else { return };
+        let text = read(path);
+        if text != previous {
+            (previous, is_used) = (text, false);
+        } else if !is_used {
+            let (valid, error) =
+                text.map_or_else(|error| (Owners::new(), Some(error)), |text| parse(path, &text));
+            if error.is_some() {
+                tracing::error!(error, valid = valid.len(), "cannot read all tokens");
+            }
+            *owners.write().unwrap_or_else(PoisonError::into_inner) = valid;
+            is_used = true;
+        }
+    }
+}
+
+fn read_valid(path: &Path) -> Result<Owners, String> {
+    let (owners, error) = parse(path, &read(path)?);
+    error.map_or(Ok(owners), Err)
+}
+
+fn read(path: &Path) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    match File::open(path)
+        .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes))
+    {
+        Ok(0..=FILE_BYTES_MAX) => Ok(String::from_utf8_lossy(&bytes).replace('\u{feff}', "")),
+        Ok(_) => Err(format!("{} has more than {FILE_BYTES_MAX} bytes", path.display())),
+        Err(error) => {
+            Err(format!("{}: {error}; `kv-example token` creates this file", path.display()))
+        }
+    }
+}
+
+/// Returns the valid lines, and an error for the first invalid one. The error does not quote the line,
+/// which might contain a token.
+fn parse(path: &Path, text: &str) -> (Owners, Option<String>) {
+    let (mut owners, mut error) = (Owners::new(), None);
+    for (number, line) in (1..).zip(text.lines()) {
+        let words: Vec<_> =
+            line.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
+        if let [role, name, hash] = words[..]
+            && let (Ok(role), Some(hash)) = (role.parse(), hash.strip_prefix("sha256:"))
+            && hash.len() == 64
+            && hash.bytes().all(|byte| byte.is_ascii_hexdigit())
+        {
+            owners.insert(hash.to_ascii_lowercase(), Principal::new(name, role));
+        } else if !words.is_empty() && error.is_none() {
+            error = Some(format!(
+                "{}, line {number}: expected ROLE NAME sha256:HASH in UTF-8, as `kv-example token` writes it",
+                path.display()
+            ));
+        }
+    }
+    (owners, error)
+}
+
+#[test]
+fn edited_file_keeps_its_tokens() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text =
+        format!("\u{feff}# team\r\n\r\n read\tbob  sha256:{} # laptop", hash("old").to_uppercase());
+    std::fs::write(&file, text).unwrap();
+    let alice = Principal::new("alice", raft_rsm::Access::Write);
+    let token = add(file.path(), &alice).unwrap();
+    let tokens = Tokens::open(file.path().to_owned()).unwrap();
+    assert_eq!(tokens.owner(&hash("old")).unwrap().name, "bob");
+    assert_eq!(tokens.owner(&hash(&token)), Some(alice));
+
+    std::fs::write(&file, format!("\nwrite alice {token}")).unwrap();
+    let error = Tokens::open(file.path().to_owned()).unwrap_err();
+    assert!(error.contains("line 2") && !error.contains(&token), "{error}");
+}

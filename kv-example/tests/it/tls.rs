@@ -1,0 +1,279 @@
+//! Tests of the commands `certs` and `token`, and of nodes and clients with `--tls`.
+
+use std::fs;
+use std::io::{BufReader, Read, Write};
+use std::net::TcpStream;
+use std::process::Command;
+
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto};
+
+use crate::http::client::{self, Response};
+use crate::process::{Cluster, PROGRAM, Ran, eventually, run};
+
+type Https = BufReader<StreamOwned<ClientConnection, TcpStream>>;
+
+/// A folder that `kv-example certs` has filled.
+pub(crate) struct Certs(tempfile::TempDir);
+
+impl Certs {
+    pub(crate) fn new() -> Certs {
+        let certs = Certs(tempfile::tempdir().unwrap());
+        certs.change(&["--cluster", "1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3"]).ok();
+        fs::write(certs.path("tokens"), "").unwrap();
+        certs
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.0.path().join(name).display().to_string()
+    }
+
+    fn change(&self, options: &[&str]) -> Ran {
+        run(&[&["certs", "--out", &self.path("")], options].concat())
+    }
+
+    pub(crate) fn token(&self, role: &str) -> String {
+        run(&["token", "--file", &self.path("tokens"), "--role", role])
+            .ok()
+            .text()
+            .trim()
+            .to_owned()
+    }
+
+    /// Returns when the cluster has a leader.
+    pub(crate) fn cluster(&self, count: usize) -> Cluster {
+        let options = [
+            "--tls",
+            &self.path("node{id}"),
+            "--http",
+            "127.0.0.1:0",
+            "--http-tokens",
+            &self.path("tokens"),
+        ];
+        let cluster = Cluster::start(count, &options);
+        self.run(&cluster, "read", &["scan"]).ok();
+        cluster
+    }
+
+    fn run(&self, cluster: &Cluster, folder: &str, args: &[&str]) -> Ran {
+        cluster.run(&[args, &["--tls", &self.path(folder)]].concat())
+    }
+
+    /// Sends a request over HTTPS. `proof` is a token, the folder of a certificate, or empty.
+    fn send(&self, node: &str, proof: &str, method: &str, path: &str) -> Https {
+        let mut roots = RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(self.path("ca.crt")).unwrap()).unwrap();
+        let config = ClientConfig::builder_with_provider(crypto::ring::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots);
+        let dir = self.0.path().join(proof);
+        let config = match CertificateDer::from_pem_file(dir.join("tls.crt")) {
+            Ok(own) => config
+                .with_client_auth_cert(
+                    vec![own],
+                    PrivateKeyDer::from_pem_file(dir.join("tls.key")).unwrap(),
+                )
+                .unwrap(),
+            Err(_) => config.with_no_client_auth(),
+        };
+        let tls = ClientConnection::new(config.into(), "127.0.0.1".try_into().unwrap()).unwrap();
+        let mut stream = StreamOwned::new(tls, client::connect(node));
+        let bearer = format!("Bearer {proof}");
+        let header = proof.starts_with("kv_").then_some(("authorization", &*bearer));
+        stream.write_all(&client::request(node, method, path, header.as_slice(), b"")).unwrap();
+        BufReader::new(stream)
+    }
+
+    fn ask(&self, node: &str, proof: &str, method: &str, path: &str) -> Response {
+        client::read(&mut self.send(node, proof, method, path))
+    }
+}
+
+#[test]
+fn commands_need_a_certificate_with_their_role() {
+    let certs = Certs::new();
+    let mut cluster = certs.cluster(3);
+    certs.run(&cluster, "write", &["put", "k", "v"]).ok();
+    certs.run(&cluster, "write", &["lease", "grant", "--ttl", "5"]).ok();
+    let mut get = Command::new(PROGRAM);
+    get.args(["get", "--cluster", &cluster.members, "k"]).env("RAFT_TLS", certs.path("read"));
+    assert_eq!(Ran::of(&mut get).ok().text(), "v\n");
+
+    // The command must not wait for this deadline.
+    cluster.run(&["get", "k", "--timeout", "600"]).fails(2, &["requires TLS"]);
+    for args in [&["put", "k", "w"][..], &["delete", "k"], &["lease", "revoke", "1"]] {
+        certs.run(&cluster, "read", args).fails(1, &["needs the role write"]);
+    }
+    for args in [&["transfer"][..], &["remove", "--id", "3"], &["snapshot"]] {
+        certs.run(&cluster, "write", args).fails(1, &["needs the role operator"]);
+    }
+
+    certs.change(&["--cluster", "4=127.0.0.1:4"]).ok();
+    let address = cluster.join(4, "--join");
+    certs.run(&cluster, "operator", &["add", "--id", "4", "--address", &address]).ok();
+    assert_eq!(certs.run(&cluster, "read", &["status"]).ok().text().matches("required").count(), 4);
+}
+
+#[test]
+fn running_node_takes_renewed_and_revoked_certificates() {
+    let certs = Certs::new();
+    let mut cluster = certs.cluster(1);
+    certs.change(&["--client", "alice=write"]).ok();
+    fs::rename(certs.path("alice"), certs.path("stolen")).unwrap();
+    certs.change(&["--renew", "--days", "1"]).ok();
+    cluster.node(1).signal("HUP");
+    eventually("the reload", || cluster.node(1).logged().find("SIGHUP"));
+    let status = certs.run(&cluster, "stolen", &["status"]).ok();
+    assert!(status.stderr.contains("the certificate of node 1 expires in 2"), "{status:?}");
+
+    certs.change(&["--revoke", "alice"]).ok();
+    for folder in ["alice", "stolen"] {
+        eventually("the refusal", || {
+            certs.run(&cluster, folder, &["status"]).stderr.find("is revoked")
+        });
+    }
+    fs::remove_dir_all(certs.path("alice")).unwrap();
+    certs.change(&["--client", "alice=read"]).ok();
+    certs.run(&cluster, "alice", &["scan"]).ok();
+}
+
+#[test]
+fn wrong_tls_options_are_explained() {
+    let certs = Certs::new();
+    certs.change(&["--client", "../x=read"]).fails(2, &["expected a name"]);
+    certs.change(&["--client", "x=root"]).fails(2, &["read, write or operator"]);
+    certs.change(&["--client", "node1=read"]).fails(2, &["another owner"]);
+    certs.change(&["--revoke", "node9"]).fails(2, &["node1, node2"]);
+    certs.change(&["--name", "other"]).fails(2, &["belongs to the cluster"]);
+    certs.change(&["--cluster", "1=0.0.0.0:1"]).fails(2, &["no certificate can name"]);
+    fs::remove_file(certs.path("authority.json")).unwrap();
+    certs.change(&["--cluster", "1=127.0.0.1:1"]).fails(2, &["restore this file"]);
+
+    let node = [
+        "node",
+        "--id",
+        "1",
+        "--cluster",
+        "1=127.0.0.1:0",
+        "--init",
+        "--data",
+        &certs.path("data"),
+    ];
+    let node = |options: &[&str]| run(&[&node[..], options].concat());
+    node(&["--tls", &certs.path("")]).fails(2, &["tls.crt"]);
+    node(&["--tls-accept-plain"]).fails(2, &["needs --tls"]);
+    node(&["--http", "127.0.0.1:0", "--http-tokens", "tokens"]).fails(2, &["needs --tls"]);
+}
+
+#[test]
+fn https_takes_roles_from_tokens_and_certificates() {
+    let certs = Certs::new();
+    let (reader, writer) = (certs.token("read"), certs.token("write"));
+    let stored = fs::read_to_string(certs.path("tokens")).unwrap();
+    assert!(!stored.contains(&reader[3..]), "{stored}");
+    let cluster = certs.cluster(1);
+    let node = cluster.http(1);
+    for (reader, writer) in [(&*reader, &*writer), ("read", "write")] {
+        for (method, path) in [("PUT", "/v1/kv/k"), ("DELETE", "/v1/kv/k"), ("POST", "/v1/leases")]
+        {
+            certs.ask(node, reader, method, path).fails(403, "forbidden");
+        }
+        certs.ask(node, writer, "PUT", "/v1/kv/k").is(201);
+        certs.ask(node, reader, "GET", "/v1/kv/k").is(200);
+        certs.ask(node, writer, "DELETE", "/v1/kv/k").is(204);
+    }
+    for path in ["/v1/kv", "/v1/watch", "/v1/status", "/metrics", "/healthz/../metrics"] {
+        assert_eq!(certs.ask(node, "", "GET", path).is(401).header("www-authenticate"), "Bearer");
+        certs.ask(node, "kv_wrong", "GET", path).fails(401, "unauthenticated");
+        client::get(node, path).fails(403, "tls-required");
+    }
+    certs.ask(node, "", "GET", "/readyz").is(200);
+    client::get(node, "/healthz").is(200);
+
+    cluster.run(&["status"]).fails(2, &["requires TLS"]);
+    let metrics = certs.ask(node, &reader, "GET", "/metrics").is(200);
+    for line in [r#"kv_http_access_refused_total{reason="forbidden"} 6"#] {
+        assert!(metrics.text().contains(line), "{}", metrics.text());
+    }
+}
+
+#[test]
+fn revocation_ends_open_watches() {
+    let certs = Certs::new();
+    let cluster = certs.cluster(1);
+    let (node, token) = (cluster.http(1), certs.token("read"));
+    eventually("the new token", || {
+        (certs.ask(node, &token, "GET", "/v1/kv").status == 200).then_some(())
+    });
+    let mut watches = [
+        certs.send(node, "", "GET", &format!("/v1/watch?access_token={token}")),
+        certs.send(node, "read", "GET", "/v1/watch"),
+    ];
+    for watch in &mut watches {
+        client::read_head(watch).is(200);
+    }
+    fs::write(certs.path("tokens"), "a mistake").unwrap();
+    certs.change(&["--revoke", "read"]).ok();
+    for watch in &mut watches {
+        eventually("the end of the watch", || {
+            (watch.read(&mut [0; 1024]).unwrap_or(0) == 0).then_some(())
+        });
+    }
+}
+
+#[test]
+fn stalled_handshakes_displace_no_http_client() {
+    let certs = Certs::new();
+    let cluster = Cluster::start(
+        1,
+        &["--tls", &certs.path("node1"), "--http", "127.0.0.1:0", "--http-connections-max", "16"],
+    );
+    let node = cluster.http(1);
+    let mut idle = BufReader::new(client::connect(node));
+    for _ in 0..3 {
+        idle.get_mut().write_all(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
+        client::read(&mut idle).is(200);
+        let stalled = std::iter::repeat_with(|| client::connect(node)).take(40);
+        let _stalled: Vec<_> =
+            stalled.inspect(|mut stream| stream.write_all(&[22, 3, 1]).unwrap()).collect();
+        certs.ask(node, "read", "GET", "/v1/status").is(200);
+    }
+}
+
+#[test]
+fn node_in_transition_serves_both_and_says_so() {
+    let certs = Certs::new();
+    let mut cluster = Cluster::start(1, &["--http", "127.0.0.1:0"]);
+    cluster.run(&["put", "k", "v"]).ok();
+    assert!(!cluster.node(1).logged().contains("TLS"));
+    cluster.kill(1);
+    cluster.restart_with(1, &["--tls", &certs.path("node1"), "--tls-accept-plain"]);
+    certs.run(&cluster, "read", &["get", "k"]).ok();
+    client::get(cluster.http(1), "/v1/kv/k").is(200);
+    let status = cluster.run(&["status"]).ok();
+    assert!(
+        status.text().contains("optional") && status.stderr.contains("and has 1 now"),
+        "{status:?}"
+    );
+}
+
+/// Without openssl on the `PATH`, this test does nothing.
+#[test]
+fn openssl_commands_of_the_manual_work() {
+    if !Command::new("openssl")
+        .arg("version")
+        .output()
+        .is_ok_and(|version| version.stdout.starts_with(b"OpenSSL 3"))
+    {
+        return eprintln!("skipped: OpenSSL 3 is not installed");
+    }
+    let manual = include_str!("../../../docs/tls.md");
+    let script = manual.split("```").find(|block| block.contains("openssl req")).unwrap();
+    let script = script.trim_start_matches("sh").replace("10.0.0.1", "127.0.0.1");
+    let certs = Certs(tempfile::tempdir().unwrap());
+    Ran::of(Command::new("sh").args(["-ec", &script]).current_dir(certs.path(""))).ok();
+    let cluster = Cluster::start(1, &["--tls", &certs.path("node1")]);
+    certs.run(&cluster, "alice", &["put", "k", "v"]).ok();
+}

@@ -1,0 +1,44 @@
+//! Tests of a coordinator, a worker and clients with `--tls`.
+
+use std::process::Command;
+
+use super::{Folder, PROGRAM, Running, run};
+
+#[test]
+fn job_runs_over_tls() {
+    let (dir, folder) = (tempfile::tempdir().unwrap(), Folder::of_the_book(1, 1));
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let certs = ["kv-example", "certs", "--cluster", "1=127.0.0.1:1", "--out", &path("")];
+    raft_rsm::block_on(kv_example::cli::run(certs.map(Into::into)));
+    let cluster = kv_example::connect::free_ports(1).unwrap().to_string();
+    let start = |owner, args: &[&str]| {
+        Running::start(&[args, &["--cluster", &cluster, "--tls", &path(owner)]].concat())
+    };
+    let mut node = start("node1", &["coordinator", "--id", "1", "--init", "--data", &path("data")]);
+    assert!(node.first_line().starts_with("ready: "));
+    let _worker = start("write", &["worker"]);
+
+    let submit = [
+        "submit",
+        "--wait",
+        "--job",
+        "word-count",
+        "--input",
+        &folder.pattern(),
+        "--output",
+        &folder.output(),
+    ];
+    start("read", &submit).end().fails(1, &["needs the role write"]);
+    run(&["jobs", "--cluster", &cluster]).fails(2, &["requires TLS"]);
+    start("read", &["worker"]).hears(|line| line.find("needs the role write"));
+    start("write", &submit).end().ok();
+    folder.assert_is_done("word-count", &[]);
+}
+
+#[test]
+fn run_ignores_certificate_in_the_environment() {
+    let folder = Folder::of_the_book(1, 1);
+    let args =
+        ["run", "--job", "word-count", "--input", &folder.pattern(), "--output", &folder.output()];
+    Running::start_command(Command::new(PROGRAM).args(args).env("RAFT_TLS", "missing")).end().ok();
+}

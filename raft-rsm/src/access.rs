@@ -1,0 +1,71 @@
+//! Authenticated clients and their roles.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// The role of a client. Each role includes the roles before it.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Access {
+    /// The client may send queries, and read the status of a node.
+    Read,
+    /// The client may also send commands, and use sessions.
+    Write,
+    /// The client may also change the members, transfer leadership, and request snapshots.
+    Operator,
+}
+
+impl fmt::Display for Access {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Access::Read => "read",
+            Access::Write => "write",
+            Access::Operator => "operator",
+        })
+    }
+}
+
+impl FromStr for Access {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Access, String> {
+        match text {
+            "read" => Ok(Access::Read),
+            "write" => Ok(Access::Write),
+            "operator" => Ok(Access::Operator),
+            _ => Err(format!("{text:?} is no role; expected read, write or operator")),
+        }
+    }
+}
+
+/// A client that has proved its identity, for example with a certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Principal {
+    /// The name of the client. It can contain any character, so escape it in logs and pages.
+    pub name: String,
+    /// The role of the client.
+    pub access: Access,
+}
+
+impl Principal {
+    /// Creates a principal with this name and role.
+    #[must_use]
+    pub fn new(name: impl Into<String>, access: Access) -> Principal {
+        Principal { name: name.into(), access }
+    }
+
+    /// Checks that the client has at least the role `needed`.
+    ///
+    /// # Errors
+    /// Returns a message for the client, on one line.
+    pub fn require(&self, needed: Access) -> Result<(), String> {
+        let Principal { name, access } = self;
+        if *access >= needed {
+            return Ok(());
+        }
+        Err(format!(
+            "the client {name:?} has the role {access}, but the request needs the role {needed}"
+        ))
+    }
+}

@@ -1,0 +1,128 @@
+//! The traits that separate the connections from rustls. Only the feature `tls` implements them.
+
+#![cfg_attr(not(feature = "tls"), allow(dead_code))]
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use raft_core::NodeId;
+
+use super::batch::WriteBatch;
+use crate::{Principal, TlsStatus};
+
+/// The maximum length of the reason in a [`Denial`], in characters before escaping.
+const REASON_CHARS_MAX: usize = 512;
+
+/// `None` means plain TCP.
+pub(crate) type MaybeTls = Option<Arc<dyn Security>>;
+
+/// The TLS of one node or client.
+pub(crate) trait Security: Send + Sync {
+    fn accepts_plain(&self) -> bool;
+
+    /// Begins a connection to the address `dialled`, or an accepted one.
+    fn cipher(&self, dialled: Option<&str>) -> io::Result<Box<dyn Cipher>>;
+
+    /// Checks that the own certificate is valid, and is that of `node`.
+    fn check_own(&self, node: NodeId) -> Result<(), Denial>;
+
+    fn count(&self, cause: Cause);
+
+    /// Counts a denial, and logs it unless it was logged a moment ago.
+    fn report(&self, denial: &Denial, from: Option<SocketAddr>);
+
+    fn status(&self) -> TlsStatus;
+}
+
+/// The TLS of one connection.
+pub(crate) trait Cipher: Send {
+    /// Takes received bytes, and appends the data of all complete records to `plain`.
+    fn decrypt(&mut self, wire: &[u8], plain: &mut BytesMut) -> io::Result<()>;
+
+    /// Takes a part of `plain`. Returns the bytes to send, which include handshake messages and alerts.
+    fn encrypt(&mut self, plain: &mut WriteBatch) -> io::Result<WriteBatch>;
+
+    /// Checks that the other side has the certificate of `node`.
+    fn authenticate_node(&mut self, node: NodeId) -> Result<(), Denial>;
+
+    /// Returns the client on the other side.
+    fn authenticate_client(&mut self) -> Result<Principal, Denial>;
+
+    /// Checks the certificates of an authenticated connection. Returns whether a new connection should
+    /// replace it. After an error, the connection must not carry any more data.
+    fn review(&mut self) -> Result<bool, Denial>;
+}
+
+/// Why a connection or request is not allowed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{reason}")]
+pub(crate) struct Denial {
+    pub(crate) cause: Cause,
+    /// One line of text.
+    pub(crate) reason: String,
+}
+
+impl Denial {
+    pub(crate) fn new(cause: Cause, reason: impl AsRef<str>) -> Denial {
+        Denial { cause, reason: one_line(reason.as_ref()) }
+    }
+}
+
+impl From<Denial> for io::Error {
+    fn from(denial: Denial) -> io::Error {
+        io::Error::new(io::ErrorKind::PermissionDenied, denial)
+    }
+}
+
+/// Escapes the control characters in a text of the other side, so that it cannot forge lines of a log.
+pub(crate) fn one_line(text: &str) -> String {
+    let mut line = String::new();
+    for c in text.chars().take(REASON_CHARS_MAX) {
+        if c.is_control() { line.extend(c.escape_default()) } else { line.push(c) }
+    }
+    line
+}
+
+/// The keys of [`TlsStatus::refused`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    Plain,
+    Expired,
+    Revoked,
+    Authority,
+    HostName,
+    Cluster,
+    Identity,
+    Role,
+    Handshake,
+}
+
+impl Cause {
+    pub(crate) const ALL: [Cause; 9] = [
+        Cause::Plain,
+        Cause::Expired,
+        Cause::Revoked,
+        Cause::Authority,
+        Cause::HostName,
+        Cause::Cluster,
+        Cause::Identity,
+        Cause::Role,
+        Cause::Handshake,
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Cause::Plain => "plain",
+            Cause::Expired => "expired",
+            Cause::Revoked => "revoked",
+            Cause::Authority => "authority",
+            Cause::HostName => "host_name",
+            Cause::Cluster => "cluster",
+            Cause::Identity => "identity",
+            Cause::Role => "role",
+            Cause::Handshake => "handshake",
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Mutual TLS on rustls (feature `tls`).
+//!
+//! | file | contents |
+//! |---|---|
+//! | `files` | reads the folder with the certificate, and builds the configurations of rustls |
+//! | `certificate` | the identities in a certificate |
+//! | `connection` | encrypts one connection, and notices when its certificates become invalid |
+//! | `errors` | explains the errors of rustls |
+
+mod certificate;
+mod connection;
+mod errors;
+mod files;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+use std::{fmt, io, thread};
+
+use raft_core::NodeId;
+use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
+
+pub use self::certificate::Certificate;
+use self::connection::TlsConnection;
+pub use self::errors::TlsError;
+use self::files::{Credentials, Files};
+use super::net::security::{Cause, Cipher, Denial, MaybeTls, Security};
+use crate::replica::watch::lock;
+use crate::{Principal, TlsStatus};
+
+/// The interval at which the files are read. A change counts when two reads in a row agree, so that a
+/// half-written file is not used.
+const READ_EACH: Duration = Duration::from_millis(250);
+
+/// Within this time, the log gets each reason for a refusal once, and at most [`WARNINGS_MAX`] reasons.
+const WARN_AGAIN: Duration = Duration::from_secs(10);
+const WARNINGS_MAX: usize = 32;
+
+/// The certificate of a node or client, and the authorities that it trusts. Clones share them.
+///
+/// They come from a folder with files in PEM form:
+///
+/// | file | contents |
+/// |---|---|
+/// | `tls.crt` | the certificate, followed by any intermediate certificates |
+/// | `tls.key` | its private key, without a password |
+/// | `ca.crt` | one or more trusted authorities |
+/// | `ca.crl` | optional: one revocation list for each authority |
+///
+/// A certificate names its owner in a URI among its subject alternative names: `raft://CLUSTER/node/ID`
+/// for a node, and `raft://CLUSTER/ROLE/NAME` for a client. `CLUSTER` is a name of your choice, and
+/// `ROLE` is `read`, `write` or `operator`. A node's certificate also names the host of its address.
+///
+/// Changed files take effect within a second, and open connections move to a new certificate without
+/// a lost request. A connection ends within five seconds after the certificate of the other side has
+/// expired, was revoked, or has lost its authority.
+///
+/// ```no_run
+/// # use raft_rsm::{Begin, Cluster, NodeId, ServeOptions, StateMachine, connect_with_tls};
+/// use raft_rsm::transport::Tls;
+///
+/// # async fn start<M: StateMachine>(cluster: &Cluster, machine: M) -> Result<(), Box<dyn std::error::Error>> {
+/// let raft = ServeOptions::new(cluster, NodeId(1), "/var/lib/counter", Begin::Again)
+///     .tls(Tls::open("certs/node1")?)
+///     .serve(machine)
+///     .await?;
+/// let client = connect_with_tls::<M>(cluster, Tls::open("certs/write")?);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Tls {
+    shared: Arc<Shared>,
+    accepts_plain: bool,
+    roles: Arc<Roles>,
+}
+
+type Roles = dyn Fn(&Certificate<'_>) -> Option<Principal> + Send + Sync;
+
+struct Shared {
+    dir: PathBuf,
+    /// The contents behind `current`. The lock is held during a reload, so that an older read cannot
+    /// replace a newer one.
+    files: Mutex<Files>,
+    current: Mutex<Arc<Credentials>>,
+    status: Mutex<TlsStatus>,
+    /// For each recent reason for a refusal: when it was logged.
+    warned: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl Tls {
+    /// Reads the files in `dir`. A thread watches them until the last clone is dropped.
+    ///
+    /// # Errors
+    /// A file is missing or invalid, or the key does not belong to the certificate.
+    pub fn open(dir: impl Into<PathBuf>) -> Result<Tls, TlsError> {
+        let dir = dir.into();
+        let files = Files::read(&dir)?;
+        let refused = Cause::ALL.map(|cause| (cause.name().to_owned(), 0)).into();
+        let shared = Arc::new(Shared {
+            current: Mutex::new(Arc::new(Credentials::new(&dir, &files)?)),
+            dir,
+            files: Mutex::new(files),
+            status: Mutex::new(TlsStatus { refused, ..TlsStatus::default() }),
+            warned: Mutex::default(),
+        });
+        let watched = Arc::downgrade(&shared);
+        thread::Builder::new().name("raft-tls".to_owned()).spawn(move || watch(&watched)).map_err(
+            |error| TlsError::at(&shared.dir, format!("cannot start a thread: {error}")),
+        )?;
+        Ok(Tls { shared, accepts_plain: false, roles: Arc::new(|client| client.principal.clone()) })
+    }
+
+    /// Also accepts connections without TLS, and dials a node without TLS if it does not answer the TLS
+    /// handshake. Default: false. **This mode protects nothing.** It lets a running cluster move to
+    /// TLS one node at a time.
+    #[must_use]
+    pub fn accept_plain(self, accepts_plain: bool) -> Tls {
+        Tls { accepts_plain, ..self }
+    }
+
+    /// Sets the function that gives a client its name and role. `None` refuses the client. The default
+    /// function returns [`Certificate::principal`].
+    ///
+    /// The node calls the function when a client connects, after it has verified the certificate. The
+    /// function must not block. It never gets the certificate of a node or of another cluster.
+    #[must_use]
+    pub fn roles(
+        self,
+        roles: impl Fn(&Certificate<'_>) -> Option<Principal> + Send + Sync + 'static,
+    ) -> Tls {
+        Tls { roles: Arc::new(roles), ..self }
+    }
+
+    /// Reads the files at once, for example after a signal.
+    ///
+    /// # Errors
+    /// The same as those of [`Tls::open`]. The earlier contents stay in use.
+    pub fn reload(&self) -> Result<(), TlsError> {
+        let mut used = lock(&self.shared.files);
+        self.shared.adopt(&mut used, Files::read(&self.shared.dir))
+    }
+
+    /// Returns the current configuration for another server of this node, such as HTTPS. Call this
+    /// method for each connection. The configuration **also accepts clients without a certificate**.
+    #[must_use]
+    pub fn server_config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.current().open_server)
+    }
+
+    /// Returns the client that has presented `chain` in a completed handshake with
+    /// [`Tls::server_config`]. Repeat the call on long connections, to notice a revocation.
+    ///
+    /// # Errors
+    /// The certificate is not valid now, belongs to another cluster, or has no role.
+    pub fn authenticate(&self, chain: &[CertificateDer<'_>]) -> Result<Principal, TlsError> {
+        let current = self.current();
+        let client = current
+            .verify(chain, None)
+            .and_then(|()| certificate::client(chain, &current.clusters, &*self.roles));
+        client.map_err(|denial| TlsError(denial.reason))
+    }
+
+    pub(crate) fn erased(tls: impl Into<Option<Tls>>) -> MaybeTls {
+        tls.into().map(|tls| Arc::new(tls) as _)
+    }
+
+    fn current(&self) -> Arc<Credentials> {
+        Arc::clone(&lock(&self.shared.current))
+    }
+}
+
+fn watch(shared: &Weak<Shared>) {
+    let mut previous = None;
+    loop {
+        thread::sleep(READ_EACH);
+        let Some(shared) = shared.upgrade() else { return };
+        let mut used = lock(&shared.files);
+        let read = Files::read(&shared.dir);
+        if previous.as_ref() == Some(&read) {
+            // The log and the status show the error.
+            let _ = shared.adopt(&mut used, read);
+        } else {
+            previous = Some(read);
+        }
+    }
+}
+
+impl Shared {
+    /// Puts the files to use if they have changed and are valid.
+    fn adopt(&self, used: &mut Files, read: Result<Files, TlsError>) -> Result<(), TlsError> {
+        let adopted = read.and_then(|files| {
+            if files != *used {
+                let new = Arc::new(Credentials::new(&self.dir, &files)?);
+                std::mem::replace(&mut *lock(&self.current), new).mark_replaced();
+                *used = files;
+                lock(&self.status).reloads += 1;
+                tracing::info!(dir = ?self.dir, "read the changed TLS files");
+            }
+            Ok(())
+        });
+        let error = adopted.as_ref().err().map(TlsError::to_string);
+        let earlier = std::mem::replace(&mut lock(&self.status).reload_error, error.clone());
+        if error.is_some() && error != earlier {
+            tracing::error!(
+                error,
+                "cannot use the changed TLS files; continuing with the earlier ones"
+            );
+        }
+        adopted
+    }
+}
+
+impl Security for Tls {
+    fn accepts_plain(&self) -> bool {
+        self.accepts_plain
+    }
+
+    fn cipher(&self, dialled: Option<&str>) -> io::Result<Box<dyn Cipher>> {
+        Ok(Box::new(TlsConnection::new(self.clone(), dialled)?))
+    }
+
+    fn check_own(&self, node: NodeId) -> Result<(), Denial> {
+        let current = self.current();
+        certificate::check_node(&current.chain, &current.clusters, node)?;
+        current.verify(&current.chain, None)
+    }
+
+    fn count(&self, cause: Cause) {
+        if let Some(count) = lock(&self.shared.status).refused.get_mut(cause.name()) {
+            *count += 1;
+        }
+    }
+
+    fn report(&self, denial: &Denial, from: Option<SocketAddr>) {
+        self.count(denial.cause);
+        let mut warned = lock(&self.shared.warned);
+        warned.retain(|_, at| at.elapsed() < WARN_AGAIN);
+        if warned.len() < WARNINGS_MAX && !warned.contains_key(&denial.reason) {
+            warned.insert(denial.reason.clone(), Instant::now());
+            drop(warned);
+            let from = from.map(tracing::field::display);
+            tracing::warn!(from, reason = denial.cause.name(), "access refused: {denial}");
+        }
+    }
+
+    fn status(&self) -> TlsStatus {
+        let (accepts_plain, expires_at_seconds) =
+            (self.accepts_plain, self.current().expires_at_seconds);
+        TlsStatus { accepts_plain, expires_at_seconds, ..lock(&self.shared.status).clone() }
+    }
+}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls")
+            .field("dir", &self.shared.dir)
+            .field("accepts_plain", &self.accepts_plain)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,139 @@
+//! The identities in a certificate. The caller has verified the certificate.
+
+use std::time::Duration;
+
+use raft_core::NodeId;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use webpki::{EndEntityCert, KeyUsage};
+
+use super::Roles;
+use crate::transport::net::security::{Cause, Denial};
+use crate::{Access, Principal};
+
+/// The verified certificate of a client: see [`super::Tls::roles`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Certificate<'a> {
+    /// The whole certificate in DER form, for a parser such as `x509-parser`.
+    pub der: &'a [u8],
+    /// The URIs among the subject alternative names.
+    pub uris: Vec<&'a str>,
+    /// The DNS names among the subject alternative names.
+    pub dns_names: Vec<&'a str>,
+    /// The client that a URI `raft://CLUSTER/ROLE/NAME` names for this cluster.
+    pub principal: Option<Principal>,
+}
+
+/// The parts of a URI `raft://CLUSTER/ROLE/NAME`. A node has the role `node`, and its id as its name.
+struct Claim<'a> {
+    cluster: &'a str,
+    role: &'a str,
+    name: &'a str,
+}
+
+impl Claim<'_> {
+    fn node(&self) -> Option<NodeId> {
+        self.name.parse().ok().filter(|_| self.role == "node").map(NodeId)
+    }
+}
+
+impl<'a> Certificate<'a> {
+    fn first_of(chain: &'a [CertificateDer<'a>]) -> Result<Certificate<'a>, Denial> {
+        let unreadable =
+            || Denial::new(Cause::Handshake, "expected a certificate of X.509 version 3");
+        let der = chain.first().ok_or_else(unreadable)?;
+        let parsed = EndEntityCert::try_from(der).map_err(|_| unreadable())?;
+        let (uris, dns_names) =
+            (parsed.valid_uri_names().collect(), parsed.valid_dns_names().collect());
+        Ok(Certificate { der, uris, dns_names, principal: None })
+    }
+
+    fn claims(&self) -> impl Iterator<Item = Claim<'a>> {
+        self.uris.iter().filter_map(|uri| {
+            let (cluster, path) = uri.strip_prefix("raft://")?.split_once('/')?;
+            let (role, name) = path.split_once('/').unwrap_or((path, path));
+            Some(Claim { cluster, role, name })
+        })
+    }
+
+    /// Returns the claims for these clusters. Fails if all claims are for other clusters.
+    fn claims_in(&self, clusters: &[String]) -> Result<Vec<Claim<'a>>, Denial> {
+        let (ours, others): (Vec<_>, Vec<_>) =
+            self.claims().partition(|claim| clusters.iter().any(|ours| ours == claim.cluster));
+        if let ([], [Claim { cluster, .. }, ..]) = (&*ours, &*others) {
+            let reason = format!(
+                "the certificate belongs to the cluster {cluster:?}, not to {:?}",
+                clusters.join(", ")
+            );
+            return Err(Denial::new(Cause::Cluster, reason));
+        }
+        Ok(ours)
+    }
+}
+
+/// Returns the clusters that a certificate names.
+pub(super) fn clusters(chain: &[CertificateDer<'_>]) -> Result<Vec<String>, Denial> {
+    Ok(Certificate::first_of(chain)?.claims().map(|claim| claim.cluster.to_owned()).collect())
+}
+
+/// Checks that the certificate is that of `node` in one of these clusters.
+pub(super) fn check_node(
+    chain: &[CertificateDer<'_>],
+    clusters: &[String],
+    node: NodeId,
+) -> Result<(), Denial> {
+    let claims = Certificate::first_of(chain)?.claims_in(clusters)?;
+    if claims.iter().any(|claim| claim.node() == Some(node)) {
+        return Ok(());
+    }
+    let shown = describe(chain);
+    let reason = format!(
+        "node {node} has {shown}, but needs one with the URI raft://{}/node/{node}",
+        clusters.first().map_or("CLUSTER", String::as_str)
+    );
+    Err(Denial::new(Cause::Identity, reason))
+}
+
+/// Returns the client that owns the certificate.
+pub(super) fn client(
+    chain: &[CertificateDer<'_>],
+    clusters: &[String],
+    roles: &Roles,
+) -> Result<Principal, Denial> {
+    let mut certificate = Certificate::first_of(chain)?;
+    let claims = certificate.claims_in(clusters)?;
+    // A starting node asks the others for their status, as a client.
+    if let Some(node) = claims.iter().find_map(Claim::node) {
+        return Ok(Principal::new(format!("node {node}"), Access::Read));
+    }
+    certificate.principal =
+        claims.iter().find_map(|claim| Some(Principal::new(claim.name, claim.role.parse().ok()?)));
+    roles(&certificate).ok_or_else(|| {
+        let reason = format!(
+            "{} has no role here; by default, the URI raft://CLUSTER/ROLE/NAME grants one",
+            describe(chain)
+        );
+        Denial::new(Cause::Role, reason)
+    })
+}
+
+/// Names a certificate in a message.
+pub(super) fn describe(chain: &[CertificateDer<'_>]) -> String {
+    let claim = Certificate::first_of(chain).ok().and_then(|first| first.claims().next());
+    match claim.map(|claim| (claim.node(), claim.name)) {
+        Some((Some(node), _)) => format!("the certificate of node {node}"),
+        Some((None, name)) => format!("the certificate of the client {name:?}"),
+        None => "a certificate without a raft URI".to_owned(),
+    }
+}
+
+/// Returns the last second since 1970 in which a certificate is valid.
+pub(super) fn expires_at_seconds(der: &CertificateDer<'_>) -> Option<u64> {
+    // webpki has no getter for this time, but names it in the error for a later time.
+    let never = UnixTime::since_unix_epoch(Duration::MAX);
+    let parsed = EndEntityCert::try_from(der).ok()?;
+    let verified =
+        parsed.verify_for_usage(&[], &[], &[], never, KeyUsage::client_auth(), None, None);
+    let Err(webpki::Error::CertExpired { not_after, .. }) = verified else { return None };
+    Some(not_after.as_secs())
+}

@@ -1,0 +1,159 @@
+//! Encrypts one connection, and notices when its certificates become invalid. It performs no I/O.
+
+use std::io::{self, BufRead, IoSlice, Write};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, BufMut, BytesMut};
+use raft_core::NodeId;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConnection, Connection, HandshakeKind, ServerConnection};
+
+use super::errors::explain;
+use super::files::Credentials;
+use super::{Tls, certificate};
+use crate::Principal;
+use crate::replica::watch::lock;
+use crate::transport::net::batch::{SLICES_MAX, WriteBatch};
+use crate::transport::net::security::{Cause, Cipher, Denial, Security};
+
+/// How long a connection carries data after the certificate of the other side has become invalid. If
+/// that side has a new certificate, its requests move to a new connection in this time.
+const GRACE: Duration = Duration::from_secs(3);
+
+pub(super) struct TlsConnection {
+    tls: Tls,
+    rustls: Connection,
+    /// The host that this side has dialled. `None` on the accepting side.
+    dialled: Option<ServerName<'static>>,
+    /// The files against which the certificate of the other side was last verified.
+    credentials: Arc<Credentials>,
+    /// When that certificate expires, in seconds since 1970.
+    expires_at_seconds: u64,
+    is_outdated: bool,
+    /// Why that certificate has become invalid, and when the connection ends because of this.
+    invalid: Option<(Denial, Instant)>,
+}
+
+impl TlsConnection {
+    pub(super) fn new(tls: Tls, dialled: Option<&str>) -> io::Result<TlsConnection> {
+        let credentials = tls.current();
+        let dialled = dialled.map(host_of).transpose()?;
+        let rustls = match dialled.clone() {
+            Some(host) => {
+                ClientConnection::new(Arc::clone(&credentials.client), host).map(Into::into)
+            }
+            None => ServerConnection::new(Arc::clone(&credentials.server)).map(Into::into),
+        };
+        let rustls = rustls.map_err(io::Error::other)?;
+        Ok(TlsConnection {
+            tls,
+            rustls,
+            dialled,
+            credentials,
+            expires_at_seconds: 0,
+            is_outdated: false,
+            invalid: None,
+        })
+    }
+
+    fn chain(&self) -> &[CertificateDer<'static>] {
+        self.rustls.peer_certificates().unwrap_or_default()
+    }
+
+    /// Verifies the certificate of the other side against the current files and the current time.
+    fn verify(&mut self) -> Result<(), Denial> {
+        let current = self.tls.current();
+        self.is_outdated |= current.chain != self.credentials.chain;
+        self.credentials = current;
+        let now = UnixTime::now().as_secs();
+        // A valid chain can contain an expired certificate that it does not need.
+        let ends = self.chain().iter().filter_map(certificate::expires_at_seconds);
+        self.expires_at_seconds = ends.filter(|end| *end >= now).min().unwrap_or(now);
+        self.credentials.verify(self.chain(), self.dialled.as_ref())
+    }
+
+    /// rustls does not verify the certificate of a resumed session, and the files may have changed
+    /// during the handshake.
+    fn end_handshake(&mut self) -> Result<(), Denial> {
+        if self.rustls.handshake_kind() == Some(HandshakeKind::Resumed) {
+            lock(&self.tls.shared.status).resumed += 1;
+        }
+        self.verify()
+    }
+}
+
+fn host_of(address: &str) -> Result<ServerName<'static>, Denial> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    ServerName::try_from(host.to_owned()).map_err(|_| {
+        Denial::new(Cause::HostName, format!("no certificate can name the host {host:?}"))
+    })
+}
+
+impl Cipher for TlsConnection {
+    fn decrypt(&mut self, mut wire: &[u8], plain: &mut BytesMut) -> io::Result<()> {
+        while !wire.is_empty() {
+            if self.rustls.read_tls(&mut wire)? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            let processed = self.rustls.process_new_packets();
+            processed.map_err(|error| explain(&error, "the certificate of the other side"))?;
+            let mut reader = self.rustls.reader();
+            while let Ok(part @ [_, ..]) = reader.fill_buf() {
+                plain.extend_from_slice(part);
+                let bytes = part.len();
+                reader.consume(bytes);
+            }
+        }
+        Ok(())
+    }
+
+    fn encrypt(&mut self, plain: &mut WriteBatch) -> io::Result<WriteBatch> {
+        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+        let count = plain.chunks_vectored(&mut slices);
+        // rustls takes at most 64 KiB at once.
+        let taken = self.rustls.writer().write_vectored(&slices[..count])?;
+        plain.advance(taken);
+        let mut wire = BytesMut::with_capacity(taken + 128).writer();
+        while self.rustls.wants_write() {
+            self.rustls.write_tls(&mut wire)?;
+        }
+        if wire.get_ref().is_empty() && plain.has_remaining() {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        Ok(wire.into_inner().into())
+    }
+
+    fn authenticate_node(&mut self, node: NodeId) -> Result<(), Denial> {
+        self.end_handshake()?;
+        let (chain, own) = (self.chain(), &self.credentials.clusters);
+        // A client that gets its role from `Tls::roles` may have a certificate without a cluster.
+        if own.is_empty() && self.dialled.is_some() {
+            return certificate::check_node(chain, &certificate::clusters(chain)?, node);
+        }
+        certificate::check_node(chain, own, node)
+    }
+
+    fn authenticate_client(&mut self) -> Result<Principal, Denial> {
+        self.end_handshake()?;
+        certificate::client(self.chain(), &self.credentials.clusters, &*self.tls.roles)
+    }
+
+    fn review(&mut self) -> Result<bool, Denial> {
+        if self.invalid.is_none() {
+            let expired_for = UnixTime::now().as_secs().checked_sub(self.expires_at_seconds + 1);
+            let replaced_for = self.credentials.replaced_at().map(|at| at.elapsed());
+            if let Some(passed) = expired_for.map(Duration::from_secs).max(replaced_for)
+                && let Err(denial) = self.verify()
+            {
+                self.tls.report(&denial, None);
+                self.invalid = Some((denial, Instant::now() + GRACE.saturating_sub(passed)));
+            }
+        }
+        match &self.invalid {
+            Some((denial, ends_at)) if *ends_at <= Instant::now() => Err(denial.clone()),
+            Some(_) => Ok(true),
+            None => Ok(self.is_outdated),
+        }
+    }
+}

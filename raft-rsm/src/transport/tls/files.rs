@@ -1,0 +1,198 @@
+//! Reads the folder with a certificate, and builds the configurations of rustls from its files.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::ring::{Ticketer, default_provider};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::TLS13;
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+
+use super::certificate;
+use super::errors::{TlsError, explain};
+use crate::transport::net::security::Denial;
+
+const CERTIFICATE: &str = "tls.crt";
+const KEY: &str = "tls.key";
+const AUTHORITIES: &str = "ca.crt";
+const REVOCATIONS: &str = "ca.crl";
+
+/// The maximum size of each file. It suffices for about 50,000 revoked certificates.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// The contents of the files.
+#[derive(PartialEq, Eq)]
+pub(super) struct Files {
+    certificate: Vec<u8>,
+    key: Vec<u8>,
+    authorities: Vec<u8>,
+    revocations: Vec<u8>,
+}
+
+impl Files {
+    pub(super) fn read(dir: &Path) -> Result<Files, TlsError> {
+        let read = |name| match read_limited(&dir.join(name)) {
+            Ok(bytes) => Ok(bytes),
+            Err(error) if name == REVOCATIONS && error.kind() == io::ErrorKind::NotFound => {
+                Ok(Vec::new())
+            }
+            Err(error) => {
+                let problem = format!(
+                    "{error}; TLS needs a folder with {CERTIFICATE}, {KEY} and {AUTHORITIES}"
+                );
+                Err(TlsError::at(&dir.join(name), problem))
+            }
+        };
+        Ok(Files {
+            certificate: read(CERTIFICATE)?,
+            key: read(KEY)?,
+            authorities: read(AUTHORITIES)?,
+            revocations: read(REVOCATIONS)?,
+        })
+    }
+}
+
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(io::Error::other(format!("the file has more than {FILE_BYTES_MAX} bytes")));
+    }
+    Ok(bytes)
+}
+
+/// Returns all items of one kind in a PEM file, and at least one.
+fn parse<T: PemObject>(path: &Path, bytes: &[u8], kind: &str) -> Result<Vec<T>, TlsError> {
+    // Editors add byte-order marks and indentation, which would hide an item from the parser.
+    let text = String::from_utf8_lossy(bytes).replace('\u{feff}', "");
+    let text = text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
+    // The parser's error is left out, because it can quote a part of a key.
+    let items = T::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
+    items.ok().filter(|items| !items.is_empty()).ok_or_else(|| {
+        let problem = format!("expected {kind} in PEM form: ASCII or UTF-8 text from a line -----BEGIN to a line -----END");
+        TlsError::at(path, problem)
+    })
+}
+
+/// One state of the files, ready for use. Each state has its own session tickets, so no session is
+/// resumed across a change.
+pub(super) struct Credentials {
+    pub(super) chain: Vec<CertificateDer<'static>>,
+    /// The clusters that the certificate names.
+    pub(super) clusters: Vec<String>,
+    pub(super) expires_at_seconds: u64,
+    pub(super) client: Arc<ClientConfig>,
+    pub(super) server: Arc<ServerConfig>,
+    /// Like `server`, but a client needs no certificate.
+    pub(super) open_server: Arc<ServerConfig>,
+    of_clients: Arc<dyn ClientCertVerifier>,
+    of_servers: Arc<WebPkiServerVerifier>,
+    replaced_at: OnceLock<Instant>,
+}
+
+impl Credentials {
+    pub(super) fn new(dir: &Path, files: &Files) -> Result<Credentials, TlsError> {
+        let at = |name, problem: String| TlsError::at(&dir.join(name), problem);
+        let provider = Arc::new(default_provider());
+
+        let chain = parse(&dir.join(CERTIFICATE), &files.certificate, "a certificate")?;
+        let clusters =
+            certificate::clusters(&chain).map_err(|denial| at(CERTIFICATE, denial.reason))?;
+        let key = parse(&dir.join(KEY), &files.key, "a private key without a password")?.remove(0);
+        let own = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(|error| {
+            at(KEY, format!("this is no usable key for {CERTIFICATE}: {error}"))
+        })?;
+        let own = Arc::new(SingleCertAndKey::from(own));
+
+        let mut roots = RootCertStore::empty();
+        for root in parse(&dir.join(AUTHORITIES), &files.authorities, "a certificate")? {
+            roots.add(root).map_err(|error| at(AUTHORITIES, error.to_string()))?;
+        }
+        let roots = Arc::new(roots);
+        let lists = match files.revocations.trim_ascii() {
+            [] => Vec::new(),
+            lists => parse(&dir.join(REVOCATIONS), lists, "a revocation list")?,
+        };
+        let bad_list = |error| at(REVOCATIONS, format!("{error}; expected a list of version 2"));
+        // An authority without a list has revoked nothing.
+        let of_servers =
+            WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
+                .with_crls(lists.clone())
+                .allow_unknown_revocation_status()
+                .build()
+                .map_err(bad_list)?;
+        let of_clients = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
+            .with_crls(lists)
+            .allow_unknown_revocation_status();
+        let of_visitors = of_clients.clone().allow_unauthenticated().build().map_err(bad_list)?;
+        let of_clients = of_clients.build().map_err(bad_list)?;
+
+        let failed = |error: rustls::Error| TlsError::at(dir, error);
+        let server = |verifier| {
+            let mut server = ServerConfig::builder_with_provider(provider.clone())
+                .with_protocol_versions(&[&TLS13])?
+                .with_client_cert_verifier(verifier)
+                .with_cert_resolver(own.clone());
+            server.ticketer = Ticketer::new()?;
+            Ok(Arc::new(server))
+        };
+        let client = ClientConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&[&TLS13])
+            .map_err(failed)?
+            .with_webpki_verifier(of_servers.clone())
+            .with_client_cert_resolver(own.clone());
+        Ok(Credentials {
+            expires_at_seconds: chain
+                .iter()
+                .filter_map(certificate::expires_at_seconds)
+                .min()
+                .unwrap_or(0),
+            chain,
+            clusters,
+            client: Arc::new(client),
+            server: server(of_clients.clone()).map_err(failed)?,
+            open_server: server(of_visitors).map_err(failed)?,
+            of_clients,
+            of_servers,
+            replaced_at: OnceLock::new(),
+        })
+    }
+
+    /// Verifies a certificate as a full handshake would do now. `dialled` is the host if the
+    /// certificate is that of a server.
+    pub(super) fn verify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        dialled: Option<&ServerName<'_>>,
+    ) -> Result<(), Denial> {
+        let now = UnixTime::now();
+        let verified = match (chain, dialled) {
+            ([], _) => Err(rustls::Error::NoCertificatesPresented),
+            ([first, rest @ ..], None) => {
+                self.of_clients.verify_client_cert(first, rest, now).map(drop)
+            }
+            ([first, rest @ ..], Some(host)) => {
+                self.of_servers.verify_server_cert(first, rest, host, &[], now).map(drop)
+            }
+        };
+        verified.map_err(|error| explain(&error, &certificate::describe(chain)))
+    }
+
+    pub(super) fn mark_replaced(&self) {
+        self.replaced_at.get_or_init(Instant::now);
+    }
+
+    /// Returns when newer files have replaced these.
+    pub(super) fn replaced_at(&self) -> Option<Instant> {
+        self.replaced_at.get().copied()
+    }
+}

@@ -1,0 +1,20 @@
+//! Tests of mutual TLS, on real sockets and with both transports.
+
+/// Turns each function into two tests, one for each transport.
+macro_rules! on_both_transports {
+    ($($name:ident)*) => {
+        mod on_threads {
+            $(#[test] fn $name() { super::$name(super::Sockets::Std); })*
+        }
+        #[cfg(feature = "tokio")]
+        mod on_tokio {
+            $(#[test] fn $name() { super::$name(super::Sockets::Tokio); })*
+        }
+    };
+}
+
+mod changes;
+mod connections;
+mod files;
+mod refusals;
+mod stand;

@@ -1,0 +1,128 @@
+//! Single connections, below the replica and the client.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use bytes::Bytes;
+use raft_rsm::raft_core::Member;
+use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::transport::{Inbox, Packet, Reply, Service, TcpTransport};
+use raft_rsm::{NodeId, Transport};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+
+use super::stand::{PATIENCE, Sockets, Stand, certificate, eventually};
+use crate::transport_tcp::options;
+
+on_both_transports! {
+    node_cuts_off_revoked_client_that_stays
+    client_without_certificate_is_refused
+}
+
+fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
+    let head = [b'R', b'f', kind, 0, body.len().try_into().unwrap(), 0, 0, 0];
+    let checksum = crc32fast::hash(&[&head, &[0; 8], body].concat());
+    [&head[..], &checksum.to_le_bytes(), &[0; 8], body].concat()
+}
+
+/// Connects to node 1 as a client, with the certificate in `folder`.
+fn connect(
+    stand: &Stand,
+    folder: Option<&str>,
+) -> std::io::Result<StreamOwned<ClientConnection, TcpStream>> {
+    let mut roots = RootCertStore::empty();
+    roots.add(stand.authority.0.der().clone()).unwrap();
+    let config =
+        ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots);
+    let config = match folder.map(|folder| stand.folder(folder)) {
+        Some(dir) => {
+            let chain = vec![CertificateDer::from_pem_file(dir.join("tls.crt")).unwrap()];
+            config
+                .with_client_auth_cert(
+                    chain,
+                    PrivateKeyDer::from_pem_file(dir.join("tls.key")).unwrap(),
+                )
+                .unwrap()
+        }
+        None => config.with_no_client_auth(),
+    };
+    let socket = TcpStream::connect(stand.cluster.address(NodeId(1)).unwrap()).unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut stream = StreamOwned::new(
+        ClientConnection::new(config.into(), "127.0.0.1".try_into().unwrap()).unwrap(),
+        socket,
+    );
+    stream.write_all(&frame(1, &[&[4, 0, 2][..], &[0; 34]].concat()))?;
+    let mut answer = [0; 47];
+    stream.read_exact(&mut answer)?;
+    assert_eq!(answer[22], 0, "the node accepts the hello");
+    Ok(stream)
+}
+
+/// A thief's client ignores the request to leave.
+fn node_cuts_off_revoked_client_that_stays(sockets: Sockets) {
+    let stand = Stand::new(sockets, 1, 1);
+    let mut stolen = certificate("raft://test/write");
+    stolen.serial_number = Some(7.into());
+    stand.tls_with("stolen", &stolen);
+    let mut stream = connect(&stand, Some("stolen")).unwrap();
+    stand.authority.revoke(&stand.folder("node/1"), 7);
+    let began = std::time::Instant::now();
+    eventually("the end of the connection", || {
+        stream.write_all(&frame(6, &[])).and_then(|()| stream.flush()).is_err()
+    });
+    println!("closed {:?} after the revocation", began.elapsed());
+    assert_eq!(stand.status(1).refused["revoked"], 1);
+}
+
+fn client_without_certificate_is_refused(sockets: Sockets) {
+    let stand = Stand::new(sockets, 1, 1);
+    assert!(connect(&stand, None).is_err());
+    stand.has_refused("identity", "the other side has no certificate");
+}
+
+#[derive(Default)]
+struct Disconnections(AtomicU64);
+
+impl Inbox for Disconnections {
+    fn deliver(&self, _: Packet) {}
+
+    fn disconnected(&self, _: NodeId) {
+        self.0.fetch_add(1, Relaxed);
+    }
+}
+
+impl Service for Disconnections {
+    fn call(&self, _: Bytes, _: Reply) {}
+}
+
+/// Followers start an election when the connection of their leader closes.
+#[test]
+fn new_certificate_renews_links_without_disconnection() {
+    let (stand, seen) = (Stand::new(Sockets::Std, 0, 1), Arc::new(Disconnections::default()));
+    let nodes = [1, 2].map(|id| {
+        let (options, tls) = (options(NodeId(id), "127.0.0.1:0"), stand.tls(&format!("node/{id}")));
+        TcpTransport::bind_with_tls(options, tls, Arc::new(ThreadRuntime::new())).unwrap()
+    });
+    let peers: Vec<_> = (1..)
+        .zip(&nodes)
+        .map(|(id, node)| Member::new(NodeId(id), node.local_address().to_string()))
+        .collect();
+    for node in &nodes {
+        node.set_peers(&peers);
+        node.start(seen.clone(), seen.clone());
+    }
+    for connects in 1..=3 {
+        eventually("new connections", || {
+            nodes.iter().all(|node| node.counters().connects >= connects)
+        });
+        stand.tls("node/1");
+    }
+    assert_eq!(seen.0.load(Relaxed), 0);
+}

@@ -1,0 +1,53 @@
+//! The files of a certificate, as people save them.
+
+use std::fs;
+
+use raft_rsm::block_on;
+use raft_rsm::transport::Tls;
+
+use super::stand::{Authority, Sockets, Stand};
+
+#[test]
+fn files_from_an_editor_are_read() {
+    let stand = Stand::new(Sockets::Std, 1, 1);
+    stand.tls("read");
+    let edited = |pem: &str| format!("\u{feff}{}\r\n", pem.replace('\n', " \r\n  "));
+    for (name, before) in [
+        ("tls.crt", String::new()),
+        ("tls.key", String::new()),
+        ("ca.crt", edited(&Authority::new("other").0.pem())),
+    ] {
+        let path = stand.folder("read").join(name);
+        fs::write(&path, before + edited(&fs::read_to_string(&path).unwrap()).trim_end()).unwrap();
+    }
+    assert_eq!(block_on(stand.client(Tls::open(stand.folder("read")).unwrap()).query(&())), Ok(0));
+}
+
+#[test]
+fn error_names_the_unusable_file() {
+    let stand = Stand::new(Sockets::Std, 0, 1);
+    let other_key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+    let wide = stand.authority.0.pem().encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for (number, (name, contents, problem)) in [
+        ("tls.key", Some(other_key.into_bytes()), "no usable key"),
+        ("tls.key", None, "TLS needs a folder with"),
+        (
+            "tls.crt",
+            Some(b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----".to_vec()),
+            "X.509",
+        ),
+        ("tls.crt", Some(vec![b'x'; 5 << 20]), "more than"),
+        ("ca.crt", Some(wide), "UTF-8"),
+        ("ca.crl", Some(vec![0x30, 0x82]), "PEM"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let owner = format!("read/{number}");
+        stand.tls(&owner);
+        let path = stand.folder(&owner).join(name);
+        contents.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
+        let error = Tls::open(stand.folder(&owner)).unwrap_err().to_string();
+        assert!(error.starts_with(path.to_str().unwrap()) && error.contains(problem), "{error}");
+    }
+}

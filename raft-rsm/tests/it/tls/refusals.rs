@@ -1,0 +1,218 @@
+//! Each side explains a refusal in one line, the node counts it, and the cluster keeps serving.
+
+use std::collections::VecDeque;
+use std::io::Write;
+use std::net::TcpStream;
+
+use raft_rsm::transport::Tls;
+use raft_rsm::{
+    Access, Client, ClientError, LogIndex, MembershipChange, NodeId, Principal, block_on,
+};
+
+use super::stand::{
+    Authority, Echo, Load, PATIENCE, Sockets, Stand, certificate, eventually, expiring,
+};
+use crate::logs::has_line;
+
+on_both_transports! {
+    plain_client_is_refused
+    tls_client_refuses_plain_node
+    expired_certificate_is_refused
+    certificate_of_another_cluster_is_refused
+    certificate_of_another_authority_is_refused
+    wrong_host_name_is_refused
+    node_with_certificate_of_another_node_is_refused
+    node_with_certificate_of_a_client_is_refused
+    node_with_certificate_of_another_cluster_is_refused
+    roles_limit_requests
+    own_function_assigns_roles
+    machine_refuses_command_by_its_sender
+    name_in_certificate_cannot_forge_log_lines
+    stalled_handshakes_lock_out_no_client
+}
+
+#[track_caller]
+fn cannot_connect(client: &Client<Echo>, node: u64, line: &str) {
+    let error = block_on(client.status(NodeId(node))).unwrap_err().to_string();
+    assert!(error.contains(line) && error.lines().count() == 1, "{error}");
+}
+
+#[track_caller]
+fn not_admitted<T: std::fmt::Debug>(
+    request: impl Future<Output = Result<T, ClientError>>,
+    line: &str,
+) {
+    let error = block_on(request).unwrap_err();
+    assert!(
+        matches!(&error, ClientError::NotAdmitted { reason } if reason.contains(line)),
+        "{error}"
+    );
+}
+
+fn plain_client_is_refused(sockets: Sockets) {
+    let stand = Stand::new(sockets, 1, 1);
+    cannot_connect(&stand.client(None), 1, "this node requires TLS");
+    stand.has_refused("plain", "this node requires TLS");
+    stand.serves();
+}
+
+fn tls_client_refuses_plain_node(sockets: Sockets) {
+    let mut stand = Stand::new(sockets, 0, 1);
+    stand.start(1, None);
+    cannot_connect(&stand.client(stand.tls("read")), 1, "the node has no TLS");
+    eventually("the line", || has_line(&["uses TLS, but this node has no certificate"]));
+}
+
+fn expired_certificate_is_refused(sockets: Sockets) {
+    let stand = Stand::new(sockets, 1, 1);
+    let old = stand.tls_with("old", &expiring(certificate("raft://test/write"), -60));
+    cannot_connect(&stand.client(old), 1, "our certificate has expired");
+    stand.has_refused("expired", "the certificate of the other side has expired");
+    stand.serves();
+}
+
+fn certificate_of_another_cluster_is_refused(sockets: Sockets) {
+    let stand = Stand::new(sockets, 1, 1);
+    let other = stand.tls_with("other", &certificate("raft://other/operator"));
+    let line = r#"belongs to the cluster "other", not to "test""#;
+    cannot_connect(&stand.client(other), 1, line);
+    stand.has_refused("cluster", line);
+    stand.serves();
+}
+
+fn certificate_of_another_authority_is_refused(sockets: Sockets) {
+    let stand = Stand::new(sockets, 1, 1);
+    let (ours, theirs) = ("our certificate is not signed by", "of the other side is not signed by");
+    // The folder `write` trusts the authority of the node, and the folder `foreign` does not.
+    stand.tls("write");
+    for (folder, at_client, at_node) in [("write", ours, theirs), ("foreign", theirs, ours)] {
+        Authority::new("other").issue(&stand.folder(folder), &certificate("raft://test/write"));
+        cannot_connect(&stand.client(Tls::open(stand.folder(folder)).unwrap()), 1, at_client);
+        stand.has_refused("authority", at_node);
+    }
+    stand.serves();
+}
+
+fn wrong_host_name_is_refused(sockets: Sockets) {
+    let mut stand = Stand::new(sockets, 1, 1);
+    let by_name = stand.cluster.to_string().replace("127.0.0.1", "localhost").parse().unwrap();
+    let by_address = std::mem::replace(&mut stand.cluster, by_name);
+    cannot_connect(&stand.client(stand.tls("read")), 1, r#"does not name the host "localhost""#);
+    stand.has_refused("host_name", "our certificate does not name the host");
+    stand.cluster = by_address;
+    stand.serves();
+}
+
+/// Node 3 presents the certificate of `uri`, both when it dials and when it accepts.
+fn impostor_is_refused(sockets: Sockets, uri: &str, cause: &str, line: &str) {
+    let mut stand = Stand::new(sockets, 2, 3);
+    stand.start(3, stand.tls_with("impostor", &certificate(uri)));
+    stand.has_refused(cause, line);
+    let first = stand.cluster.address(NodeId(1)).unwrap();
+    eventually("the line of node 3", || has_line(&["cannot connect", "me=3", first, line]));
+    cannot_connect(&stand.client(stand.tls("read")), 3, line);
+    stand.serves();
+    assert_eq!(stand.nodes[&3].status().commit, LogIndex::ZERO);
+}
+
+fn node_with_certificate_of_another_node_is_refused(sockets: Sockets) {
+    impostor_is_refused(
+        sockets,
+        "raft://test/node/2",
+        "identity",
+        "node 3 has the certificate of node 2",
+    );
+}
+
+fn node_with_certificate_of_a_client_is_refused(sockets: Sockets) {
+    impostor_is_refused(
+        sockets,
+        "raft://test/operator/3",
+        "identity",
+        "node 3 has the certificate of the client",
+    );
+}
+
+fn node_with_certificate_of_another_cluster_is_refused(sockets: Sockets) {
+    impostor_is_refused(sockets, "raft://other/node/3", "cluster", "belongs to the cluster");
+}
+
+fn roles_limit_requests(sockets: Sockets) {
+    let stand = Stand::new(sockets, 1, 1);
+    let [reader, node, writer, operator] =
+        ["read/bob", "node/2", "write", "operator"].map(|owner| stand.client(stand.tls(owner)));
+    let text = "text".to_owned();
+    for client in [&reader, &node] {
+        not_admitted(client.propose(&text), "needs the role write");
+        not_admitted(client.propose_once(b"name", &text), "needs the role write");
+        not_admitted(client.session().propose(&text), "needs the role write");
+    }
+    stand.has_refused("role", r#"the client "bob" has the role read"#);
+    for client in [&reader, &writer] {
+        let line = "needs the role operator";
+        not_admitted(
+            client.change_membership(&MembershipChange::Remove(NodeId(1)), PATIENCE),
+            line,
+        );
+        not_admitted(client.transfer_leadership(None), line);
+        not_admitted(client.snapshot(NodeId(1), PATIENCE), line);
+    }
+    block_on(writer.session().propose(&text)).unwrap();
+    block_on(operator.propose(&text)).unwrap();
+    block_on(operator.snapshot(NodeId(1), PATIENCE)).unwrap();
+    assert_eq!(block_on(reader.query(&())), Ok(2));
+
+    cannot_connect(&stand.client(stand.tls("admin")), 1, "has no role");
+}
+
+fn own_function_assigns_roles(sockets: Sockets) {
+    let mut stand = Stand::new(sockets, 0, 1);
+    let tls = stand.tls("node/1").roles(|client| {
+        let name = client.uris.iter().find_map(|uri| uri.strip_prefix("spiffe://example/"))?;
+        Some(Principal::new(name, Access::Write))
+    });
+    stand.start(1, tls);
+    let alice = stand.client(stand.tls_with("alice", &certificate("spiffe://example/alice")));
+    block_on(alice.propose(&"private".to_owned())).unwrap();
+    cannot_connect(&stand.client(stand.tls("operator")), 1, "has no role");
+}
+
+fn machine_refuses_command_by_its_sender(sockets: Sockets) {
+    let mut stand = Stand::new(sockets, 0, 1);
+    stand.start(1, stand.tls("node/1").accept_plain(true));
+    let (alice, private) = (stand.client(stand.tls("write/alice")), "private".to_owned());
+    not_admitted(stand.client(stand.tls("operator/bob")).propose(&private), "bob is not alice");
+    not_admitted(stand.client(None).propose(&private), "a stranger is not alice");
+    stand.has_refused("role", "bob is not alice");
+    block_on(alice.propose(&private)).unwrap();
+    assert_eq!(block_on(alice.query(&())), Ok(1));
+}
+
+fn name_in_certificate_cannot_forge_log_lines(sockets: Sockets) {
+    let stand = Stand::new(sockets, 1, 1);
+    let named = stand.tls_with("named", &certificate("raft://test/write/a\nERROR \x1b[2J"));
+    not_admitted(stand.client(named).propose(&"private".to_owned()), "is not alice");
+    stand.has_refused("role", r"a\nERROR \u{1b}[2J is not alice");
+
+    let foreign = stand.tls_with("foreign", &certificate("raft://a\"\r\nb/write"));
+    cannot_connect(&stand.client(foreign), 1, r#""a\"\r\nb""#);
+    stand.has_refused("cluster", r#""a\"\r\nb""#);
+}
+
+fn stalled_handshakes_lock_out_no_client(sockets: Sockets) {
+    let stand = Stand::new(sockets, 1, 1);
+    let load = Load::start(&stand.client(stand.tls("write")));
+    // The node keeps far fewer handshakes than this queue, which spares the test's limit of open files.
+    let mut stalled = VecDeque::new();
+    for number in 1..=10_000 {
+        let mut stream = TcpStream::connect(stand.cluster.address(NodeId(1)).unwrap()).unwrap();
+        // This is the header of a handshake record of 16 KiB.
+        stream.write_all(&[22, 3, 1, 64, 0]).unwrap();
+        stalled.push_front(stream);
+        stalled.truncate(150);
+        if number % 500 == 0 {
+            stand.serves();
+        }
+    }
+    load.stop();
+}

@@ -1,0 +1,292 @@
+//! An authority, and a cluster that uses its certificates.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::{fs, thread};
+
+use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::transport::{TcpConnector, TcpLimits, Tls};
+use raft_rsm::{
+    Authorization, Begin, Client, ClientOptions, Cluster, Context, NodeId, Raft, ServeOptions,
+    SnapshotView, StateMachine, TlsStatus, block_on,
+};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
+    IsCa, KeyIdMethod, KeyPair, RevokedCertParams, SanType, date_time_ymd,
+};
+
+use crate::logs::{has_line, record_logs};
+
+/// A test that hangs fails after this time.
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+
+#[derive(Copy, Clone)]
+pub(super) enum Sockets {
+    Std,
+    #[cfg(feature = "tokio")]
+    Tokio,
+}
+
+#[track_caller]
+pub(super) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !condition() {
+        assert!(began.elapsed() < PATIENCE, "not in time: {what}");
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Counts its commands, and answers each one with its text. Only `alice` may send "private".
+pub(super) struct Echo(u64);
+
+impl StateMachine for Echo {
+    type Command = String;
+    type Response = String;
+    type Query = ();
+    type Answer = u64;
+
+    fn apply(&mut self, _: &Context, text: String) -> String {
+        self.0 += 1;
+        text
+    }
+
+    fn authorization(&self) -> Authorization<String> {
+        Arc::new(|client, text| match client.map(|client| client.name.as_str()) {
+            Some("alice") => Ok(()),
+            name if text == "private" => {
+                Err(format!("{} is not alice", name.unwrap_or("a stranger")))
+            }
+            _ => Ok(()),
+        })
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        let image = self.0.to_le_bytes();
+        Box::new(move |to: &mut dyn Write| to.write_all(&image))
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        let mut count = [0; 8];
+        image.read_exact(&mut count).map(|()| self.0 = u64::from_le_bytes(count))
+    }
+}
+
+/// Describes a certificate for this URI and for the host 127.0.0.1.
+pub(super) fn certificate(uri: &str) -> CertificateParams {
+    let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    params.subject_alt_names.push(SanType::URI(uri.try_into().unwrap()));
+    params
+}
+
+/// Lets a certificate expire this many seconds from now.
+pub(super) fn expiring(mut params: CertificateParams, seconds: i64) -> CertificateParams {
+    let end = UNIX_EPOCH.elapsed().unwrap().as_secs().saturating_add_signed(seconds);
+    params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(end);
+    params
+}
+
+pub(super) struct Authority(pub(super) CertifiedIssuer<'static, KeyPair>);
+
+impl Authority {
+    pub(super) fn new(name: &str) -> Authority {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        Authority(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+    }
+
+    /// Writes a certificate and its key. A new folder trusts this authority.
+    pub(super) fn issue(&self, dir: &Path, params: &CertificateParams) {
+        if fs::create_dir(dir).is_ok() {
+            fs::write(dir.join("ca.crt"), self.0.pem()).unwrap();
+        }
+        let key = KeyPair::generate().unwrap();
+        fs::write(dir.join("tls.crt"), params.signed_by(&key, &self.0).unwrap().pem()).unwrap();
+        fs::write(dir.join("tls.key"), key.serialize_pem()).unwrap();
+    }
+
+    pub(super) fn revoke(&self, dir: &Path, serial: u64) {
+        let then = date_time_ymd(2020, 1, 1);
+        let list = CertificateRevocationListParams {
+            this_update: then,
+            next_update: date_time_ymd(2021, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![RevokedCertParams {
+                serial_number: serial.into(),
+                revocation_time: then,
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        fs::write(dir.join("ca.crl"), list.signed_by(&self.0).unwrap().pem().unwrap()).unwrap();
+    }
+}
+
+/// A cluster with the name `test`.
+pub(super) struct Stand {
+    sockets: Sockets,
+    pub(super) cluster: Cluster,
+    pub(super) authority: Authority,
+    pub(super) nodes: BTreeMap<u64, Raft<Echo>>,
+    /// Keeps the ports of the nodes that have not started from other tests.
+    reserved: BTreeMap<u64, TcpListener>,
+    dir: tempfile::TempDir,
+}
+
+impl Stand {
+    /// Starts the first `running` of `count` nodes, with TLS.
+    pub(super) fn new(sockets: Sockets, running: u64, count: u64) -> Stand {
+        record_logs();
+        let reserved: BTreeMap<_, _> =
+            (1..=count).map(|id| (id, TcpListener::bind("127.0.0.1:0").unwrap())).collect();
+        let members =
+            reserved.iter().map(|(id, port)| format!("{id}={}", port.local_addr().unwrap()));
+        let cluster = members.collect::<Vec<_>>().join(",").parse().unwrap();
+        let (authority, dir) = (Authority::new("first"), tempfile::tempdir().unwrap());
+        let mut stand =
+            Stand { sockets, cluster, authority, nodes: BTreeMap::new(), reserved, dir };
+        for id in 1..=running {
+            stand.start(id, stand.tls(&format!("node/{id}")));
+        }
+        stand
+    }
+
+    pub(super) fn folder(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name.replace('/', "-"))
+    }
+
+    /// Issues a certificate for `owner`, such as `node/1` or `write`, into the folder of this name.
+    pub(super) fn tls(&self, owner: &str) -> Tls {
+        self.tls_with(owner, &certificate(&format!("raft://test/{owner}")))
+    }
+
+    pub(super) fn tls_with(&self, folder: &str, params: &CertificateParams) -> Tls {
+        self.authority.issue(&self.folder(folder), params);
+        Tls::open(self.folder(folder)).unwrap()
+    }
+
+    /// Starts or restarts a node.
+    pub(super) fn start(&mut self, id: u64, tls: impl Into<Option<Tls>>) {
+        if let Some(running) = self.nodes.remove(&id) {
+            block_on(running.shutdown());
+        }
+        let begin = self.reserved.remove(&id).map_or(Begin::Again, |_| Begin::Anew);
+        let options =
+            ServeOptions::new(&self.cluster, NodeId(id), self.folder(&format!("data{id}")), begin)
+                .election_timeout(Duration::from_secs(2))
+                .limits(|limits| limits.connect_timeout = PATIENCE)
+                .tls(tls);
+        let options = match self.sockets {
+            Sockets::Std => options,
+            #[cfg(feature = "tokio")]
+            Sockets::Tokio => options.tokio(crate::transport_tokio::runtime().handle().clone()),
+        };
+        self.nodes.insert(id, block_on(options.serve(Echo(0))).unwrap());
+    }
+
+    pub(super) fn client(&self, tls: impl Into<Option<Tls>>) -> Client<Echo> {
+        let (nodes, limits, mut options) =
+            (self.cluster.clone(), TcpLimits::default(), ClientOptions::default());
+        (options.deadline, options.call_timeout) = (PATIENCE, PATIENCE);
+        match self.sockets {
+            Sockets::Std => {
+                let runtime = Arc::new(ThreadRuntime::new());
+                Client::new(
+                    TcpConnector::with_tls(nodes, None, limits, tls, runtime.clone()),
+                    runtime,
+                    options,
+                )
+            }
+            #[cfg(feature = "tokio")]
+            Sockets::Tokio => {
+                use raft_rsm::transport::TokioConnector;
+                let runtime = crate::transport_tokio::runtime();
+                Client::new(
+                    TokioConnector::with_tls(nodes, None, limits, tls, runtime.clone()),
+                    runtime,
+                    options,
+                )
+            }
+        }
+    }
+
+    pub(super) fn status(&self, id: u64) -> TlsStatus {
+        self.nodes[&id].status().tls.unwrap()
+    }
+
+    /// Waits until node 1 has counted and logged a refusal.
+    #[track_caller]
+    pub(super) fn has_refused(&self, cause: &str, line: &str) {
+        eventually(cause, || self.status(1).refused[cause] > 0);
+        eventually(line, || has_line(&["access refused", line]));
+    }
+
+    #[track_caller]
+    pub(super) fn serves(&self) {
+        let text = "hello".to_owned();
+        assert_eq!(block_on(self.client(self.tls("write/probe")).propose(&text)), Ok(text));
+    }
+}
+
+impl Drop for Stand {
+    fn drop(&mut self) {
+        block_on(futures::future::join_all(self.nodes.values().map(Raft::shutdown)));
+    }
+}
+
+/// Threads that send commands at most once. Any error fails the test.
+pub(super) struct Load {
+    answered: Arc<AtomicU64>,
+    is_stopped: Arc<AtomicBool>,
+    threads: Vec<thread::JoinHandle<()>>,
+}
+
+impl Load {
+    pub(super) fn start(client: &Client<Echo>) -> Load {
+        let mut load =
+            Load { answered: Arc::default(), is_stopped: Arc::default(), threads: Vec::new() };
+        for _ in 0..4 {
+            let (client, answered, is_stopped) =
+                (client.clone(), load.answered.clone(), load.is_stopped.clone());
+            load.threads.push(thread::spawn(move || {
+                while !is_stopped.load(Relaxed) {
+                    block_on(client.propose(&String::new())).unwrap();
+                    answered.fetch_add(1, Relaxed);
+                    thread::sleep(Duration::from_millis(1));
+                }
+            }));
+        }
+        load.advances();
+        load
+    }
+
+    #[track_caller]
+    pub(super) fn advances(&self) {
+        let before = self.answered.load(Relaxed);
+        eventually("more answers", || {
+            assert!(
+                !self.threads.iter().any(thread::JoinHandle::is_finished),
+                "a request has failed"
+            );
+            self.answered.load(Relaxed) > before + 20
+        });
+    }
+
+    /// Returns the number of answered commands.
+    pub(super) fn stop(self) -> u64 {
+        self.is_stopped.store(true, Relaxed);
+        self.threads.into_iter().for_each(|thread| thread.join().unwrap());
+        self.answered.load(Relaxed)
+    }
+}
