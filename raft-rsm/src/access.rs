@@ -33,7 +33,7 @@ impl FromStr for Access {
             "read" => Ok(Access::Read),
             "write" => Ok(Access::Write),
             "operator" => Ok(Access::Operator),
-            _ => Err(format!("{text:?} is no role; expected read, write or operator")),
+            _ => Err(format!("{text:?} is not a role; expected read, write or operator")),
         }
     }
 }

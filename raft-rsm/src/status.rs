@@ -1,6 +1,7 @@
 //! The state of a node and its cluster, for monitoring.
 
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
@@ -248,12 +249,13 @@ pub struct Refused {
 #[derive(Debug)]
 pub struct StatusChanges {
     watcher: Watcher<Status>,
-    transport: Weak<dyn Transport>,
+    /// The stream only reads from the transport, so it stays `UnwindSafe`.
+    transport: AssertUnwindSafe<Weak<dyn Transport>>,
 }
 
 impl StatusChanges {
     pub(crate) fn new(watch: Arc<Watch<Status>>, transport: Weak<dyn Transport>) -> StatusChanges {
-        StatusChanges { watcher: Watcher::new(watch), transport }
+        StatusChanges { watcher: Watcher::new(watch), transport: AssertUnwindSafe(transport) }
     }
 }
 

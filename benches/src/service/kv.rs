@@ -20,7 +20,7 @@ use super::process::Servers;
 pub(super) struct Kv {
     pub(super) servers: Servers,
     pub(super) members: Cluster,
-    tls: Option<Tls>,
+    pub(super) tls: Option<Tls>,
     observer: Clerk,
 }
 
@@ -38,7 +38,7 @@ pub(super) fn program(given: Option<&Path>) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn clerk(members: &Cluster, tls: Option<Tls>) -> Result<Clerk> {
+pub(super) fn clerk(members: &Cluster, tls: Option<Tls>) -> Result<Clerk> {
     let mut options = within(Duration::from_secs(10));
     // A slow answer should count as latency, and not as a failure.
     options.call_timeout = options.deadline;

@@ -117,7 +117,7 @@ impl Connections {
     fn enter(&self) -> Option<Arc<Connection>> {
         let mut open = self.lock();
         if open.len() >= self.open_max {
-            // A flood of connections that send no request displaces only its own kind.
+            // Once most connections have sent no request, they displace only each other.
             let is_flood = open.values().filter(|other| other.is_unused()).count() * 2 > open.len();
             let quiet =
                 open.values().filter(|other| other.is_quiet() && (other.is_unused() || !is_flood));

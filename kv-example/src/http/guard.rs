@@ -21,7 +21,7 @@ use super::patience::Patient;
 use super::tokens::{Tokens, hash};
 
 /// These paths need no role, and also work without TLS.
-const PROBES: [&str; 2] = ["/healthz", "/readyz"];
+pub(super) const PROBES: [&str; 2] = ["/healthz", "/readyz"];
 /// The page of the node contains no data. It asks its user for a token.
 const PAGE: &str = "/";
 /// An `EventSource` cannot send headers, so this path also takes a token in its query.
@@ -39,7 +39,7 @@ const WARN_AGAIN: Duration = Duration::from_secs(10);
 pub(crate) struct Guard {
     tls: Option<Tls>,
     tokens: Tokens,
-    /// For each code of a refusal: their number, and the time of the latest warning.
+    /// For each code of a refusal: the number of refusals, and the time of the latest warning.
     refused: Mutex<BTreeMap<&'static str, (u64, Option<Instant>)>>,
 }
 

@@ -22,6 +22,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use tower_http::cors::CorsLayer;
 
 use super::error::HttpError;
+use super::guard::PROBES;
 use super::keys::{KV_CREATED_REVISION, KV_LEASE, KV_MODIFIED_REVISION};
 use super::watches::LAST_EVENT_ID;
 use super::write::IDEMPOTENCY_KEY;
@@ -71,7 +72,8 @@ impl Origins {
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let (host, is_browser) = (text(HOST).unwrap_or_default(), is_browser(headers));
         // Over TLS, the browser has checked that the node's certificate has the name.
-        if (self.checks_all_clients || (is_browser && !is_tls)) && !self.knows(host_of(host)) {
+        let needs_name = self.checks_all_clients || (is_browser && !is_tls);
+        if needs_name && !PROBES.contains(&request.uri().path()) && !self.knows(host_of(host)) {
             let message = format!(
                 "this node does not have the name {:?}: see its option --http-host",
                 host_of(host)
@@ -91,7 +93,7 @@ impl Origins {
         let media_type = text(CONTENT_TYPE).and_then(|value| value.split(';').next());
         let is_json =
             media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"));
-        if is_browser && request.method() == Method::POST && !is_json {
+        if is_from_page(headers) && request.method() == Method::POST && !is_json {
             let message = "a POST from a browser needs the header Content-Type: application/json";
             return Err(HttpError::new(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -138,13 +140,17 @@ impl Origins {
 const EXPOSED: [HeaderName; 6] =
     [ETAG, LOCATION, RETRY_AFTER, KV_CREATED_REVISION, KV_MODIFIED_REVISION, KV_LEASE];
 
-/// Returns whether a browser has sent the request. Over plain HTTP, a page can avoid all of these signs
+/// Only browsers send these headers, and they add `Origin` to every `POST`.
+fn is_from_page(headers: &HeaderMap) -> bool {
+    headers.contains_key(ORIGIN) || headers.contains_key("sec-fetch-site")
+}
+
+/// Returns whether a browser may have sent the request. Over plain HTTP, a page can avoid all of these signs
 /// except `Accept-Language`, which it can change but not remove. Node.js sends that header too. Unlike a
 /// browser, it sends `Sec-Fetch-Mode` without `Sec-Fetch-Site`, and a page can set neither.
 pub(super) fn is_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
-    headers.contains_key(ORIGIN)
-        || headers.contains_key("sec-fetch-site")
+    is_from_page(headers)
         || (agent.starts_with("Mozilla/") && !agent.contains("PowerShell"))
         || (headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key("sec-fetch-mode"))
 }

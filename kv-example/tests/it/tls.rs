@@ -140,6 +140,19 @@ fn running_node_takes_renewed_and_revoked_certificates() {
 }
 
 #[test]
+fn revocation_keeps_list_of_another_authority() {
+    let (old, new) = (Certs::new(), Certs::new());
+    old.change(&["--revoke", "read"]).ok();
+    let list = fs::read_to_string(old.path("node1/ca.crl")).unwrap();
+    fs::write(new.path("node1/ca.crl"), &list).unwrap();
+    for folder in ["read", "write"] {
+        new.change(&["--revoke", folder]).ok();
+    }
+    let both = fs::read_to_string(new.path("node1/ca.crl")).unwrap();
+    assert!(both.contains(&list) && both.matches("-----BEGIN").count() == 2, "{both}");
+}
+
+#[test]
 fn wrong_tls_options_are_explained() {
     let certs = Certs::new();
     certs.change(&["--client", "../x=read"]).fails(2, &["expected a name"]);
@@ -194,7 +207,12 @@ fn https_takes_roles_from_tokens_and_certificates() {
 
     cluster.run(&["status"]).fails(2, &["requires TLS"]);
     let metrics = certs.ask(node, &reader, "GET", "/metrics").is(200);
-    for line in [r#"kv_http_access_refused_total{reason="forbidden"} 6"#] {
+    for line in [
+        r#"kv_http_access_refused_total{reason="forbidden"} 6"#,
+        r#"raft_tls_refused_total{reason="plain"} 1"#,
+        "raft_tls_required 1",
+        "raft_transport_accepted_total",
+    ] {
         assert!(metrics.text().contains(line), "{}", metrics.text());
     }
 }

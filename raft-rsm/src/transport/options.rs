@@ -99,7 +99,7 @@ pub struct TcpLimits {
     pub answers_bytes_max: usize,
     /// How long a connection attempt may take. The attempt also waits up to this time for the look-up
     /// of a host name. If the look-up takes longer, a later attempt uses its result. A shutdown
-    /// waits up to this time for clients to take their last answers.
+    /// waits up to this time for clients to receive their pending answers.
     pub connect_timeout: Duration,
     /// How long a handshake may take.
     pub handshake_timeout: Duration,

@@ -58,12 +58,12 @@ impl<N: Network, L: Listener<Socket = N::Socket>> Shell<N, L> {
         if tls.accepts_plain() {
             tracing::warn!(%me, %address, "this node also accepts connections without TLS, which have all rights");
         }
-        if let Err(Denial { reason, .. }) = tls.check_own(me) {
+        if let Err(Denial { reason, .. }) = tls.assign(me) {
             tracing::error!(%me, "others will refuse this node until its certificate is replaced: {reason}");
         }
     }
 
-    /// Lets the clients take their last answers, closes all connections, and waits for their tasks.
+    /// Lets the clients receive their pending answers, closes all connections, and waits for their tasks.
     pub(super) async fn shutdown(&self) {
         self.endpoint.leave();
         self.stop_listener();

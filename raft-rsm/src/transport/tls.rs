@@ -15,7 +15,7 @@ mod files;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
@@ -35,9 +35,10 @@ use crate::{Principal, TlsStatus};
 /// half-written file is not used.
 const READ_EACH: Duration = Duration::from_millis(250);
 
-/// Within this time, the log gets each reason for a refusal once, and at most [`WARNINGS_MAX`] reasons.
+/// Within this time, the log gets each text of a refusal once, and at most [`WARNINGS_MAX`] texts
+/// with the same cause.
 const WARN_AGAIN: Duration = Duration::from_secs(10);
-const WARNINGS_MAX: usize = 32;
+const WARNINGS_MAX: usize = 8;
 
 /// The certificate of a node or client, and the authorities that it trusts. Clones share them.
 ///
@@ -56,7 +57,7 @@ const WARNINGS_MAX: usize = 32;
 ///
 /// Changed files take effect within a second, and open connections move to a new certificate without
 /// a lost request. A connection ends within five seconds after the certificate of the other side has
-/// expired, was revoked, or has lost its authority.
+/// expired or was revoked, or after its authority was removed.
 ///
 /// ```no_run
 /// # use raft_rsm::{Begin, Cluster, NodeId, ServeOptions, StateMachine, connect_with_tls};
@@ -82,13 +83,15 @@ type Roles = dyn Fn(&Certificate<'_>) -> Option<Principal> + Send + Sync;
 
 struct Shared {
     dir: PathBuf,
+    /// The node that uses the certificate, once it has started.
+    node: OnceLock<NodeId>,
     /// The contents behind `current`. The lock is held during a reload, so that an older read cannot
     /// replace a newer one.
     files: Mutex<Files>,
     current: Mutex<Arc<Credentials>>,
     status: Mutex<TlsStatus>,
-    /// For each recent reason for a refusal: when it was logged.
-    warned: Mutex<BTreeMap<String, Instant>>,
+    /// For each cause of refusals: its recent texts, and when they were logged.
+    warned: Mutex<BTreeMap<&'static str, BTreeMap<String, Instant>>>,
 }
 
 impl Tls {
@@ -103,6 +106,7 @@ impl Tls {
         let shared = Arc::new(Shared {
             current: Mutex::new(Arc::new(Credentials::new(&dir, &files)?)),
             dir,
+            node: OnceLock::new(),
             files: Mutex::new(files),
             status: Mutex::new(TlsStatus { refused, ..TlsStatus::default() }),
             warned: Mutex::default(),
@@ -138,7 +142,8 @@ impl Tls {
     /// Reads the files at once, for example after a signal.
     ///
     /// # Errors
-    /// The same as those of [`Tls::open`]. The earlier contents stay in use.
+    /// As for [`Tls::open`], or an invalid certificate would replace a valid one.
+    /// The earlier contents stay in use.
     pub fn reload(&self) -> Result<(), TlsError> {
         let mut used = lock(&self.shared.files);
         self.shared.adopt(&mut used, Files::read(&self.shared.dir))
@@ -192,16 +197,8 @@ fn watch(shared: &Weak<Shared>) {
 impl Shared {
     /// Puts the files to use if they have changed and are valid.
     fn adopt(&self, used: &mut Files, read: Result<Files, TlsError>) -> Result<(), TlsError> {
-        let adopted = read.and_then(|files| {
-            if files != *used {
-                let new = Arc::new(Credentials::new(&self.dir, &files)?);
-                std::mem::replace(&mut *lock(&self.current), new).mark_replaced();
-                *used = files;
-                lock(&self.status).reloads += 1;
-                tracing::info!(dir = ?self.dir, "read the changed TLS files");
-            }
-            Ok(())
-        });
+        let adopted =
+            read.and_then(|files| if files == *used { Ok(()) } else { self.change(used, files) });
         let error = adopted.as_ref().err().map(TlsError::to_string);
         let earlier = std::mem::replace(&mut lock(&self.status).reload_error, error.clone());
         if error.is_some() && error != earlier {
@@ -211,6 +208,32 @@ impl Shared {
             );
         }
         adopted
+    }
+
+    /// A certificate that others would refuse does not replace a valid one, because one bad delivery
+    /// would stop the whole cluster. New authorities and revocations apply in spite of it.
+    fn change(&self, used: &mut Files, files: Files) -> Result<(), TlsError> {
+        let node = self.node.get().copied();
+        let new = Credentials::new(&self.dir, &files)?;
+        if let Err(denial) = new.check_own(node) {
+            let mixed = files.with_certificate_of(used);
+            let kept = Credentials::new(&self.dir, &mixed)?;
+            if kept.check_own(node).is_ok() {
+                self.replace(used, mixed, kept);
+                return Err(TlsError::at(&self.dir, denial));
+            }
+        }
+        self.replace(used, files, new);
+        Ok(())
+    }
+
+    fn replace(&self, used: &mut Files, files: Files, credentials: Credentials) {
+        if files != *used {
+            std::mem::replace(&mut *lock(&self.current), Arc::new(credentials)).mark_replaced();
+            *used = files;
+            lock(&self.status).reloads += 1;
+            tracing::info!(dir = ?self.dir, "read the changed TLS files");
+        }
     }
 }
 
@@ -223,10 +246,9 @@ impl Security for Tls {
         Ok(Box::new(TlsConnection::new(self.clone(), dialled)?))
     }
 
-    fn check_own(&self, node: NodeId) -> Result<(), Denial> {
-        let current = self.current();
-        certificate::check_node(&current.chain, &current.clusters, node)?;
-        current.verify(&current.chain, None)
+    fn assign(&self, node: NodeId) -> Result<(), Denial> {
+        self.shared.node.get_or_init(|| node);
+        self.current().check_own(Some(node))
     }
 
     fn count(&self, cause: Cause) {
@@ -237,11 +259,12 @@ impl Security for Tls {
 
     fn report(&self, denial: &Denial, from: Option<SocketAddr>) {
         self.count(denial.cause);
-        let mut warned = lock(&self.shared.warned);
+        let mut all = lock(&self.shared.warned);
+        let warned = all.entry(denial.cause.name()).or_default();
         warned.retain(|_, at| at.elapsed() < WARN_AGAIN);
         if warned.len() < WARNINGS_MAX && !warned.contains_key(&denial.reason) {
             warned.insert(denial.reason.clone(), Instant::now());
-            drop(warned);
+            drop(all);
             let from = from.map(tracing::field::display);
             tracing::warn!(from, reason = denial.cause.name(), "access refused: {denial}");
         }

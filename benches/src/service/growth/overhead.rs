@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use kv_example::output::{size, table};
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, sleep_until};
 
 use super::store::{allow_open_files, failures, with_latencies};
 use crate::service::contestant::Database;
-use crate::service::kv::Kv;
+use crate::service::kv::{Kv, clerk};
 use crate::service::load::{self, Load};
 use crate::service::network::node_of;
 use crate::statistics::{Ratio, median, percentile};
@@ -61,14 +61,27 @@ pub(super) async fn tls(program: &Path, rounds: u16) -> Result<String> {
     Ok(table(["per second", "plain", "TLS", "ratio"], &[puts.await?, gets.await?]))
 }
 
+/// Returns the first message of a client's handshake. Its answer costs a node a signature.
+async fn client_hello(kv: &Kv) -> Result<Vec<u8>> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let clerk = clerk(&format!("1={}", listener.local_addr()?).parse()?, kv.tls.clone())?;
+    let mut hello = Vec::with_capacity(1 << 16);
+    tokio::select! {
+        read = async { listener.accept().await?.0.read_buf(&mut hello).await } => read?,
+        _ = load::get(clerk, 0) => bail!("the client has not connected"),
+    };
+    Ok(hello)
+}
+
 pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<String> {
     allow_open_files()?;
     let certs = tempfile::tempdir()?;
     let kv = Kv::start_with(program, Some(certs.path()), &[]).await?;
+    let hello = client_hello(&kv).await?;
     let (clerks, leader) = (kv.connect_and_fill().await?, kv.leader().await?.id);
     let address = kv.members.address(leader).context("the leader is not a member")?;
     let mut rows = Vec::new();
-    for count in [0, 10_000, 0, 10_000] {
+    for (count, sent) in [(0, &[][..]), (10_000, &hello[..5]), (0, &[]), (10_000, &hello)] {
         eprintln!("handshakes: {count}");
         let began = Instant::now();
         let stall = async {
@@ -79,8 +92,7 @@ pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<Strin
                     sleep_until(due.into()).await;
                 }
                 let mut stream = TcpStream::connect(address).await?;
-                // This is the header of a handshake record of 16 KiB.
-                stream.write_all(&[22, 3, 1, 64, 0]).await?;
+                stream.write_all(sent).await?;
                 stalled.push(stream);
             }
             anyhow::Ok(stalled)
@@ -102,11 +114,22 @@ pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<Strin
         let memory = size(kv.servers.resident_bytes(node_of(leader.0))?);
         rows.push([
             stalled?.len().to_string(),
+            sent.len().to_string(),
             spread(&puts),
             spread(&new?),
             memory,
             failures(&tally),
         ]);
     }
-    Ok(table(["stalled", "put, p50 / p99 ms", "connect and get", "leader's RSS", "failed"], &rows))
+    Ok(table(
+        [
+            "stalled",
+            "after bytes",
+            "put, p50 / p99 ms",
+            "connect and get",
+            "leader's RSS",
+            "failed",
+        ],
+        &rows,
+    ))
 }

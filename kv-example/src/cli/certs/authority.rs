@@ -12,6 +12,8 @@ use rcgen::{
     RevokedCertParams, SanType, SerialNumber, date_time_ymd,
 };
 use serde::{Deserialize, Serialize};
+use tokio_rustls::rustls::pki_types::CertificateRevocationListDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 const STATE: &str = "authority.json";
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(20 * 365 * 86_400);
@@ -40,7 +42,6 @@ struct Owner {
     /// The serial numbers of all its certificates.
     serials: Vec<u64>,
     is_revoked: bool,
-    #[serde(skip)]
     needs_certificate: bool,
 }
 
@@ -145,23 +146,25 @@ impl Authority {
                 "kept"
             };
             if !owner.is_revoked && !self.revoked.is_empty() {
-                files.push((dir.join("ca.crl"), revocations.clone()));
+                let path = dir.join("ca.crl");
+                let lists = revocations.clone() + &lists_of_others(&path, &self.subject);
+                files.push((path, lists));
             }
             rows.push([dir.display().to_string(), owner.uri.clone(), state.to_owned()]);
         }
         // The state comes first, so that every certificate on the disk can be revoked.
-        files.insert(
-            0,
-            (
-                out.join(STATE),
-                serde_json::to_string_pretty(self).map_err(|error| error.to_string())?,
-            ),
-        );
-        for (path, text) in files {
-            replace(&path, &text)
-                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
-        }
+        self.save(out)?;
+        files.iter().try_for_each(|(path, text)| replace(path, text))?;
+        self.owners.values_mut().for_each(|owner| owner.needs_certificate = false);
+        self.save(out)?;
         Ok(rows)
+    }
+
+    fn save(&self, out: &Path) -> Result<(), String> {
+        replace(
+            &out.join(STATE),
+            &serde_json::to_string_pretty(self).map_err(|error| error.to_string())?,
+        )
     }
 
     fn revocations(&self, issuer: &Issuer<'_, KeyPair>) -> Result<String, rcgen::Error> {
@@ -209,6 +212,20 @@ impl Owner {
     }
 }
 
+/// Returns the revocation lists in a file that do not name the authority `subject`.
+fn lists_of_others(path: &Path, subject: &str) -> String {
+    let is_of_other = |pem: &&str| {
+        CertificateRevocationListDer::from_pem_slice(pem.as_bytes())
+            .is_ok_and(|list| !list.windows(subject.len()).any(|name| name == subject.as_bytes()))
+    };
+    let text = fs::read_to_string(path).unwrap_or_default();
+    text.split_inclusive("-----END X509 CRL-----")
+        .map(str::trim)
+        .filter(is_of_other)
+        .flat_map(|pem| [pem, "\n"])
+        .collect()
+}
+
 fn of_authority(subject: &str) -> CertificateParams {
     let mut params = named(CertificateParams::default(), subject, AUTHORITY_LIFETIME);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -232,12 +249,15 @@ fn cannot_sign(error: rcgen::Error) -> String {
 }
 
 /// Replaces a file in one step. Only its owner can read the new file.
-fn replace(path: &Path, text: &str) -> io::Result<()> {
-    let dir = path.parent().unwrap_or(path);
-    fs::create_dir_all(dir)?;
-    let mut file = tempfile::NamedTempFile::new_in(dir)?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().sync_all()?;
-    file.persist(path)?;
-    Ok(())
+fn replace(path: &Path, text: &str) -> Result<(), String> {
+    let write = || {
+        let dir = path.parent().unwrap_or(path);
+        fs::create_dir_all(dir)?;
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        file.write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        io::Result::Ok(())
+    };
+    write().map_err(|error| format!("cannot write {}: {error}", path.display()))
 }

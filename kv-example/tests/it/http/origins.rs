@@ -92,7 +92,7 @@ fn post_of_a_browser_needs_json_type() {
     let cluster = cluster(1, &["--http-origin", APP]);
     let node = leader(&cluster);
     let grant = |headers: &[_]| ask(node, "POST", "/v1/leases", headers, br#"{"ttl_seconds": 9}"#);
-    for sign in [("origin", APP), ("user-agent", "Mozilla/5.0")] {
+    for sign in [("origin", APP), ("sec-fetch-site", "cross-site")] {
         grant(&[sign]).fails(415, "bad-content-type");
         for form in ["text/plain; application/json", "application/x-www-form-urlencoded"] {
             grant(&[sign, ("content-type", form)]).fails(415, "bad-content-type");

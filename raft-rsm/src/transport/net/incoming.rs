@@ -114,7 +114,9 @@ fn closed<N: Network>(
         EndError::Read(ReadError::Io(error)) => {
             tracing::debug!(%me, ?from, %error, "the connection of {whose} has ended");
         }
-        EndError::Read(ReadError::Frame(_) | ReadError::Denied(_)) | EndError::Unexpected(_) => {
+        // The cipher has reported the invalid certificate.
+        EndError::Read(ReadError::Denied(_)) => {}
+        EndError::Read(ReadError::Frame(_)) | EndError::Unexpected(_) => {
             endpoint.setup.counters.bad_frames.add(1);
             if endpoint.warns("bad frame") {
                 tracing::warn!(%me, ?from, %error, "closed the connection of {whose}");

@@ -13,12 +13,12 @@ use raft_core::NodeId;
 
 use super::backoff::Backoff;
 use super::batch::WriteBatch;
-use super::channel::Channel;
 use super::dial::{DialError, Dialled, dial, hello_of_peer};
 use super::endpoint::Endpoint;
 use super::frame::FrameKind;
+use super::handshake::Hello;
 use super::message_codec::{encode_packet, packet_bytes};
-use super::pump::{CloseOnDrop, FrameReader, Outgoing, Setup, write_frames};
+use super::pump::{FrameReader, Outgoing, Setup, write_frames};
 use super::queue::{BatchQueue, PushError};
 use super::socket::{Network, Socket};
 use super::target::{ADDRESSES_MAX, Dial, Target};
@@ -212,19 +212,13 @@ impl Link {
         let mut backoff = Backoff::new(setup.limits.reconnect_min, setup.limits.reconnect_max);
         let mut last_errors = VecDeque::new();
         let mut is_first = true;
-        // A connection with an old certificate stays open until its successor is connected. A follower
-        // would take a closed connection for a failure of its leader.
-        let mut outdated = None;
         while !self.queue.is_closed() && (self.is_wanted(setup) || !endpoint.forget(&self)) {
             let Some(Dial { address, asks_back, version }) = self.next_dial() else { return };
             let advertised = endpoint.advertised.clone().filter(|_| asks_back);
             let hello = hello_of_peer(&endpoint.identity, self.peer, advertised);
-            let dialled = dial(&endpoint.network, setup, &endpoint.tasks, address.clone(), hello);
-            let dialled = dialled.await.and_then(|dialled| self.check(dialled, &address));
-            if outdated.take().is_some() && dialled.is_err() {
-                endpoint.disconnected(self.peer);
-            }
-            match dialled {
+            let dialled =
+                dial(&endpoint.network, setup, &endpoint.tasks, address.clone(), hello.clone());
+            match dialled.await.and_then(|dialled| self.check(dialled, &address)) {
                 Ok(dialled) => {
                     let peer = self.peer;
                     tracing::info!(me = %endpoint.identity.node, %peer, address, "connected");
@@ -234,12 +228,15 @@ impl Link {
                     last_errors.clear();
                     let since = setup.runtime.now();
                     let reached = dialled.identity.incarnation;
-                    outdated = self.use_connection(&endpoint, dialled, &address, version).await;
+                    let mut next = Some(dialled);
+                    while let Some(dialled) = next {
+                        next = self
+                            .use_connection(&endpoint, dialled, (&address, &hello), version)
+                            .await;
+                    }
+                    tracing::info!(me = %endpoint.identity.node, %peer, address, "disconnected");
                     if setup.runtime.now().saturating_sub(since) >= GOOD {
                         backoff.reset();
-                    }
-                    if outdated.is_some() {
-                        continue;
                     }
                     setup.counters.dropped_unreachable.add_len(self.queue.clear());
                     // The node must know when packets to a peer may be lost. If the peer list
@@ -256,30 +253,31 @@ impl Link {
         }
     }
 
-    /// Returns the connection if it is still open, but a new one should replace it.
+    /// Writes packets until the connection ends. Returns its successor if a certificate has changed.
     async fn use_connection<N: Network>(
         &self,
         endpoint: &Arc<Endpoint<N>>,
         dialled: Dialled<N::Socket>,
-        address: &str,
+        (address, hello): (&str, &Hello),
         version: u64,
-    ) -> Option<CloseOnDrop<Channel<N::Socket>>> {
+    ) -> Option<Dialled<N::Socket>> {
         let Dialled { socket, reader, open, identity } = dialled;
         let closing = socket.clone();
         if !self.connected(version, identity.incarnation, move || closing.close()) {
             socket.close();
         }
         let (reading, reader_ended) = oneshot::channel();
-        endpoint.spawn("net-watch", watch(reader, reading, endpoint.setup.limits.silence_max));
+        let (renewed, successor) = oneshot::channel();
+        let watching = watch(Arc::clone(endpoint), reader, address.to_owned(), hello.clone());
+        endpoint.spawn("net-watch", async move {
+            let _ = renewed.send(watching.await);
+            drop(reading);
+        });
         let packets = Packets { link: self, setup: &endpoint.setup };
-        let outdated =
-            write_frames(socket, &self.queue, packets, reader_ended, &endpoint.setup).await;
+        write_frames(socket, &self.queue, packets, reader_ended, &endpoint.setup).await;
         self.unconnected();
         drop(open);
-        if outdated.is_none() {
-            tracing::info!(me = %endpoint.identity.node, peer = %self.peer, address, "disconnected");
-        }
-        outdated
+        successor.await.ok().flatten().filter(|new| new.identity == identity)
     }
 
     fn could_not_dial<N: Network>(
@@ -327,18 +325,26 @@ impl Link {
     }
 }
 
-/// Reads the peer's keep-alive frames until the connection ends. The function then drops `reading`,
-/// which ends the writer. If a new connection should replace this one, it sends a value instead.
-async fn watch<S: Socket>(
-    mut reader: FrameReader<S>,
-    reading: oneshot::Sender<()>,
-    silence_max: Duration,
-) {
-    while let Ok(frame) = reader.next(silence_max).await {
-        if frame.is_goodbye() || reader.channel().is_outdated() {
-            // The writer may have ended already.
-            let _ = reading.send(());
-            return;
+/// Reads the peer's keep-alive frames until the connection ends.
+///
+/// If a certificate changes, the function dials the peer again and returns the new connection. The old
+/// one carries packets until then, because a follower takes a closed or silent connection for a failure
+/// of its leader.
+async fn watch<N: Network>(
+    endpoint: Arc<Endpoint<N>>,
+    mut reader: FrameReader<N::Socket>,
+    address: String,
+    hello: Hello,
+) -> Option<Dialled<N::Socket>> {
+    let Endpoint { network, setup, tasks, .. } = &*endpoint;
+    loop {
+        let frame = reader.next(setup.limits.silence_max).await.ok()?;
+        if (frame.is_goodbye() || reader.channel().is_outdated())
+            && let Ok(successor) = dial(network, setup, tasks, address.clone(), hello.clone()).await
+        {
+            setup.counters.connects.add(1);
+            setup.counters.reconnects.add(1);
+            return Some(successor);
         }
     }
 }

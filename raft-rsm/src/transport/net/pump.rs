@@ -165,21 +165,18 @@ enum Wake {
     Items,
     KeepAlive,
     Closed,
-    Renew,
 }
 
 /// Writes the items of the queue in batches, and keep-alive frames when they are due. Ends when
 /// the queue is closed, the reader has ended, a write fails, or the connection is not needed. It
 /// then closes the socket.
-///
-/// If the reader sends a value on `reader_ended`, the function returns the open socket instead.
 pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
     socket: S,
     queue: &BatchQueue<O::Item>,
     mut outgoing: O,
     mut reader_ended: oneshot::Receiver<()>,
     setup: &Setup,
-) -> Option<CloseOnDrop<S>> {
+) {
     let socket = CloseOnDrop(socket);
     let limits = &setup.limits;
     let mut batch = WriteBatch::default();
@@ -188,8 +185,8 @@ pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
     let mut keep_alive_at = setup.runtime.now() + limits.keep_alive;
     loop {
         let wake = poll_fn(|context| {
-            if let Poll::Ready(ended) = reader_ended.poll_unpin(context) {
-                return Poll::Ready(if ended.is_ok() { Wake::Renew } else { Wake::Closed });
+            if reader_ended.poll_unpin(context).is_ready() {
+                return Poll::Ready(Wake::Closed);
             }
             match queue.poll_take(context, &mut taken, BATCH_BYTES_MAX) {
                 Poll::Ready(Ok(())) => return Poll::Ready(Wake::Items),
@@ -213,8 +210,7 @@ pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
                 }
             }
             Wake::KeepAlive => {}
-            Wake::Closed => return None,
-            Wake::Renew => return Some(socket),
+            Wake::Closed => return,
         }
         let now = setup.runtime.now();
         if !O::IS_ECHOED && batch.has_remaining() {
@@ -222,7 +218,7 @@ pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
         } else if now >= keep_alive_at {
             keep_alive_at = now + limits.keep_alive;
             if !outgoing.is_wanted() {
-                return None;
+                return;
             }
             add_keep_alive(&mut batch);
             frames += 1;
@@ -233,7 +229,7 @@ pub(crate) async fn write_frames<S: Socket, O: Outgoing>(
         let bytes = batch.remaining();
         if let Err(error) = socket.0.write(&mut batch, limits.write_timeout).await {
             tracing::debug!(peer = ?socket.0.peer_address(), %error, "cannot write");
-            return None;
+            return;
         }
         setup.counters.frames_out.add_len(frames);
         setup.counters.bytes_out.add_len(bytes);

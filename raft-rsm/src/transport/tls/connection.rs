@@ -1,5 +1,6 @@
 //! Encrypts one connection, and notices when its certificates become invalid. It performs no I/O.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, IoSlice, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,7 +31,8 @@ pub(super) struct TlsConnection {
     credentials: Arc<Credentials>,
     /// When that certificate expires, in seconds since 1970.
     expires_at_seconds: u64,
-    is_outdated: bool,
+    /// When a new connection should replace this one, because this side has a new certificate.
+    outdated_at: Option<Instant>,
     /// Why that certificate has become invalid, and when the connection ends because of this.
     invalid: Option<(Denial, Instant)>,
 }
@@ -52,7 +54,7 @@ impl TlsConnection {
             dialled,
             credentials,
             expires_at_seconds: 0,
-            is_outdated: false,
+            outdated_at: None,
             invalid: None,
         })
     }
@@ -64,7 +66,11 @@ impl TlsConnection {
     /// Verifies the certificate of the other side against the current files and the current time.
     fn verify(&mut self) -> Result<(), Denial> {
         let current = self.tls.current();
-        self.is_outdated |= current.chain != self.credentials.chain;
+        if current.chain != self.credentials.chain {
+            // The clients of a node must not all connect at the same moment.
+            let delay = Duration::from_millis(RandomState::new().hash_one(()) % 1000);
+            self.outdated_at.get_or_insert(Instant::now() + delay);
+        }
         self.credentials = current;
         let now = UnixTime::now().as_secs();
         // A valid chain can contain an expired certificate that it does not need.
@@ -111,8 +117,9 @@ impl Cipher for TlsConnection {
     fn encrypt(&mut self, plain: &mut WriteBatch) -> io::Result<WriteBatch> {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let count = plain.chunks_vectored(&mut slices);
-        // rustls takes at most 64 KiB at once.
-        let taken = self.rustls.writer().write_vectored(&slices[..count])?;
+        // rustls takes at most 64 KiB at once. After an error, it refuses even an empty write.
+        let taken =
+            if count == 0 { 0 } else { self.rustls.writer().write_vectored(&slices[..count])? };
         plain.advance(taken);
         let mut wire = BytesMut::with_capacity(taken + 128).writer();
         while self.rustls.wants_write() {
@@ -153,7 +160,7 @@ impl Cipher for TlsConnection {
         match &self.invalid {
             Some((denial, ends_at)) if *ends_at <= Instant::now() => Err(denial.clone()),
             Some(_) => Ok(true),
-            None => Ok(self.is_outdated),
+            None => Ok(self.outdated_at.is_some_and(|at| at <= Instant::now())),
         }
     }
 }

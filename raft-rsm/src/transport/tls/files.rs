@@ -1,21 +1,24 @@
 //! Reads the folder with a certificate, and builds the configurations of rustls from its files.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use raft_core::NodeId;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::ring::{Ticketer, default_provider};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use webpki::{BorrowedCertRevocationList, CertRevocationList};
 
 use super::certificate;
 use super::errors::{TlsError, explain};
@@ -30,34 +33,36 @@ const REVOCATIONS: &str = "ca.crl";
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The contents of the files.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) struct Files {
     certificate: Vec<u8>,
     key: Vec<u8>,
     authorities: Vec<u8>,
-    revocations: Vec<u8>,
+    revocations: Option<Vec<u8>>,
 }
 
 impl Files {
     pub(super) fn read(dir: &Path) -> Result<Files, TlsError> {
-        let read = |name| match read_limited(&dir.join(name)) {
-            Ok(bytes) => Ok(bytes),
-            Err(error) if name == REVOCATIONS && error.kind() == io::ErrorKind::NotFound => {
-                Ok(Vec::new())
-            }
-            Err(error) => {
+        let read = |name| {
+            read_limited(&dir.join(name)).map_err(|error| {
                 let problem = format!(
                     "{error}; TLS needs a folder with {CERTIFICATE}, {KEY} and {AUTHORITIES}"
                 );
-                Err(TlsError::at(&dir.join(name), problem))
-            }
+                TlsError::at(&dir.join(name), problem)
+            })
         };
+        let has_revocations = dir.join(REVOCATIONS).try_exists().unwrap_or(true);
         Ok(Files {
             certificate: read(CERTIFICATE)?,
             key: read(KEY)?,
             authorities: read(AUTHORITIES)?,
-            revocations: read(REVOCATIONS)?,
+            revocations: has_revocations.then(|| read(REVOCATIONS)).transpose()?,
         })
+    }
+
+    /// Returns these files with the certificate and the key of `other`.
+    pub(super) fn with_certificate_of(&self, other: &Files) -> Files {
+        Files { certificate: other.certificate.clone(), key: other.key.clone(), ..self.clone() }
     }
 }
 
@@ -81,6 +86,24 @@ fn parse<T: PemObject>(path: &Path, bytes: &[u8], kind: &str) -> Result<Vec<T>, 
         let problem = format!("expected {kind} in PEM form: ASCII or UTF-8 text from a line -----BEGIN to a line -----END");
         TlsError::at(path, problem)
     })
+}
+
+/// webpki uses only the first list of an authority, so a second one would silently revoke nothing.
+fn parse_revocations(
+    path: &Path,
+    bytes: &[u8],
+) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    let lists = parse::<CertificateRevocationListDer<'_>>(path, bytes, "a revocation list")?;
+    let mut issuers = BTreeSet::new();
+    for list in lists.iter().filter_map(|list| BorrowedCertRevocationList::from_der(list).ok()) {
+        if !issuers.insert(CertRevocationList::from(list).issuer().to_vec()) {
+            return Err(TlsError::at(
+                path,
+                "two lists name the same authority; keep only the newer one",
+            ));
+        }
+    }
+    Ok(lists)
 }
 
 /// One state of the files, ready for use. Each state has its own session tickets, so no session is
@@ -109,7 +132,7 @@ impl Credentials {
             certificate::clusters(&chain).map_err(|denial| at(CERTIFICATE, denial.reason))?;
         let key = parse(&dir.join(KEY), &files.key, "a private key without a password")?.remove(0);
         let own = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(|error| {
-            at(KEY, format!("this is no usable key for {CERTIFICATE}: {error}"))
+            at(KEY, format!("this is not a usable key for {CERTIFICATE}: {error}"))
         })?;
         let own = Arc::new(SingleCertAndKey::from(own));
 
@@ -118,10 +141,11 @@ impl Credentials {
             roots.add(root).map_err(|error| at(AUTHORITIES, error.to_string()))?;
         }
         let roots = Arc::new(roots);
-        let lists = match files.revocations.trim_ascii() {
-            [] => Vec::new(),
-            lists => parse(&dir.join(REVOCATIONS), lists, "a revocation list")?,
-        };
+        let lists = files
+            .revocations
+            .as_ref()
+            .map(|lists| parse_revocations(&dir.join(REVOCATIONS), lists));
+        let lists = lists.transpose()?.unwrap_or_default();
         let bad_list = |error| at(REVOCATIONS, format!("{error}; expected a list of version 2"));
         // An authority without a list has revoked nothing.
         let of_servers =
@@ -185,6 +209,12 @@ impl Credentials {
             }
         };
         verified.map_err(|error| explain(&error, &certificate::describe(chain)))
+    }
+
+    /// Checks the certificate in these files as others would. `node` is `None` for a client.
+    pub(super) fn check_own(&self, node: Option<NodeId>) -> Result<(), Denial> {
+        node.map_or(Ok(()), |node| certificate::check_node(&self.chain, &self.clusters, node))?;
+        self.verify(&self.chain, None)
     }
 
     pub(super) fn mark_replaced(&self) {

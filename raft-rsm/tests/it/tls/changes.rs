@@ -122,6 +122,17 @@ fn broken_files_leave_earlier_ones_in_use(sockets: Sockets) {
     });
     stand.serves();
 
+    for (bad, problem) in [
+        (expiring(certificate("raft://test/node/1"), -60), "has expired"),
+        (certificate("raft://test/node/2"), "of node 2"),
+    ] {
+        stand.tls_with("node/1", &bad);
+        eventually(problem, || {
+            stand.status(1).reload_error.is_some_and(|error| error.contains(problem))
+        });
+        stand.serves();
+    }
+
     let renewed = expiring(certificate("raft://test/node/1"), 3600);
     stand.tls_with("node/1", &renewed);
     eventually("the reload", || stand.status(1).reload_error.is_none());

@@ -26,10 +26,12 @@ fn files_from_an_editor_are_read() {
 #[test]
 fn error_names_the_unusable_file() {
     let stand = Stand::new(Sockets::Std, 0, 1);
+    stand.authority.revoke(&stand.folder(""), 1);
+    let list = fs::read(stand.folder("ca.crl")).unwrap();
     let other_key = rcgen::KeyPair::generate().unwrap().serialize_pem();
     let wide = stand.authority.0.pem().encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (number, (name, contents, problem)) in [
-        ("tls.key", Some(other_key.into_bytes()), "no usable key"),
+        ("tls.key", Some(other_key.into_bytes()), "not a usable key"),
         ("tls.key", None, "TLS needs a folder with"),
         (
             "tls.crt",
@@ -38,6 +40,8 @@ fn error_names_the_unusable_file() {
         ),
         ("tls.crt", Some(vec![b'x'; 5 << 20]), "more than"),
         ("ca.crt", Some(wide), "UTF-8"),
+        ("ca.crl", Some(Vec::new()), "PEM"),
+        ("ca.crl", Some(list.repeat(2)), "two lists"),
         ("ca.crl", Some(vec![0x30, 0x82]), "PEM"),
     ]
     .into_iter()
