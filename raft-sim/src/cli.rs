@@ -1,9 +1,11 @@
 //! The command line of the simulator. [`run`] provides it for any state machine and workload.
 
 mod arguments;
+mod html;
 mod show;
 
 use std::io::{IsTerminal, Write};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -19,6 +21,7 @@ use crate::recorder::TraceTo;
 use crate::shrink::shrink;
 use crate::simulation::{Failure, Violated};
 use crate::swarm::{SeedViolation, Subject};
+use crate::timeline::Timeline;
 use crate::workload::Workload;
 
 /// A run over many seeds stops after this many violations.
@@ -32,7 +35,8 @@ const USAGE: u8 = 2;
 
 /// Runs the command line for a state machine and a workload. `command` is what a user types before
 /// the options; the printed replay commands begin with it. Returns exit code 0 if there was no
-/// violation, 1 if there was one, and 2 if the arguments were invalid.
+/// violation, 1 if there was one, and 2 if the arguments were invalid. If a range of seeds has a
+/// violation, it writes the [`Timeline`] of the first failing seed to a file and prints its name.
 ///
 /// ```no_run
 /// use raft_sim::registers::{ReadsAndWrites, Registers};
@@ -53,7 +57,7 @@ pub fn run<M: StateMachine, W: Workload<Machine = M>>(
     std::panic::set_hook(Box::new(|_| ()));
     let outcome = match arguments.what() {
         Ok(What::One(seed)) => one(&subject, command, &arguments, seed),
-        Ok(What::Many(seeds)) => many(&subject, command, &arguments, seeds),
+        Ok(What::Many(seeds)) => many(&subject, command, &arguments, seeds, Path::new("")),
         Err(problem) => Err(problem),
     };
     std::panic::set_hook(hook);
@@ -61,7 +65,7 @@ pub fn run<M: StateMachine, W: Workload<Machine = M>>(
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(VIOLATED),
         Err(problem) => {
-            let _ = writeln!(std::io::stderr(), "error: {problem}");
+            show::error(&problem);
             ExitCode::from(USAGE)
         }
     }
@@ -77,7 +81,7 @@ fn one<W: Workload>(
     arguments: &Arguments,
     seed: u64,
 ) -> Outcome {
-    let bounds = arguments.bounds()?;
+    let (bounds, file) = (arguments.bounds()?, arguments.html()?);
     let plan = Plan::draw(seed, &bounds).map_err(|error| error.to_string())?;
     if let Some(keep) = &bounds.keep {
         let missing =
@@ -90,16 +94,22 @@ fn one<W: Workload>(
         show::line(&plan.to_string());
         to_stdout()
     });
-    match subject.run(seed, &bounds, trace) {
+    let timeline = Timeline::default();
+    let write = || {
+        file.map_or(Ok(()), |file| html::write(file, &timeline, &replay(command, seed, &bounds)))
+    };
+    match subject.record(seed, &bounds, trace, file.and(Some(&timeline))) {
         Ok(report) => {
             show::report(&report, arguments.json);
+            write()?;
             Ok(true)
         }
         Err(Failure::Plan(error)) => Err(error.to_string()),
         Err(Failure::Violated(violated)) => {
             show::violated(&violated, &bounds, command, arguments.json);
+            write().unwrap_or_else(|problem| show::error(&problem));
             if arguments.shrink {
-                shrunk(subject, command, seed, &bounds, violated)?;
+                shrunk(subject, command, seed, &bounds, violated, file)?;
             }
             Ok(false)
         }
@@ -114,6 +124,7 @@ fn shrunk<W: Workload>(
     seed: u64,
     bounds: &Bounds,
     violated: Violated,
+    file: Option<&Path>,
 ) -> Result<(), String> {
     let bar = bar(None);
     let progress = |tries: usize, best: &Bounds| {
@@ -126,17 +137,23 @@ fn shrunk<W: Workload>(
     };
     let shrunk = shrink(subject, seed, bounds, violated, &progress);
     bar.finish_and_clear();
-    show::shrunk(&shrunk.map_err(|error| error.to_string())?, command);
+    let shrunk = shrunk.map_err(|error| error.to_string())?;
+    show::shrunk(&shrunk, command);
+    if let Some(file) = file {
+        html::write_failing(file, subject, command, seed, &shrunk.bounds);
+    }
     Ok(())
 }
 
+/// Without `--html`, the timeline of a failing seed is written below `folder`.
 fn many<W: Workload>(
     subject: &Subject<W>,
     command: &str,
     arguments: &Arguments,
     seeds: std::ops::Range<u64>,
+    folder: &Path,
 ) -> Outcome {
-    let bounds = arguments.bounds()?;
+    let (bounds, file) = (arguments.bounds()?, arguments.html()?);
     let total = seeds.end - seeds.start;
     let bar = bar(Some(total));
     let is_terminal = std::io::stderr().is_terminal();
@@ -154,7 +171,7 @@ fn many<W: Workload>(
     // The summary repeats all violations, but a run that is stopped early never prints it.
     let found = |bad: &SeedViolation| {
         let text = show::violation(bad, &bounds, command);
-        bar.suspend(|| _ = writeln!(std::io::stderr(), "{text}"));
+        bar.suspend(|| show::note(&text));
     };
     let jobs = arguments.jobs()?;
     let summary = subject
@@ -162,13 +179,16 @@ fn many<W: Workload>(
         .map_err(|error| error.to_string())?;
     bar.finish_and_clear();
     show::summary(&summary, began.elapsed(), &bounds, command, arguments.json);
+    let Some(first) = summary.violations.first() else { return Ok(true) };
+    let file = file.map_or_else(|| html::default_file(folder, first.seed), Path::to_owned);
     if arguments.shrink
-        && let Some(first) = summary.violations.first()
         && let Err(Failure::Violated(violated)) = subject.run(first.seed, &bounds, None)
     {
-        shrunk(subject, command, first.seed, &bounds, violated)?;
+        shrunk(subject, command, first.seed, &bounds, violated, Some(&file))?;
+    } else {
+        html::write_failing(&file, subject, command, first.seed, &bounds);
     }
-    Ok(summary.violations.is_empty())
+    Ok(false)
 }
 
 fn to_stdout() -> TraceTo {

@@ -73,6 +73,7 @@
 //! | checkers, one in each file | [`checkers`] |
 //! | specifications of correct answers | [`model`] |
 //! | ranges of seeds, shrinking, the command line | `swarm.rs`, `shrink.rs`, [`cli`] |
+//! | a run as a diagram in a web page | [`Timeline`] |
 //!
 //! The simulator runs the unchanged code of the nodes. It gives the nodes a clock, a disk and a
 //! network, and observes them from outside: their status, their writes, their messages and the
@@ -100,6 +101,7 @@ pub mod runtime;
 mod shrink;
 mod simulation;
 mod swarm;
+mod timeline;
 pub mod trace;
 pub mod workload;
 
@@ -112,4 +114,5 @@ pub use report::{Counts, MembershipCounts, Report, TransferCounts};
 pub use shrink::{Shrunk, shrink};
 pub use simulation::{Failure, Simulation, Violated};
 pub use swarm::{SeedViolation, Subject, Summary};
+pub use timeline::Timeline;
 pub use workload::{Operation, Requests, Session, Workload};

@@ -8,6 +8,7 @@ use crate::checkers::linearizability::Applications;
 use crate::checkers::{Checker, View};
 use crate::event::{Digest, Event, Fnv, Listener};
 use crate::report::{Counting, Counts};
+use crate::timeline::Timeline;
 use crate::trace;
 
 /// A violation that a checker found.
@@ -39,6 +40,7 @@ struct Inner {
     view: View,
     applications: Applications,
     trace: Option<TraceTo>,
+    timeline: Option<Timeline>,
     violation: Option<Violation>,
     is_closed: bool,
 }
@@ -56,10 +58,16 @@ impl Recorder {
             view: View::default(),
             applications: Applications::default(),
             trace,
+            timeline: None,
             violation: None,
             is_closed: false,
         };
         Recorder { inner: Mutex::new(inner) }
+    }
+
+    pub(crate) fn with_timeline(self, timeline: Option<Timeline>) -> Recorder {
+        self.lock().timeline = timeline;
+        self
     }
 
     /// Returns the first violation, if there was one.
@@ -93,7 +101,11 @@ impl Recorder {
 
     /// Ignores all later events, such as those of the run's cleanup.
     pub fn close(&self) {
-        self.lock().is_closed = true;
+        let mut inner = self.lock();
+        inner.is_closed = true;
+        if let (Some(timeline), Some(violation)) = (&inner.timeline, &inner.violation) {
+            timeline.violate(violation, false);
+        }
     }
 
     /// Returns the digest of all events so far. Equal runs have equal digests.
@@ -164,6 +176,12 @@ impl Listener for Recorder {
             }
         }
         inner.checkers = checkers;
+        if let Some(timeline) = &inner.timeline {
+            timeline.record(now, &inner.view, &event);
+            if let Some(violation) = &inner.violation {
+                timeline.violate(violation, true);
+            }
+        }
         inner.view.apply(&event);
         inner.applications.observe(&event);
     }

@@ -2,6 +2,7 @@
 //! and faults, and checks the result. `drive.rs` runs the steps of the executor.
 
 mod drive;
+mod limits;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,9 +15,10 @@ use futures::channel::oneshot;
 use futures::future::join_all;
 use raft_rsm::{ClientOptions, StateMachine, Status};
 
+use self::limits::budgets;
 use crate::checkers::linearizability::{STEPS_MAX, Undecided, Verdict, check_with};
 use crate::checkers::stale::StaleReads;
-use crate::checkers::{self, Budgets, Checker, LINEARIZABILITY, SAME_STATE, STALE_READS, WORKLOAD};
+use crate::checkers::{self, Checker, LINEARIZABILITY, SAME_STATE, STALE_READS, WORKLOAD};
 use crate::cluster::{Cluster, NodeSetup};
 use crate::event::Listener;
 use crate::executor::{Executor, WORLD};
@@ -29,6 +31,7 @@ use crate::plan::{Bounds, Plan, PlanError};
 use crate::random::Random;
 use crate::recorder::{Recorder, TraceTo, Violation};
 use crate::report::{Counts, Report};
+use crate::timeline::Timeline;
 use crate::workload::{Factory, Session, Shared, Workload};
 
 /// The longest time that an operation of a client is allowed to take, whatever faults happen.
@@ -58,6 +61,7 @@ pub struct Simulation<M = (), W = ()> {
     machine: M,
     workload: W,
     trace: Option<TraceTo>,
+    timeline: Option<Timeline>,
     /// The names of the active checkers. `None`: all checkers.
     watched_by: Option<Vec<String>>,
 }
@@ -109,6 +113,7 @@ impl Simulation {
             machine: (),
             workload: (),
             trace: None,
+            timeline: None,
             watched_by: None,
         }
     }
@@ -164,6 +169,13 @@ impl<M, W> Simulation<M, W> {
         self
     }
 
+    /// Records the run in `timeline`, which can then show it as a web page.
+    #[must_use]
+    pub fn timeline(mut self, timeline: &Timeline) -> Self {
+        self.timeline = Some(timeline.clone());
+        self
+    }
+
     /// Activates only these checkers of [`checkers::NAMES`]. The run then continues after a
     /// violation that only another checker can find. It always ends if a node panics, or if the run
     /// makes no progress.
@@ -179,15 +191,23 @@ impl<M, W> Simulation<M, W> {
         self,
         machine: impl Fn() -> N + Send + Sync + 'static,
     ) -> Simulation<Factory<N>, W> {
-        let Simulation { seed, bounds, machine: _, workload, trace, watched_by } = self;
-        Simulation { seed, bounds, machine: Arc::new(machine), workload, trace, watched_by }
+        let Simulation { seed, bounds, machine: _, workload, trace, timeline, watched_by } = self;
+        Simulation {
+            seed,
+            bounds,
+            machine: Arc::new(machine),
+            workload,
+            trace,
+            timeline,
+            watched_by,
+        }
     }
 
     /// Sets what the clients do.
     #[must_use]
     pub fn workload<V: Workload>(self, workload: V) -> Simulation<M, V> {
-        let Simulation { seed, bounds, machine, workload: _, trace, watched_by } = self;
-        Simulation { seed, bounds, machine, workload, trace, watched_by }
+        let Simulation { seed, bounds, machine, workload: _, trace, timeline, watched_by } = self;
+        Simulation { seed, bounds, machine, workload, trace, timeline, watched_by }
     }
 }
 
@@ -224,7 +244,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         let is_watching = is_watching(self.watched_by)?;
         let mut checkers = checkers::all(budgets(&plan.setups), OPERATION_MAX);
         checkers.retain(|checker| is_watching(checker.name()));
-        let run = Run::new(plan, checkers, Arc::clone(&self.machine), self.trace);
+        let run = Run::new(plan, checkers, Arc::clone(&self.machine), self.trace, self.timeline);
         plant(&run.cluster);
         let workload = Arc::new(self.workload);
         let model = workload.model(&self.machine);
@@ -320,7 +340,7 @@ impl<M: StateMachine> Simulation<Factory<M>, ()> {
         let is_watching = is_watching(self.watched_by)?;
         let mut checkers = checkers::all(budgets(&plan.setups), Duration::MAX);
         checkers.retain(|checker| is_watching(checker.name()));
-        let run = Run::new(&plan, checkers, self.machine, self.trace);
+        let run = Run::new(&plan, checkers, self.machine, self.trace, self.timeline);
         run.cluster.start_all();
         run.drive(scenario(run.cluster.clone()), Duration::MAX, String::new);
         if !run.recorder.is_violated() {
@@ -342,37 +362,6 @@ fn is_watching(chosen: Option<Vec<String>>) -> Result<impl Fn(&str) -> bool, Pla
     }
 }
 
-/// Derives the limits for the budgets checker from the nodes' settings.
-fn budgets(setups: &[NodeSetup]) -> Budgets {
-    /// How many heartbeats per second are allowed in addition to `1 s / interval`. The reason is
-    /// that clocks can run fast, and that a new leader sends a heartbeat at once.
-    const HEARTBEATS_MORE: u128 = 3;
-    /// By how many bytes the log is allowed to exceed its limit. The length that a node computes
-    /// for its log can be wrong by a sixteenth or some hundred bytes, and a node cannot compact
-    /// entries that are not applied yet.
-    const LOG_BYTES_MORE: u64 = 8 * 1024;
-    let mut budgets = Budgets {
-        packet_bytes_max: 0,
-        log_bytes_max: 0,
-        tail_bytes_max: 0,
-        heartbeats_a_second_max: 0,
-    };
-    for setup in setups {
-        let (options, limits) = (&setup.options, &setup.options.core.limits);
-        let packet_bytes = limits.message_bytes_max.max(options.snapshot_chunk_bytes);
-        budgets.packet_bytes_max = budgets.packet_bytes_max.max(packet_bytes);
-        let kept_bytes = (limits.kept_bytes_max as u64).saturating_mul(2);
-        let log_bytes = options.snapshot_log_bytes.saturating_mul(2).saturating_add(kept_bytes);
-        let log_bytes = log_bytes.saturating_add(LOG_BYTES_MORE);
-        budgets.log_bytes_max = budgets.log_bytes_max.max(log_bytes);
-        budgets.tail_bytes_max = budgets.tail_bytes_max.max(limits.tail_bytes_max as u64);
-        let interval = options.core.heartbeat_interval.as_millis().max(1);
-        let heartbeats = usize::try_from(1000 / interval + HEARTBEATS_MORE).unwrap_or(usize::MAX);
-        budgets.heartbeats_a_second_max = budgets.heartbeats_a_second_max.max(heartbeats);
-    }
-    budgets
-}
-
 struct Run<M: StateMachine> {
     executor: Executor,
     recorder: Arc<Recorder>,
@@ -385,10 +374,14 @@ impl<M: StateMachine> Run<M> {
         checkers: Vec<Box<dyn Checker>>,
         machine: Factory<M>,
         trace: Option<TraceTo>,
+        timeline: Option<Timeline>,
     ) -> Run<M> {
         let random = Random::new(plan.seed);
         let executor = Executor::new(random.fork("executor"));
-        let recorder = Arc::new(Recorder::new(checkers, trace));
+        if let Some(timeline) = &timeline {
+            timeline.begin(plan);
+        }
+        let recorder = Arc::new(Recorder::new(checkers, trace).with_timeline(timeline));
         let listener: Arc<dyn Listener> = Arc::clone(&recorder) as _;
         let network = Network::new(executor.clone(), random.fork("network"), Arc::clone(&listener));
         network.set_conditions(plan.baseline.clone());

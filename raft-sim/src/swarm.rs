@@ -15,6 +15,7 @@ use crate::plan::{Bounds, Plan, PlanError};
 use crate::recorder::{TraceTo, Violation};
 use crate::report::{Counts, Report};
 use crate::simulation::{Failure, Simulation, Violated};
+use crate::timeline::Timeline;
 use crate::workload::{Factory, Workload};
 
 /// A state machine and a workload that are simulated with many seeds.
@@ -74,16 +75,36 @@ impl<W: Workload> Subject<W> {
         bounds: &Bounds,
         trace: Option<TraceTo>,
     ) -> Result<Report, Failure> {
+        self.record(seed, bounds, trace, None)
+    }
+
+    /// Like [`Subject::run`], and records the run in `timeline`.
+    pub(crate) fn record(
+        &self,
+        seed: u64,
+        bounds: &Bounds,
+        trace: Option<TraceTo>,
+        timeline: Option<&Timeline>,
+    ) -> Result<Report, Failure> {
         let plan = Plan::draw(seed, bounds)?;
         let mut simulation = Simulation::new(seed).bounds(bounds.clone());
         if let Some(trace) = trace {
             simulation = simulation.trace(trace);
         }
+        if let Some(timeline) = timeline {
+            simulation = simulation.timeline(timeline);
+        }
         let machine = Arc::clone(&self.machine);
         let simulation = simulation.machine(move || machine()).workload((self.workload)());
         // The executor catches panics of nodes, so this panic comes from the workload.
         let run = catch_unwind(AssertUnwindSafe(|| simulation.run_plan(&plan)));
-        run.unwrap_or_else(|panic| Err(panicked(&plan, &*panic).into()))
+        run.unwrap_or_else(|panic| {
+            let violated = panicked(&plan, &*panic);
+            if let Some(timeline) = timeline {
+                timeline.violate(&violated.violation, false);
+            }
+            Err(violated.into())
+        })
     }
 
     /// Runs all seeds of a range on `jobs` threads. It stops early once `violations_max` seeds have

@@ -1,6 +1,7 @@
 //! The options of the command line.
 
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Parser;
@@ -33,6 +34,11 @@ pub(super) struct Arguments {
     /// operations
     #[arg(long, conflicts_with = "json")]
     pub(super) shrink: bool,
+
+    /// Write the run as a diagram to this HTML file; with --shrink the smallest run, with --seeds
+    /// the first failing seed [default with --seeds: timeline-SEED.html, in target/ if that exists]
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
 
     /// Number of threads (with --seeds) [default: number of cores]
     #[arg(long, value_name = "N")]
@@ -81,6 +87,7 @@ Examples:
   --seeds 0..1000                   run a thousand clusters
   --seed 42 --trace                 run one cluster and print its events
   --seed 42 --shrink                look for a smaller run that fails in the same way
+  --seed 42 --html run.html         draw the run as a diagram for a web browser
   --seeds 0..1000 --faults kills,partitions --nodes 3
 
 Exit codes: 0 no violation, 1 a violation was found, 2 invalid arguments.";
@@ -109,6 +116,19 @@ impl Arguments {
                     .to_owned())
             }
         }
+    }
+
+    /// Checks the name before the run, which can take hours.
+    pub(super) fn html(&self) -> Result<Option<&Path>, String> {
+        let Some(file) = &self.html else { return Ok(None) };
+        let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
+        if file.is_dir() || folder.is_some_and(|folder| !folder.is_dir()) {
+            return Err(format!(
+                "--html {}: expected a file in a folder that exists",
+                file.display()
+            ));
+        }
+        Ok(Some(file))
     }
 
     pub(super) fn jobs(&self) -> Result<usize, String> {

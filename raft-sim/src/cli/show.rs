@@ -17,7 +17,25 @@ const ADVICE: &str = "  advice: divide the operations by a key (MachineModel::by
 
 /// Prints a line to stdout. Errors are ignored, because the reader may have closed the pipe.
 pub(super) fn line(text: &str) {
-    let _ = writeln!(std::io::stdout(), "{text}");
+    print(std::io::stdout(), text);
+}
+
+/// Prints a line to stderr.
+pub(super) fn note(text: &str) {
+    print(std::io::stderr(), text);
+}
+
+fn print(mut to: impl Write, text: &str) {
+    // The test harness captures only `println!`, and planted violations would look like real ones.
+    if cfg!(test) {
+        println!("{text}");
+    } else {
+        let _ = writeln!(to, "{text}");
+    }
+}
+
+pub(super) fn error(problem: &str) {
+    note(&format!("error: {problem}"));
 }
 
 pub(super) fn report(report: &Report, json: bool) {

@@ -63,6 +63,8 @@ fn stdout(output: &Output) -> String {
 fn command_line_reports_bad_arguments_with_code_2() {
     for (arguments, said) in [
         ("", "which seed"),
+        ("--seed 1 --html missing/run.html", "a folder that exists"),
+        ("--seeds 0..1 --html .", "expected a file"),
         ("--seeds 0", "FROM..TO"),
         ("--seeds 5..", "FROM..TO"),
         ("--seeds a..b", "FROM..TO"),

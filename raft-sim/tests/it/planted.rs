@@ -35,6 +35,7 @@ mod boundary;
 pub(crate) mod clients;
 mod leases;
 mod machines;
+mod timeline;
 mod versions;
 
 use std::time::Duration;

@@ -28,7 +28,7 @@ const BROKEN_BY_FORGETTING: [&str; 6] = [
 
 /// Three nodes with this fault in their disks, on machines that lose power. A majority of the nodes
 /// can then lose acknowledged writes.
-fn disks_that_lie(lie: disk::Lie) -> Planted<Registers, ReadsAndWrites> {
+pub(super) fn disks_that_lie(lie: disk::Lie) -> Planted<Registers, ReadsAndWrites> {
     let bounds = Bounds { nodes: Some(3), ..bounds(15, "kills,power-losses") };
     Planted::new(bounds, Registers::default, ReadsAndWrites::default).with(move |cluster| {
         for id in cluster.ids() {
@@ -59,7 +59,9 @@ fn checkers_report_nodes_that_lose_their_vote() {
         .is_seen_by(&BROKEN_BY_FORGETTING);
 }
 
-fn network_that_lies(lie: network::Lie) -> Planted<Accounts, impl Workload<Machine = Accounts>> {
+pub(super) fn network_that_lies(
+    lie: network::Lie,
+) -> Planted<Accounts, impl Workload<Machine = Accounts>> {
     /// All kinds of faults except wiped disks, membership changes and leadership transfers. All
     /// nodes then remain voters, so a forged acknowledgement can complete a false majority.
     const FAULTS: &str = "kills,power-losses,pauses,partitions,bad-network,closed-connections,\

@@ -1,0 +1,35 @@
+//! The limits within which the nodes of a run must stay.
+
+use crate::checkers::Budgets;
+use crate::cluster::NodeSetup;
+
+/// Derives the limits for the budgets checker from the nodes' settings.
+pub(super) fn budgets(setups: &[NodeSetup]) -> Budgets {
+    /// How many heartbeats per second are allowed in addition to `1 s / interval`. The reason is
+    /// that clocks can run fast, and that a new leader sends a heartbeat at once.
+    const HEARTBEATS_MORE: u128 = 3;
+    /// By how many bytes the log is allowed to exceed its limit. The length that a node computes
+    /// for its log can be wrong by a sixteenth or some hundred bytes, and a node cannot compact
+    /// entries that are not applied yet.
+    const LOG_BYTES_MORE: u64 = 8 * 1024;
+    let mut budgets = Budgets {
+        packet_bytes_max: 0,
+        log_bytes_max: 0,
+        tail_bytes_max: 0,
+        heartbeats_a_second_max: 0,
+    };
+    for setup in setups {
+        let (options, limits) = (&setup.options, &setup.options.core.limits);
+        let packet_bytes = limits.message_bytes_max.max(options.snapshot_chunk_bytes);
+        budgets.packet_bytes_max = budgets.packet_bytes_max.max(packet_bytes);
+        let kept_bytes = (limits.kept_bytes_max as u64).saturating_mul(2);
+        let log_bytes = options.snapshot_log_bytes.saturating_mul(2).saturating_add(kept_bytes);
+        let log_bytes = log_bytes.saturating_add(LOG_BYTES_MORE);
+        budgets.log_bytes_max = budgets.log_bytes_max.max(log_bytes);
+        budgets.tail_bytes_max = budgets.tail_bytes_max.max(limits.tail_bytes_max as u64);
+        let interval = options.core.heartbeat_interval.as_millis().max(1);
+        let heartbeats = usize::try_from(1000 / interval + HEARTBEATS_MORE).unwrap_or(usize::MAX);
+        budgets.heartbeats_a_second_max = budgets.heartbeats_a_second_max.max(heartbeats);
+    }
+    budgets
+}

@@ -1,0 +1,101 @@
+//! Tests of the timeline in Chromium. They skip the browser if it is not on the `PATH`.
+
+use std::process::Command;
+
+use raft_sim::{Operation, Requests, Simulation, Timeline};
+use serde_json::{Value, json};
+
+use super::{SECOND_VOTE, data, last_event};
+
+/// Opens `page`, runs the body of a JavaScript function in it, and returns the result. Returns
+/// `None` if there is no browser.
+fn evaluate(page: &str, body: &str) -> Option<Value> {
+    let names = ["chromium", "chromium-browser", "google-chrome"];
+    let is_there = |name: &&str| {
+        Command::new(name).arg("--version").output().is_ok_and(|output| output.status.success())
+    };
+    let Some(program) = names.into_iter().find(is_there) else {
+        eprintln!("skipped: none of {names:?} is on the PATH");
+        return None;
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("page.html");
+    let script = format!("document.body.textContent = JSON.stringify((() => {{ {body} }})())");
+    std::fs::write(&file, format!("{page}<script>{script}</script>")).unwrap();
+    let mut browser = Command::new(program);
+    browser.args(["--headless", "--disable-gpu", "--no-first-run", "--window-size=1500,950"]);
+    browser.args(["--disable-background-networking", "--disable-component-update"]);
+    browser.args(["--enable-logging=stderr", "--dump-dom"]);
+    browser.arg(format!("--user-data-dir={}", folder.path().join("profile").display()));
+    if Command::new("id").arg("-u").output().is_ok_and(|id| id.stdout.trim_ascii() == b"0") {
+        // Chromium refuses to run as root with its sandbox.
+        browser.arg("--no-sandbox");
+    }
+    let output = browser.arg(file).output().unwrap();
+    let (dom, log) =
+        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(!log.contains("Uncaught"), "{log}");
+    let body = dom.split_once("<body>").and_then(|(_, rest)| rest.split_once("</body>"));
+    Some(serde_json::from_str(body.expect(&log).0).expect(&log))
+}
+
+#[test]
+fn browser_draws_second_vote_in_lane_of_voter() {
+    let Some(shown) = evaluate(&SECOND_VOTE, include_str!("second_vote.js")) else { return };
+    let vote = last_event(&SECOND_VOTE);
+    let (voter, candidate) = vote.split_once(" #").unwrap().0.split_once(" -> ").unwrap();
+    let expected = json!({
+        "label": voter,
+        "arrow": [voter, candidate],
+        "row": voter,
+        "zooms": true,
+        "filtersKind": true,
+        "filtersLane": true,
+        "searches": true,
+    });
+    assert_eq!(shown, expected);
+}
+
+const MARKUP: &str = r#"</script><!--<script><img src="data:," onerror="throw 1">&amp; \ "DATA""#;
+
+/// Has the markup in its commands, its responses and the message of its panic.
+#[derive(Default)]
+struct Echo(u8);
+
+impl raft_rsm::StateMachine for Echo {
+    type Command = String;
+    type Response = String;
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: &raft_rsm::Context, command: String) -> String {
+        self.0 += 1;
+        assert!(self.0 < 3, "{command}");
+        command
+    }
+
+    fn query(&self, (): ()) {}
+
+    fn snapshot(&self) -> Box<dyn raft_rsm::SnapshotView> {
+        Box::new(|_: &mut dyn std::io::Write| Ok(()))
+    }
+
+    fn restore(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn browser_shows_markup_of_users_as_text() {
+    let timeline = Timeline::default();
+    let simulation = Simulation::new(1).bounds(super::bounds(5, "none")).timeline(&timeline);
+    let workload = Requests::new(|_| Operation::Command(MARKUP.to_owned()));
+    simulation.machine(Echo::default).workload(workload).run().unwrap_err();
+    let page = timeline.html(MARKUP);
+    assert_eq!(data(&page)["replay"], MARKUP);
+    let script = r#"
+        const lacksText = (id) => !document.getElementById(id).textContent.includes("<img src=");
+        return [document.images.length, ["problem", "replay", "steps", "rows"].filter(lacksText)];"#;
+    let Some(shown) = evaluate(&page, script) else { return };
+    assert_eq!(shown, json!([0, []]));
+}
