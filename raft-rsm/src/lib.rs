@@ -73,6 +73,7 @@
 //! | Keep a large state in a database | [`StateMachine::saved_bookmark`], the example `own_database` |
 //! | Run a replica | [`serve`], or [`ServeOptions`] for other options or tokio |
 //! | Use the replica in its own process | [`Raft::propose`], [`Raft::query`], [`Raft::status`], [`Raft::shutdown`] |
+//! | Monitor a replica | [`Raft::metrics`]; the crate `raft-dashboard` serves a live page and metrics |
 //! | Change the machine in a later release | [`StateMachine::version`], [`Since`] |
 //! | Use the cluster from another process | [`connect`], [`Client`] |
 //! | Run each command exactly once | [`Client::session`], [`Client::propose_once`] |
@@ -110,6 +111,7 @@
 //! | `configuration.md` | all options, with their defaults |
 //! | `operations.md` | operating a cluster: changes of members, backup, recovery |
 //! | `storage.md` | damaged data, old copies and full disks |
+//! | `dashboard.md` | the live page of a cluster |
 //! | `metrics.md` | monitoring |
 //! | `troubleshooting.md` | symptoms, causes and remedies |
 //! | `security.md` | roles, trust, and the limits of the protection |
@@ -126,6 +128,7 @@ mod consistency;
 mod error;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod metrics;
 mod options;
 mod replica;
 pub mod runtime;
@@ -154,6 +157,7 @@ pub use error::{
 };
 /// Runs a future on the calling thread. It is for programs without an async runtime.
 pub use futures::executor::block_on;
+pub use metrics::{Latencies, Metrics};
 pub use options::Options;
 pub use raft_core;
 pub use raft_core::{Configuration, LogIndex, NodeId, Role, Term};

@@ -9,6 +9,7 @@
 //! `inputs.rs` passes inputs to the core, and `carry_out.rs` starts the effects. `apply_stall.rs`
 //! notices a state machine that hangs, and `room.rs` a full disk. `batching.rs` gathers work, and
 //! may run a quick machine in this task. `large.rs` lets short commands overtake large ones.
+//! `meter.rs` counts requests and measures latencies.
 
 mod apply_stall;
 mod batching;
@@ -18,6 +19,7 @@ mod inputs;
 mod inquiry;
 mod large;
 mod log_clock;
+mod meter;
 mod operations;
 mod room;
 mod routes;
@@ -39,12 +41,14 @@ use self::apply_stall::ApplyStall;
 use self::batching::Batching;
 use self::divergence::Comparison;
 use self::log_clock::LogClock;
+use self::meter::Meter;
 use self::operations::Operations;
 use self::room::Room;
 use self::routes::Routes;
 use self::snapshots::Snapshots;
 use self::versions::MemberVersions;
 use crate::error::{StopReason, Uncertain};
+use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::replica::applier::{Applier, Bookmark, Shared};
 use crate::replica::intake::{Batch, Completion, Intake, Pending, Refusal};
@@ -77,6 +81,7 @@ const LEADERLESS_TIMEOUTS: u32 = 5;
 /// The queues, storage, transport and runtime that a driver works with.
 pub(crate) struct Parts {
     pub(crate) intake: Arc<Intake>,
+    pub(crate) metrics: Arc<Mutex<Metrics>>,
     pub(crate) status: Arc<Watch<Status>>,
     pub(crate) stopped: Arc<Watch<Option<StopReason>>>,
     pub(crate) storage: Arc<dyn Storage>,
@@ -111,8 +116,8 @@ pub(crate) struct Driver {
     rounds_in_a_row: u32,
     /// The write in progress.
     writing: Option<Writing>,
-    /// The result of a finished write, which the next round passes to the core.
-    written: Option<(WriteId, Result<(), StorageError>)>,
+    /// The start time and the result of a finished write, which the next round passes to the core.
+    written: Option<(WriteId, Duration, Result<(), StorageError>)>,
     timer: Option<Timer>,
     effects: Effects,
 
@@ -152,6 +157,7 @@ pub(crate) struct Driver {
 
     snapshots: Snapshots,
     refused: Refused,
+    meter: Meter,
     /// Whether the event loop has ended and has answered all callers. If the driver is dropped
     /// before that, `drop` answers them.
     ended: bool,
@@ -213,6 +219,7 @@ impl Driver {
         let receiver = snapshots.receiver(node.id(), &options, &parts);
         tasks.spawn(&*parts.runtime, "snapshot receiver", receiver.run());
         Driver {
+            meter: Meter::new(Arc::clone(&parts.metrics)),
             comparison: Comparison::new(node.id()),
             versions: MemberVersions::new(own_version),
             node,
@@ -335,7 +342,7 @@ impl Driver {
         if let Some(writing) = &mut self.writing
             && let Poll::Ready(result) = writing.done.poll_unpin(cx)
         {
-            self.written = Some((writing.id, result));
+            self.written = Some((writing.id, writing.since, result));
             self.room.written(writing.entry_bytes);
             self.writing = None;
         }

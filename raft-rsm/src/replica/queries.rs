@@ -22,6 +22,8 @@ pub(crate) struct PendingQuery {
     pub(crate) respond: Responder<Value, QueryError>,
     /// The size that counts toward the limit for queries, in bytes.
     pub(crate) len_bytes: usize,
+    /// When the driver took the query, on the runtime's clock.
+    pub(crate) arrived_at: Duration,
     /// When the query times out, on the runtime's clock.
     pub(crate) deadline: Duration,
     /// Until when the query may wait for the machine to become ready, on the runtime's clock. Zero
@@ -148,7 +150,7 @@ impl Queries {
     /// Returns the next query of a group for the machine. [`Queries::finish`] returns its caller.
     pub(crate) fn begin(&mut self, group: u64) -> Option<NextQuery> {
         let asked = self.groups.get_mut(&Stage::Machine(group))?;
-        let Some(PendingQuery { query, respond, len_bytes, deadline, wait_until }) =
+        let Some(PendingQuery { query, respond, len_bytes, deadline, wait_until, .. }) =
             asked.pop_front()
         else {
             self.groups.remove(&Stage::Machine(group));

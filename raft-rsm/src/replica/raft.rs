@@ -1,7 +1,7 @@
 //! The handle of a replica.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures::channel::oneshot;
@@ -14,6 +14,7 @@ use crate::error::{
     MembershipError, ProposeError, QueryError, SnapshotError, StartError, StopReason,
     TransferError, Uncertain,
 };
+use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::replica::applier::Bookmark;
 use crate::replica::driver::{Driver, Found, Parts};
@@ -22,7 +23,7 @@ use crate::replica::machine::{MachineGate, Value, check_decodable};
 use crate::replica::responder::{Proposer, Responder};
 use crate::replica::server::{Server, check_name};
 use crate::replica::sessions::{SessionId, SessionRequest, TableLimits};
-use crate::replica::watch::{Watch, Watcher};
+use crate::replica::watch::{Watch, Watcher, lock};
 use crate::status::{Refused, Remembered, Status, StatusChanges};
 use crate::{Admission, Runtime, StateMachine, Storage, Transport, versions};
 
@@ -32,6 +33,7 @@ use crate::{Admission, Runtime, StateMachine, Storage, Transport, versions};
 /// ([`Raft::stopped`]). Dropping the handles does not stop it.
 pub struct Raft<M: StateMachine> {
     intake: Arc<Intake>,
+    metrics: Arc<Mutex<Metrics>>,
     status: Arc<Watch<Status>>,
     stopped: Arc<Watch<Option<StopReason>>>,
     transport: Weak<dyn Transport>,
@@ -44,6 +46,7 @@ impl<M: StateMachine> Clone for Raft<M> {
     fn clone(&self) -> Raft<M> {
         Raft {
             intake: Arc::clone(&self.intake),
+            metrics: Arc::clone(&self.metrics),
             status: Arc::clone(&self.status),
             stopped: Arc::clone(&self.stopped),
             transport: Weak::clone(&self.transport),
@@ -116,6 +119,7 @@ impl<M: StateMachine> Raft<M> {
         transport.start(Arc::clone(&intake) as _, Arc::new(server));
         let raft = Raft {
             intake: Arc::clone(&intake),
+            metrics: Arc::default(),
             status: Arc::clone(&status),
             stopped: Arc::clone(&stopped),
             transport: Arc::downgrade(&transport),
@@ -123,8 +127,15 @@ impl<M: StateMachine> Raft<M> {
             session_limits,
             name_limits,
         };
-        let parts =
-            Parts { intake, status, stopped, storage, transport, runtime: Arc::clone(&runtime) };
+        let parts = Parts {
+            intake,
+            metrics: Arc::clone(&raft.metrics),
+            status,
+            stopped,
+            storage,
+            transport,
+            runtime: Arc::clone(&runtime),
+        };
         let found = Found { snapshot, bookmark, room_bytes };
         let driver = Driver::new(node, options, Box::new(machine), own_version, found, parts);
         runtime.spawn("raft", Box::pin(driver.run()));
@@ -344,6 +355,12 @@ impl<M: StateMachine> Raft<M> {
     #[must_use]
     pub fn status_changes(&self) -> StatusChanges {
         StatusChanges::new(Arc::clone(&self.status), Weak::clone(&self.transport))
+    }
+
+    /// Returns the counters and latency histograms of the replica's work.
+    #[must_use]
+    pub fn metrics(&self) -> Metrics {
+        lock(&self.metrics).clone()
     }
 
     /// Stops the replica. Returns when no part of it runs any more, or after

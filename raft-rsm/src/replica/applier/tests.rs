@@ -370,6 +370,7 @@ fn driver_finds_a_waiting_query_while_the_machine_is_asked() {
     let mut applier = applier();
     let (sender, mut answer) = oneshot::channel();
     let asked = PendingQuery {
+        arrived_at: Duration::ZERO,
         query: Value::new(()),
         respond: Responder::Local(sender),
         len_bytes: 9,
@@ -406,7 +407,14 @@ fn applier_forgets_a_query_that_has_timed_out() {
     let (sender, answer) = oneshot::channel();
     let (respond, len_bytes) = (Responder::Local(sender), 9);
     let (deadline, wait_until) = (seconds(20), seconds(10));
-    let asked = PendingQuery { query: Value::new(()), respond, len_bytes, deadline, wait_until };
+    let asked = PendingQuery {
+        arrived_at: Duration::ZERO,
+        query: Value::new(()),
+        respond,
+        len_bytes,
+        deadline,
+        wait_until,
+    };
     let group = lock(&applier.shared.queries).hand_to_machine(vec![asked], None);
     carry_out(&mut applier, [Work::Answer(group)]);
     assert!(lock(&applier.shared.queries).end_waits(seconds(20)));
@@ -536,6 +544,7 @@ fn late_applier_leaves_remaining_queries_for_another_thread() {
     let applier = Box::new(applier());
     let queries = Arc::clone(&applier.shared.queries);
     let query = |_| PendingQuery {
+        arrived_at: Duration::ZERO,
         query: Value::new(()),
         respond: Responder::Local(oneshot::channel().0),
         len_bytes: 1,

@@ -23,12 +23,20 @@ const HELD_BYTES_MAX: usize = 256 * 1024;
 /// At most this many short entries share a buffer.
 const BUFFER_ENTRIES: usize = 64;
 
+/// A proposal with its caller.
+pub(super) struct Proposal {
+    pub(super) draft: Draft,
+    pub(super) respond: Proposer,
+    /// When the driver took the proposal, on the runtime's clock.
+    pub(super) arrived_at: Duration,
+}
+
 /// The delayed work. All times are on the runtime's clock.
 #[derive(Default)]
 pub(super) struct Batching {
     /// The proposals that the core has not got yet.
-    proposals: Vec<(Draft, Proposer)>,
-    large: Turns<(Draft, Proposer)>,
+    proposals: Vec<Proposal>,
+    large: Turns<Proposal>,
     proposal_bytes: usize,
     propose_at: Duration,
     /// Messages that carry only the commit index, at most one for each peer.
@@ -55,7 +63,7 @@ impl Batching {
     }
 
     pub(super) fn stop(&mut self) {
-        for (_, respond) in self.proposals.drain(..).chain(self.large.take_all()) {
+        for Proposal { respond, .. } in self.proposals.drain(..).chain(self.large.take_all()) {
             respond.fail(ProposeError::Stopped);
         }
     }
@@ -75,15 +83,16 @@ impl Driver {
 
     pub(super) fn gather(&mut self, draft: Draft, respond: Proposer) {
         let bytes = draft.encoded().len();
+        let proposal = Proposal { draft, respond, arrived_at: self.now };
         match self.options.large_command_bytes {
             Some(large) if bytes >= large => {
-                return self.batching.large.push((draft, respond), bytes, self.now);
+                return self.batching.large.push(proposal, bytes, self.now);
             }
             Some(_) => self.batching.large.short_arrived(self.now),
             None => {}
         }
-        self.batching.proposal_bytes += draft.overhead() + bytes;
-        self.batching.proposals.push((draft, respond));
+        self.batching.proposal_bytes += proposal.draft.overhead() + bytes;
+        self.batching.proposals.push(proposal);
     }
 
     pub(super) fn propose_if_due(&mut self) {
@@ -109,9 +118,9 @@ impl Driver {
         while rest.len() > 0 {
             let next = rest.as_slice().iter().take(BUFFER_ENTRIES);
             let mut buffer =
-                BytesMut::with_capacity(next.map(|(draft, _)| draft.batched_bytes()).sum());
-            for (draft, respond) in rest.by_ref().take(BUFFER_ENTRIES) {
-                self.propose(draft, respond, &mut buffer);
+                BytesMut::with_capacity(next.map(|next| next.draft.batched_bytes()).sum());
+            for proposal in rest.by_ref().take(BUFFER_ENTRIES) {
+                self.propose(proposal, &mut buffer);
             }
         }
         drop(rest);

@@ -49,6 +49,7 @@ impl Driver {
             // The core forgets all transfers when it loses the leadership, so the driver ends them
             // too.
             self.snapshots.clear_transfers();
+            self.meter.forget_proposals();
         }
         for SendSnapshot { to } in snapshots.drain(..) {
             self.snapshots.queue_transfer(to);
@@ -105,6 +106,7 @@ impl Driver {
     /// restore that snapshot.
     fn hand_over_queries(&mut self) {
         let ready = lock(&self.queries).ready(self.queued_up_to);
+        self.meter.confirmed(&ready, self.now);
         self.answer(ready);
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use raft_core::{Fetched, Input, NodeId, Role};
 
 use super::Driver;
+use super::batching::Proposal;
 use super::divergence::{Finding, Heard};
 use crate::codec::payload::Draft;
 use crate::consistency::Consistency;
@@ -14,7 +15,7 @@ use crate::replica::checksum::Mark;
 use crate::replica::intake::{Completion, Request};
 use crate::replica::machine::Value;
 use crate::replica::queries::PendingQuery;
-use crate::replica::responder::{Proposer, Responder};
+use crate::replica::responder::Responder;
 use crate::replica::watch::lock;
 use crate::transport::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::versions;
@@ -44,8 +45,9 @@ impl Driver {
     /// Tells the core that a write is durable. If the write has failed, the node stops: it does not
     /// repeat the write, and acknowledges nothing after it.
     pub(super) fn step_written(&mut self) -> Result<(), StopReason> {
-        if let Some((id, result)) = self.written.take() {
+        if let Some((id, since, result)) = self.written.take() {
             result?;
+            self.meter.written(self.now.saturating_sub(since));
             self.node.step(Input::Persisted(id));
             self.snapshots.compaction.persisted(id, self.log_bytes);
         }
@@ -68,6 +70,7 @@ impl Driver {
                 self.version_applied(version);
                 self.node.step(Input::Applied(last.index));
                 self.applied = self.applied.max(last.index);
+                self.meter.applied(last.index, self.now);
                 if self.node.role() == Role::Leader && last.term == self.node.term() {
                     self.clock.own_term_applied(last.term, time, self.now);
                 }
@@ -219,12 +222,16 @@ impl Driver {
         let mut linearizable: Vec<PendingQuery> = Vec::new();
         let mut by_lease: Vec<PendingQuery> = Vec::new();
         let mut stale: Vec<PendingQuery> = Vec::new();
+        let mut proposals = 0;
         for request in requests.drain(..) {
             if !matches!(request, Request::Propose { .. } | Request::Query { .. }) {
                 self.propose_all();
             }
             match request {
-                Request::Propose { draft, respond } => self.gather(draft, respond),
+                Request::Propose { draft, respond } => {
+                    proposals += 1;
+                    self.gather(draft, respond);
+                }
                 Request::Query { query, consistency, wait, len_bytes, respond } => {
                     let asked = self.asked(query, wait, len_bytes, respond);
                     match consistency {
@@ -242,6 +249,7 @@ impl Driver {
             }
         }
         self.batch.requests = requests;
+        self.meter.arrived(proposals, linearizable.len() + by_lease.len() + stale.len());
         self.propose_if_due();
         self.answer(stale);
         if !by_lease.is_empty() {
@@ -265,7 +273,7 @@ impl Driver {
         let wait = wait.min(self.options.request_timeout);
         let wait_until = if wait.is_zero() { wait } else { self.deadline_in(wait) };
         let deadline = self.deadline().saturating_add(wait);
-        PendingQuery { query, respond, len_bytes, deadline, wait_until }
+        PendingQuery { query, respond, len_bytes, arrived_at: self.now, deadline, wait_until }
     }
 
     /// Proposes a time mark, an entry that only advances the log time, if something in the machine
@@ -299,7 +307,8 @@ impl Driver {
         own
     }
 
-    pub(super) fn propose(&mut self, draft: Draft, respond: Proposer, batch: &mut bytes::BytesMut) {
+    pub(super) fn propose(&mut self, proposal: Proposal, batch: &mut bytes::BytesMut) {
+        let Proposal { draft, respond, arrived_at } = proposal;
         let time = self.clock.stamp(self.node.term(), self.now);
         if draft.opens_session() && self.has_no_room_for_a_session(time) {
             return respond.fail(ProposeError::SessionsFull);
@@ -316,6 +325,7 @@ impl Driver {
         match self.node.propose(command) {
             Ok(id) => {
                 self.room.accepted(command_bytes);
+                self.meter.proposed(id.index, arrived_at);
                 let deadline = self.deadline();
                 self.waiters.add(id, deadline, respond);
             }

@@ -11,7 +11,14 @@ fn asked(query: u64, deadline: u64) -> (PendingQuery, Answer) {
     let len_bytes = usize::try_from(query).expect("short");
     let (respond, wait_until) = (Responder::Local(sender), Duration::ZERO);
     let query = Value::new(query);
-    let asked = PendingQuery { query, respond, len_bytes, deadline, wait_until };
+    let asked = PendingQuery {
+        arrived_at: Duration::ZERO,
+        query,
+        respond,
+        len_bytes,
+        deadline,
+        wait_until,
+    };
     (asked, receiver)
 }
 
