@@ -1,0 +1,120 @@
+//! Samples a cluster for the page `cluster.html`.
+//!
+//! | file | content |
+//! |---|---|
+//! | `peers` | asks the other members for their status |
+//! | `charts` | turns counters into rates and percentiles |
+//! | `warnings` | describes problems in words |
+
+mod charts;
+mod peers;
+mod warnings;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use raft_rsm::{Client, Configuration, NodeId, Raft, StateMachine, Status};
+use serde_json::{Value, json};
+use tokio::time::{Instant, MissedTickBehavior};
+
+use self::charts::Reading;
+use self::peers::{Peers, Report};
+use crate::Page;
+use crate::labels::{refused, role};
+
+/// The warnings compare the present with the oldest of this many readings: five seconds.
+const READINGS_MAX: usize = 10;
+
+impl Page {
+    /// Creates the page of the cluster of `raft`, and starts a task that samples the replica until it
+    /// stops. `client` asks the other members for their status while a page is open.
+    ///
+    /// # Panics
+    /// The caller is not on a tokio runtime.
+    #[must_use]
+    pub fn of_cluster<M: StateMachine>(raft: &Raft<M>, client: Client<M>) -> Page {
+        let page = Page::new(include_str!("cluster.html"));
+        tokio::spawn(sample(raft.clone(), Peers::new(client), page.clone()));
+        page
+    }
+}
+
+async fn sample<M: StateMachine>(raft: Raft<M>, mut peers: Peers<M>, page: Page) {
+    let mut ticks = tokio::time::interval(Page::SAMPLE_EACH);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks.reset();
+    let mut readings = VecDeque::from([Reading::of(&raft)]);
+    let mut leader_since = Instant::now();
+    while let Some(previous) = readings.back().filter(|previous| previous.status.running) {
+        ticks.tick().await;
+        let now = Reading::of(&raft);
+        let own = &now.status;
+        let leadership = |status: &Status| status.leader.map(|leader| (leader, status.term));
+        if leadership(own) != leadership(&previous.status) {
+            leader_since = now.at;
+        }
+        let state = if page.is_watched() {
+            state_json(own, &readings[0].status, &peers.ask(own).await, leader_since)
+        } else {
+            peers.forget();
+            Value::Null
+        };
+        page.publish(&state, &now.values_since(previous), !own.running);
+        if readings.len() == READINGS_MAX {
+            readings.pop_front();
+        }
+        readings.push_back(now);
+    }
+}
+
+/// Node ids are strings, because the numbers of JavaScript have fewer than 64 bits.
+fn state_json(
+    own: &Status,
+    earlier: &Status,
+    reports: &BTreeMap<NodeId, Report>,
+    leader_since: Instant,
+) -> Value {
+    let commits = reports.values().filter_map(|report| Some(report.current()?.commit.0));
+    let commit = commits.max().unwrap_or(0);
+    let members = reports.iter().map(|(id, report)| {
+        json!({
+            "id": id.to_string(),
+            "address": own.configuration.member(*id).map(|member| &*member.address),
+            "membership": membership(&own.configuration, *id),
+            "unreachable": report.problem.is_some(),
+            "status": report.status.as_ref().map(|status| status_json(status, commit)),
+        })
+    });
+    json!({
+        "id": own.id.to_string(),
+        "term": own.term.0,
+        "leader": own.leader.map(|leader| leader.to_string()),
+        "leader_seconds": leader_since.elapsed().as_secs(),
+        "commit": commit,
+        "members": Value::from_iter(members),
+        "warnings": warnings::of_cluster(own, earlier, reports),
+    })
+}
+
+fn membership(configuration: &Configuration, id: NodeId) -> &'static str {
+    match (configuration.is_voter(id), configuration.contains(id)) {
+        (true, _) => "voter",
+        (false, true) => "learner",
+        (false, false) => "no member",
+    }
+}
+
+fn status_json(status: &Status, commit: u64) -> Value {
+    json!({
+        "role": role(status),
+        "term": status.term.0,
+        "behind": commit.saturating_sub(status.applied.0),
+        "unsynced": status.last.index.0.saturating_sub(status.durable.0),
+        "log_bytes": status.log_bytes,
+        "disk_full": status.disk_full,
+        "snapshot": status.snapshot.map(|last| last.index.0),
+        "snapshot_bytes": status.snapshot_bytes,
+        "version": status.version,
+        "version_known": status.version_known,
+        "refused": Value::from_iter(refused(status).into_iter().filter(|(_, count)| *count > 0)),
+    })
+}

@@ -1,0 +1,94 @@
+//! Describes the problems of a cluster in words, with the action that helps.
+
+use std::collections::BTreeMap;
+
+use raft_rsm::{Divergence, NodeId, Status, TableStatus};
+
+use super::peers::Report;
+use crate::labels::refused;
+
+/// `earlier` is the status that this node had some seconds ago.
+pub(super) fn of_cluster(
+    own: &Status,
+    earlier: &Status,
+    reports: &BTreeMap<NodeId, Report>,
+) -> Vec<String> {
+    let mut warnings = Vec::from_iter(of_availability(own, reports).map(str::to_owned));
+    for (id, report) in reports {
+        if let Some(problem) = &report.problem {
+            warnings.push(format!(
+                "Node {id} does not answer. Check its process and the network ({problem})."
+            ));
+        } else if let Some(status) = &report.status {
+            of_member(status, earlier, &mut |text| warnings.push(format!("Node {id} {text}")));
+        }
+    }
+    for ((reason, now), (_, before)) in refused(own).into_iter().zip(refused(earlier)) {
+        if now > before {
+            warnings.push(format!(
+                "This node is refusing work: its counter \"{reason}\" grows. See docs/metrics.md."
+            ));
+        }
+    }
+    for (name, table) in [("sessions", own.remembered.sessions), ("names", own.remembered.names)] {
+        let TableStatus { count, count_max, bytes, bytes_max, .. } = table;
+        if count as f64 > 0.8 * count_max as f64 || bytes as f64 > 0.8 * bytes_max as f64 {
+            warnings.push(format!("The table of {name} is more than 80 % full. Raise its limit."));
+        }
+    }
+    warnings
+}
+
+fn of_availability(own: &Status, reports: &BTreeMap<NodeId, Report>) -> Option<&'static str> {
+    let voters = own.configuration.voters();
+    let of_voters = voters.iter().filter_map(|voter| reports.get(&voter.id));
+    let reachable = of_voters.filter(|report| report.problem.is_none()).count();
+    let majority = voters.len() / 2 + 1;
+    if !own.running {
+        Some("This node has stopped. Its log says why.")
+    } else if voters.is_empty() {
+        Some("This node waits to be added to a cluster.")
+    } else if own.is_removed() {
+        Some("The cluster has removed this node. Open the page of a member.")
+    } else if reachable < majority {
+        Some(
+            "This node reaches no majority of the voters. Without a majority, no command can commit.",
+        )
+    } else if own.leader.is_none() {
+        Some("This node knows no leader. Commands wait until an election succeeds.")
+    } else if reachable == majority && reachable < voters.len() {
+        Some("If one more voter fails, the cluster stops.")
+    } else {
+        None
+    }
+}
+
+/// Each text continues a sentence that begins with the name of the member.
+fn of_member(status: &Status, earlier: &Status, warn: &mut dyn FnMut(&str)) {
+    if status.disk_full {
+        warn("has a full disk. Free some space.");
+    }
+    if status.lost.is_some() {
+        warn("has lost entries, and cannot lead until they are replaced. Check its disk.");
+    }
+    if let Some(Divergence { peer, index, .. }) = status.diverged {
+        warn(&format!(
+            "and node {peer} have different states at index {index}. See docs/troubleshooting.md."
+        ));
+    }
+    for id in &status.forgetful {
+        warn(&format!(
+            "reports that node {id} has started from an old copy of its disk. See docs/storage.md."
+        ));
+    }
+    for id in &status.version_waits_for {
+        let version = status.version_known;
+        warn(&format!("cannot put version {version} in force. Upgrade or start node {id}."));
+    }
+    if status.refused.snapshots_too_long > 0 {
+        warn("has refused a snapshot as too long. Raise its option snapshot_bytes_max.");
+    }
+    if status.applied < earlier.commit {
+        warn("is several seconds behind. If it does not catch up, check its disk and its load.");
+    }
+}

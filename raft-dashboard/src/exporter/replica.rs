@@ -1,0 +1,161 @@
+//! The metrics of a replica. `docs/metrics.md` explains them.
+
+use raft_rsm::transport::TransportCounters;
+use raft_rsm::{Metrics, Raft, StateMachine, Status, TableStatus};
+
+use super::{Exporter, NO_LABELS};
+use crate::labels::{ROLES, refused, role};
+
+impl Exporter {
+    /// Returns the current gauges, counters and histograms of a replica. Their names begin with `raft_`.
+    #[must_use]
+    pub fn of_replica<M: StateMachine>(raft: &Raft<M>) -> Exporter {
+        let (mut text, status, metrics) = (Exporter::default(), raft.status(), raft.metrics());
+        of_status(&mut text, &status);
+        of_tables(&mut text, &status);
+        of_refusals(&mut text, &status);
+        of_work(&mut text, &metrics);
+        of_transport(&mut text, metrics.transport);
+        text
+    }
+}
+
+fn of_status(text: &mut Exporter, status: &Status) {
+    let own = role(status);
+    let roles = ROLES.map(|role| ([("role", role)], u64::from(role == own)));
+    text.family("raft_role", "gauge", "Whether the node has this role.", roles);
+    let leader = status.leader.map_or(0, |leader| leader.0);
+    let (snapshot, diverged) = (status.snapshot.map_or(0, |last| last.index.0), status.diverged);
+    for (name, help, value) in [
+        ("raft_term", "The node's term.", status.term.0),
+        ("raft_leader_id", "The leader that the node knows, 0 if none.", leader),
+        (
+            "raft_commit_index",
+            "The last entry that the node knows to be committed.",
+            status.commit.0,
+        ),
+        (
+            "raft_applied_index",
+            "The last entry that the state machine has applied.",
+            status.applied.0,
+        ),
+        ("raft_last_index", "The last entry of the log.", status.last.index.0),
+        ("raft_durable_index", "The last entry that is durable.", status.durable.0),
+        ("raft_log_bytes", "Bytes of the log on disk.", status.log_bytes),
+        ("raft_log_tail_bytes", "Bytes of the log in memory.", status.tail_bytes),
+        ("raft_snapshot_index", "The last entry in the newest snapshot, 0 if none.", snapshot),
+        (
+            "raft_snapshot_bytes",
+            "Bytes of the newest snapshot, where known.",
+            status.snapshot_bytes,
+        ),
+        (
+            "raft_diverged",
+            "Whether the state of another member differs from this one's.",
+            diverged.is_some().into(),
+        ),
+        (
+            "raft_disk_full",
+            "Whether the disk has no room for more writes.",
+            status.disk_full.into(),
+        ),
+        (
+            "raft_forgetful_members",
+            "Members that have started from an old copy of their disk.",
+            status.forgetful.len() as u64,
+        ),
+        (
+            "raft_version",
+            "The version of the state machine that is in force.",
+            status.version.into(),
+        ),
+        (
+            "raft_version_known",
+            "The version of the state machine that the node's program has.",
+            status.version_known.into(),
+        ),
+    ] {
+        text.single(name, "gauge", help, value);
+    }
+}
+
+fn of_tables(text: &mut Exporter, status: &Status) {
+    for (names, name, TableStatus { count, count_max, bytes, bytes_max, .. }) in [
+        ("sessions", "session", status.remembered.sessions),
+        ("names", "name", status.remembered.names),
+    ] {
+        let help = format!("The {names} that the replicas remember.");
+        text.single(&format!("raft_{names}"), "gauge", &help, count);
+        let help = format!("The limit of raft_{names}.");
+        text.single(&format!("raft_{names}_max"), "gauge", &help, count_max);
+        let help = format!("Bytes of the {names} that the replicas remember.");
+        text.single(&format!("raft_{name}_bytes"), "gauge", &help, bytes);
+        let help = format!("The limit of raft_{name}_bytes.");
+        text.single(&format!("raft_{name}_bytes_max"), "gauge", &help, bytes_max);
+    }
+}
+
+fn of_refusals(text: &mut Exporter, status: &Status) {
+    let reasons = refused(status).map(|(reason, count)| ([("reason", reason)], count));
+    let help = "Messages, requests and snapshots that the node refused, by reason.";
+    text.family("raft_refused_total", "counter", help, reasons);
+}
+
+fn of_work(text: &mut Exporter, metrics: &Metrics) {
+    text.single("raft_proposals_total", "counter", "Proposals that arrived.", metrics.proposals);
+    text.single("raft_queries_total", "counter", "Queries that arrived.", metrics.queries);
+    let help = "Time from the arrival of a proposal until it is applied.";
+    text.histograms("raft_proposal_seconds", help, [(NO_LABELS, &metrics.proposal_latencies)]);
+    let help = "Time to confirm that the state is current for a linearizable or lease query.";
+    text.histograms("raft_read_seconds", help, [(NO_LABELS, &metrics.read_latencies)]);
+    let help = "Time of a write to the log, with its sync.";
+    text.histograms("raft_log_write_seconds", help, [(NO_LABELS, &metrics.write_latencies)]);
+}
+
+fn of_transport(text: &mut Exporter, counters: Option<TransportCounters>) {
+    let bytes = counters.iter().flat_map(|of| [("in", of.bytes_in), ("out", of.bytes_out)]);
+    let bytes = bytes.map(|(direction, count)| ([("direction", direction)], count));
+    text.family("raft_transport_bytes_total", "counter", "Bytes on the node's connections.", bytes);
+    let events = counters.iter().flat_map(|of| {
+        [
+            ("frames_in", of.frames_in),
+            ("frames_out", of.frames_out),
+            ("connects", of.connects),
+            ("reconnects", of.reconnects),
+            ("failed_dials", of.failed_dials),
+            ("refused_dials", of.refused_dials),
+            ("accepted", of.accepted),
+            ("refused_version", of.refused_version),
+            ("refused_cluster", of.refused_cluster),
+            ("refused_node", of.refused_node),
+            ("refused_same_node", of.refused_same_node),
+            ("refused_duplicate_node", of.refused_duplicate_node),
+            ("refused_incarnation", of.refused_incarnation),
+            ("refused_busy", of.refused_busy),
+            ("failed_handshakes", of.failed_handshakes),
+            ("bad_frames", of.bad_frames),
+            ("dropped_full", of.dropped_full),
+            ("dropped_unreachable", of.dropped_unreachable),
+            ("dropped_unknown", of.dropped_unknown),
+            ("dropped_too_long", of.dropped_too_long),
+            ("requests", of.requests),
+            ("dropped_answers", of.dropped_answers),
+        ]
+    });
+    let events = events.map(|(event, count)| ([("event", event)], count));
+    let help = "Frames, connections, refusals and dropped packets of the transport.";
+    text.family("raft_transport_events_total", "counter", help, events);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exporter_has_every_counter_of_the_transport() {
+        let (mut text, counters) = (Exporter::default(), TransportCounters::default());
+        of_transport(&mut text, Some(counters));
+        let fields = format!("{counters:?}").matches(": 0").count();
+        assert_eq!(text.to_string().matches("} 0\n").count(), fields, "{text}");
+    }
+}
