@@ -18,11 +18,12 @@
 //! | `tags` | entity tags, and conditions of reads |
 //! | `keys`, `pages`, `transactions`, `leases`, `watches` | the handlers of requests to the store |
 //! | `write`, `leader` | carries out writes, and finds the leader if this node cannot carry them out |
-//! | `probes`, `metrics`, `latency` | report the state of the node |
+//! | `probes`, `metrics`, `dashboard` | report the state of the node |
 
 mod body;
 mod condition;
 mod connections;
+mod dashboard;
 mod entry;
 mod error;
 #[cfg(any(test, fuzzing))]
@@ -32,7 +33,6 @@ mod head;
 mod held;
 mod key;
 mod keys;
-mod latency;
 mod leader;
 mod leases;
 mod lingering;
@@ -55,6 +55,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
+use raft_dashboard::Page;
 use raft_rsm::{Client, Cluster, NodeId, Raft, transport};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -216,6 +217,7 @@ impl Listening {
     /// sends queries to the other nodes.
     #[must_use]
     pub fn serve(self, raft: Raft<Store>, limits: Limits, client: Client<Store>) -> Serving {
+        let page = Page::of_cluster(&raft, client.clone());
         let leader = Leader::new(client, raft.status().id, self.advertised());
         let connections = Arc::new(Connections::new(self.connections_max, self.guard));
         let node = Arc::new(Node {
@@ -223,6 +225,7 @@ impl Listening {
             raft,
             limits,
             leader,
+            page,
             metrics: Metrics::default(),
             connections: Arc::clone(&connections),
             bodies: Budget::new(BODIES_BYTES_MAX),
@@ -261,6 +264,7 @@ struct Node {
     raft: Raft<Store>,
     limits: Limits,
     leader: Leader,
+    page: Page,
     metrics: Metrics,
     connections: Arc<Connections>,
     /// The memory budget for request bodies.

@@ -1,6 +1,8 @@
 //! The status of a node as JSON. The command line and HTTP use the same format.
 
-use raft_rsm::raft_core::{EntryId, Role};
+#[doc(inline)]
+pub use raft_dashboard::labels::{ROLES, refused, role};
+use raft_rsm::raft_core::EntryId;
 use raft_rsm::{Status, TableStatus};
 use serde_json::{Value, json};
 
@@ -53,44 +55,4 @@ fn table_json(table: TableStatus) -> Value {
 #[must_use]
 pub fn log_end_json(id: EntryId) -> Value {
     json!({ "term": id.term.0, "index": id.index.0 })
-}
-
-/// Returns how many messages and requests the node has refused, by reason. In a healthy cluster,
-/// these numbers do not grow.
-#[must_use]
-pub fn refused(status: &Status) -> [(&'static str, u64); 14] {
-    let (refused, counters) = (&status.refused, &status.counters);
-    [
-        ("packets", refused.packets),
-        ("packets_senseless", refused.packets_senseless),
-        ("chunks_damaged", refused.chunks_damaged),
-        ("snapshots_too_long", refused.snapshots_too_long),
-        ("snapshots_by_peers", refused.snapshots_by_peers),
-        ("requests", refused.requests),
-        ("misaddressed", counters.misaddressed),
-        ("forgotten_incarnations", counters.forgotten_incarnations),
-        ("malformed", counters.malformed),
-        ("second_leader", counters.second_leader),
-        ("conflicts_with_committed", counters.conflicts_with_committed),
-        ("acknowledged_unsent", counters.acknowledged_unsent),
-        ("appends_dropped", counters.appends_dropped),
-        ("snapshots_refused", counters.snapshots_refused),
-    ]
-}
-
-/// All values that [`role`] returns.
-pub const ROLES: [&str; 5] = ["follower", "pre-candidate", "candidate", "leader", "stopped"];
-
-/// Returns the role of a node as one word.
-#[must_use]
-pub fn role(status: &Status) -> &'static str {
-    if !status.running {
-        return "stopped";
-    }
-    match status.role {
-        Role::Follower => "follower",
-        Role::PreCandidate => "pre-candidate",
-        Role::Candidate => "candidate",
-        Role::Leader => "leader",
-    }
 }

@@ -38,7 +38,7 @@ impl Leader {
 
     /// Returns the leader's HTTP address, if the leader reports one within the time limit of a
     /// call.
-    async fn http(&self, leader: NodeId, status: &Status, address: Option<&str>) -> Option<String> {
+    async fn http(&self, leader: NodeId, status: &Status) -> Option<String> {
         if leader == self.own {
             return self.own_http.clone();
         }
@@ -50,9 +50,10 @@ impl Leader {
         {
             return known.http.clone();
         }
-        if let Some(address) = address {
-            self.client.connector().learn(&[(leader, address.to_owned())]);
-        }
+        // The live page shares the client, and needs the addresses of all members.
+        let members = status.configuration.members().into_iter();
+        let addresses: Vec<_> = members.map(|member| (member.id, member.address.clone())).collect();
+        self.client.connector().learn(&addresses);
         let http = match self.client.query_at(leader, &Query::About).await {
             Ok(Answer::About(about)) => about.http,
             // A node that runs another version of the program might not know this query.
@@ -75,7 +76,7 @@ impl Node {
         };
         let status = self.raft.status();
         let address = status.configuration.member(id).map(|member| &*member.address);
-        let http = self.leader.http(id, &status, address).await;
+        let http = self.leader.http(id, &status).await;
         let message = format!("this node is not the leader; node {id} is the leader");
         let leader = json!({ "id": id.0, "address": address, "http": http });
         HttpError::unavailable("not-leader", message).with("leader", leader)

@@ -1,30 +1,24 @@
-//! `/metrics`: reports the state of the node in the text format 0.0.4 of Prometheus.
+//! `/metrics`: adds the metrics of the store and of HTTP to those of the replica.
 
 use std::collections::BTreeMap;
-use std::fmt::{Display, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::extract::State;
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderValue, Method, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::http::{Method, StatusCode};
+use raft_dashboard::Exporter;
 use raft_rsm::raft_core::EntryId;
-use raft_rsm::{Status, TableStatus};
+use raft_rsm::{Latencies, Status};
 
-use super::latency::Latencies;
 use super::{Node, WATCHES_MAX};
 use crate::connect::Consistency;
-use crate::report::{ROLES, refused, role};
 use crate::store::{Answer, Holds, Query};
 
 /// How long to wait for the metrics of the state machine. If the state machine is busy for longer,
 /// the response contains only the other metrics, because operators need a response most while a
 /// node is overloaded.
 const ASKED_FOR: Duration = Duration::from_millis(200);
-
-const FORMAT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 /// Counts requests.
 #[derive(Default)]
@@ -91,10 +85,9 @@ impl Drop for InFlight<'_> {
     }
 }
 
-pub(super) async fn get(State(node): State<Arc<Node>>) -> Response {
-    let mut text = Text::default();
+pub(super) async fn get(State(node): State<Arc<Node>>) -> Exporter {
+    let mut text = Exporter::of_replica(&node.raft);
     let status = node.raft.status();
-    of_replica(&mut text, &status);
     let age = snapshot_age(&node, &status).await.map(|age| ([("", ""); 0], age.as_secs()));
     let help = "Seconds since this node wrote or received its newest snapshot.";
     text.family("raft_snapshot_age_seconds", "gauge", help, age);
@@ -104,7 +97,7 @@ pub(super) async fn get(State(node): State<Arc<Node>>) -> Response {
         of_store(&mut text, &about.holds);
     }
     of_http(&mut text, &node);
-    ([(CONTENT_TYPE, FORMAT)], text.0).into_response()
+    text
 }
 
 /// Returns the age of the newest snapshot's file.
@@ -115,82 +108,7 @@ async fn snapshot_age(node: &Node, status: &Status) -> Option<Duration> {
     tokio::fs::metadata(file).await.ok()?.modified().ok()?.elapsed().ok()
 }
 
-fn of_replica(text: &mut Text, status: &Status) {
-    let own = role(status);
-    let roles = ROLES.map(|role| ([("role", role)], u64::from(role == own)));
-    text.family("raft_role", "gauge", "Whether the node has this role.", roles);
-    let leader = status.leader.map_or(0, |leader| leader.0);
-    let (snapshot, diverged) = (status.snapshot.map_or(0, |last| last.index.0), status.diverged);
-    for (name, help, value) in [
-        ("raft_term", "The node's term.", status.term.0),
-        ("raft_leader_id", "The leader that the node knows, 0 if none.", leader),
-        (
-            "raft_commit_index",
-            "The last entry that the node knows to be committed.",
-            status.commit.0,
-        ),
-        (
-            "raft_applied_index",
-            "The last entry that the state machine has applied.",
-            status.applied.0,
-        ),
-        ("raft_last_index", "The last entry of the log.", status.last.index.0),
-        ("raft_durable_index", "The last entry that is durable.", status.durable.0),
-        ("raft_log_bytes", "Bytes of the log on disk.", status.log_bytes),
-        ("raft_log_tail_bytes", "Bytes of the log in memory.", status.tail_bytes),
-        ("raft_snapshot_index", "The last entry in the newest snapshot, 0 if none.", snapshot),
-        (
-            "raft_snapshot_bytes",
-            "Bytes of the newest snapshot, where known.",
-            status.snapshot_bytes,
-        ),
-        (
-            "raft_diverged",
-            "Whether the state of another member differs from this one's.",
-            diverged.is_some().into(),
-        ),
-        (
-            "raft_disk_full",
-            "Whether the disk has no room for more writes.",
-            status.disk_full.into(),
-        ),
-        (
-            "raft_forgetful_members",
-            "Members that have started from an old copy of their disk.",
-            status.forgetful.len() as u64,
-        ),
-        (
-            "raft_version",
-            "The version of the state machine that is in force.",
-            status.version.into(),
-        ),
-        (
-            "raft_version_known",
-            "The version of the state machine that the node's program has.",
-            status.version_known.into(),
-        ),
-    ] {
-        text.single(name, "gauge", help, value);
-    }
-    for (names, name, TableStatus { count, count_max, bytes, bytes_max, .. }) in [
-        ("sessions", "session", status.remembered.sessions),
-        ("names", "name", status.remembered.names),
-    ] {
-        let help = format!("The {names} that the replicas remember.");
-        text.single(&format!("raft_{names}"), "gauge", &help, count);
-        let help = format!("The limit of raft_{names}.");
-        text.single(&format!("raft_{names}_max"), "gauge", &help, count_max);
-        let help = format!("Bytes of the {names} that the replicas remember.");
-        text.single(&format!("raft_{name}_bytes"), "gauge", &help, bytes);
-        let help = format!("The limit of raft_{name}_bytes.");
-        text.single(&format!("raft_{name}_bytes_max"), "gauge", &help, bytes_max);
-    }
-    let reasons = refused(status).map(|(reason, count)| ([("reason", reason)], count));
-    let help = "Messages, requests and snapshots that the node refused, by reason.";
-    text.family("raft_refused_total", "counter", help, reasons);
-}
-
-fn of_store(text: &mut Text, holds: &Holds) {
+fn of_store(text: &mut Exporter, holds: &Holds) {
     let Holds { keys, leases, history_bytes, history_from, history_to: _, history_age } = *holds;
     text.single("kv_keys", "gauge", "Keys in the store.", keys);
     text.single("kv_leases", "gauge", "Leases that have not ended.", leases);
@@ -203,16 +121,16 @@ fn of_store(text: &mut Text, holds: &Holds) {
     text.single("kv_history_seconds", "gauge", help, history_age.map_or(0, |age| age.as_secs()));
 }
 
-fn of_http(text: &mut Text, node: &Node) {
+fn of_http(text: &mut Exporter, node: &Node) {
     let Answered { counts, latencies } = node.metrics.answered().clone();
     let counts = counts.into_iter().map(|((route, method, status), count)| {
         ([("route", route), ("method", method.to_owned()), ("status", status.to_string())], count)
     });
     text.family("kv_http_requests_total", "counter", "Requests that were answered.", counts);
-    text.latencies(
+    text.histograms(
         "kv_http_request_seconds",
         "Time until the response begins; its body may take longer.",
-        &latencies,
+        latencies.iter().map(|(route, latencies)| ([("route", route)], latencies)),
     );
     let in_flight = node.metrics.in_flight.load(Ordering::Relaxed);
     text.single("kv_http_requests_in_flight", "gauge", "Requests without an answer.", in_flight);
@@ -233,46 +151,4 @@ fn of_http(text: &mut Text, node: &Node) {
     text.family("kv_http_access_refused_total", "counter", help, refused);
     let watches = (WATCHES_MAX - node.watches.available_permits()) as u64;
     text.single("kv_http_watches", "gauge", "Watches that are open.", watches);
-}
-
-/// The text of the response.
-#[derive(Default)]
-struct Text(String);
-
-impl Text {
-    fn single(&mut self, name: &str, kind: &str, help: &str, value: u64) {
-        self.family(name, kind, help, [([("", ""); 0], value)]);
-    }
-
-    /// Writes a histogram for each route.
-    fn latencies(&mut self, name: &str, help: &str, routes: &BTreeMap<String, Latencies>) {
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} histogram");
-        for (route, latencies) in routes {
-            for (bound, count) in latencies.buckets() {
-                let labels = format!("route=\"{route}\",le=\"{bound}\"");
-                let _ = writeln!(self.0, "{name}_bucket{{{labels}}} {count}");
-            }
-            let (sum, count) = (latencies.sum().as_secs_f64(), latencies.count());
-            let _ = writeln!(self.0, "{name}_sum{{route=\"{route}\"}} {sum}");
-            let _ = writeln!(self.0, "{name}_count{{route=\"{route}\"}} {count}");
-        }
-    }
-
-    fn family<const N: usize, V: Display>(
-        &mut self,
-        name: &str,
-        kind: &str,
-        help: &str,
-        samples: impl IntoIterator<Item = ([(&'static str, V); N], u64)>,
-    ) {
-        // Writing into a string cannot fail.
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        for (labels, value) in samples {
-            let labels = labels.map(|(label, value)| format!("{label}=\"{value}\"")).join(",");
-            let _ = match labels.is_empty() {
-                true => writeln!(self.0, "{name} {value}"),
-                false => writeln!(self.0, "{name}{{{labels}}} {value}"),
-            };
-        }
-    }
 }

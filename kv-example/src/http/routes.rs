@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use super::error::HttpError;
 use super::guard::Visitor;
 use super::origins::{forbid_embedding, is_browser};
-use super::{Node, head, keys, leases, metrics, pages, probes, transactions, watches};
+use super::{Node, dashboard, head, keys, leases, metrics, pages, probes, transactions, watches};
 
 pub(super) fn router(node: Arc<Node>) -> Router {
     let origins = node.origins.clone();
@@ -31,7 +31,8 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .route("/v1/leases/{id}", lease)
         .route("/v1/leases/{id}/keep-alive", post(leases::keep_alive))
         .route("/v1/watch", get(watches::get))
-        .route("/v1/status", get(probes::status))
+        .route("/v1/status", get(dashboard::status))
+        .route("/", get(dashboard::page))
         .route("/healthz", get(probes::healthz))
         .route("/readyz", get(probes::readyz))
         .route("/metrics", get(metrics::get))

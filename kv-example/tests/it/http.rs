@@ -4,6 +4,7 @@ mod bad_input;
 mod browser;
 pub(crate) mod client;
 mod closing;
+mod dashboard;
 mod idempotency;
 mod keys;
 mod leases;

@@ -5,6 +5,7 @@
 mod backup;
 mod bad_input;
 mod chaos;
+mod chromium;
 mod commands;
 mod crashes;
 mod damage;

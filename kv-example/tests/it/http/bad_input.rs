@@ -11,7 +11,7 @@ fn invalid_requests_get_common_error_response() {
     let cluster = cluster(1, &[]);
     let node = leader(&cluster);
     for (method, path, status, code) in [
-        ("GET", "/", 404, "no-route"),
+        ("GET", "/index.html", 404, "no-route"),
         ("GET", "/v1", 404, "no-route"),
         ("GET", "/v1/kv/a/b", 400, "bad-key"),
         ("PUT", "/v1/kv/a/b", 400, "bad-key"),

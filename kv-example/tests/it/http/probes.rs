@@ -57,7 +57,7 @@ fn metrics_have_prometheus_text_format() {
             let name =
                 ["_bucket", "_sum", "_count"].into_iter().find_map(of_histogram).unwrap_or(name);
             assert_eq!(families.last(), Some(&name), "{line}");
-            assert!(series == name || series.ends_with("\"}"), "{line}");
+            assert!(!series.contains('{') || series.ends_with("\"}"), "{line}");
         }
     }
     let unique: BTreeSet<_> = families.iter().collect();
@@ -77,6 +77,33 @@ fn metrics_have_prometheus_text_format() {
     ] {
         assert!(metrics.text().lines().any(|other| other == line), "{line} in {}", metrics.text());
     }
+}
+
+#[test]
+fn metrics_count_requests_of_both_protocols() {
+    let cluster = cluster(1, &[]);
+    let node = leader(&cluster);
+    put(node, "/v1/kv/k", b"v").is(201);
+    get(node, "/v1/kv/k").is(200);
+    cluster.run(&["put", "other", "v"]).ok();
+    cluster.run(&["get", "k"]).ok();
+    let value = |name: &str| -> f64 {
+        let metrics = get(node, "/metrics").is(200);
+        metrics
+            .text()
+            .lines()
+            .find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+            .unwrap()
+    };
+    eventually("each proposal has a latency", || {
+        (value("raft_proposal_seconds_count") == value("raft_proposals_total")).then_some(())
+    });
+    for name in
+        ["proposals_total", "queries_total", "read_seconds_count", "log_write_seconds_count"]
+    {
+        assert!(value(&format!("raft_{name}")) >= 2.0, "{name}");
+    }
+    assert!(value("raft_proposal_seconds_sum") > 0.0 && value("raft_log_write_seconds_sum") > 0.0);
 }
 
 #[test]

@@ -1,0 +1,157 @@
+//! Tests of the live page. Without Chromium on the `PATH`, the tests with a browser do nothing.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::time::Instant;
+
+use super::client::{ask, connect, get, read_head};
+use super::{cluster, leader};
+use crate::chromium::Browser;
+use crate::process::{NodeProcess, eventually, free_address};
+
+/// The node sends two samples a second, so these are two seconds on a machine that keeps up.
+const SAMPLES_MAX: u64 = 4;
+
+/// Asserts that the page matches `pattern` within [`SAMPLES_MAX`] samples, and prints the time
+/// since the event. The browser counts the samples, so a slow test does not add to their number.
+#[track_caller]
+fn follows(browser: &Browser, event: &str, since: Instant, selector: &str, pattern: &str) {
+    browser.evaluate(&format!(
+        "{{ const result = window.result = {{ samples: 0, shown: false }};
+           const check = () => result.shown ||=
+             !!document.querySelector({selector:?})?.innerText.match({pattern:?});
+           check();
+           new MutationObserver(() => {{ if (!result.shown) result.samples++; check(); }})
+             .observe(document.body, {{ attributeFilter: ['data-sampled'] }}); }}"
+    ));
+    browser.wait_for("result.shown");
+    let samples = browser.evaluate("result.samples").as_u64().unwrap();
+    println!("the page shows {event} after {:.2?} and {samples} samples", since.elapsed());
+    assert!(samples <= SAMPLES_MAX, "{event} took {samples} samples");
+}
+
+#[test]
+fn page_follows_join_death_failover_and_lost_majority() {
+    let Some(browser) = Browser::start() else { return };
+    let mut cluster = cluster(3, &[]);
+    let own = cluster.leader() % 3 + 1;
+    let node = cluster.http(own).to_owned();
+    let status = || get(&node, "/v1/status").json();
+    browser.open(&format!("http://{node}/"));
+    browser.shows("#voters", "3 of 3");
+
+    let address = cluster.join(4, "--join");
+    let since = Instant::now();
+    cluster.add(4, &address);
+    let added = cluster.status().iter().filter_map(|status| status["commit"].as_u64()).max();
+    eventually("the node knows the change", || {
+        (status()["commit"].as_u64() >= added).then_some(())
+    });
+    follows(&browser, "a new member", since, "#node-4", &address);
+    browser.shows("#voters", "4 of 4");
+
+    // On a busy machine, the node of the page may have won an election meanwhile.
+    let dead = eventually("another node leads", || {
+        let leader = cluster.leader();
+        if leader == own {
+            cluster.run(&["transfer"]);
+        }
+        (leader != own).then_some(leader)
+    });
+    let since = Instant::now();
+    cluster.kill(dead);
+    follows(&browser, "a dead node", since, &format!("#node-{dead}"), "unreachable");
+    eventually("the node knows a new leader", || {
+        status()["leader"].as_u64().filter(|id| *id != dead as u64)
+    });
+    follows(&browser, "a failover", since, "#leader", &format!("Node [^{dead}]"));
+    browser.shows("#warnings", "If one more voter fails");
+
+    let silent = (1..=4).find(|id| ![own, dead].contains(id)).unwrap();
+    let since = Instant::now();
+    cluster.node(silent).signal("STOP");
+    follows(&browser, "a node that hangs", since, &format!("#node-{silent}"), "unreachable");
+    browser.shows("#leader", "None");
+    browser.shows("#warnings", "no majority");
+    cluster.kill(own);
+    browser.shows("#connection", "No connection");
+}
+
+/// Forwards one request to `node`. A request for the stream needs the token `secret`.
+fn forward_with_token(mut client: &TcpStream, node: &str) -> io::Result<()> {
+    let lines = BufReader::new(client).lines().map_while(Result::ok);
+    let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+    let head = head.join("\r\n").replace("keep-alive", "close");
+    if !head.starts_with("GET / ") && !head.to_lowercase().contains("authorization: bearer secret")
+    {
+        return write!(client, "HTTP/1.1 401 Unauthorized\r\nconnection: close\r\n\r\n");
+    }
+    let mut node = TcpStream::connect(node)?;
+    write!(node, "{head}\r\n\r\n")?;
+    io::copy(&mut node, &mut client).map(drop)
+}
+
+#[test]
+fn page_asks_for_token_and_shows_address_as_text() {
+    const ADDRESS: &str = "</script><img><i>&amp;:1";
+    let Some(browser) = Browser::start() else { return };
+    let (dir, http) = (tempfile::tempdir().unwrap(), free_address());
+    let args = format!(
+        "node --id 1 --init --cluster 1={ADDRESS} --listen 127.0.0.1:0 --http {http} --data"
+    );
+    let mut args: Vec<_> = args.split(' ').map(str::to_owned).collect();
+    args.push(dir.path().join("node").display().to_string());
+    let _node = NodeProcess::start(&args, &dir.path().join("log")).unwrap();
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/", proxy.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for client in proxy.incoming() {
+            let http = http.clone();
+            std::thread::spawn(move || forward_with_token(&client?, &http));
+        }
+    });
+    browser.open(&url);
+    for (prompt, token) in [("needs a token", "wrong"), ("refuses this token", "secret")] {
+        browser.shows("form", prompt);
+        browser.evaluate(&format!("document.querySelector('[type=password]').value = '{token}'"));
+        browser.evaluate("document.querySelector('form').requestSubmit()");
+    }
+    browser.shows("#node-1", ADDRESS);
+    assert_eq!(browser.evaluate("document.querySelectorAll('img, i').length"), 0);
+    browser.open(&url);
+    browser.shows("#node-1", ADDRESS);
+}
+
+#[test]
+fn page_has_policy_and_stream_checks_origin() {
+    let cluster = cluster(1, &[]);
+    let node = cluster.http(1);
+    let policy = || get(node, "/").is(200).header("content-security-policy").to_owned();
+    assert!(policy().starts_with("default-src 'none'; script-src 'nonce-"));
+    assert_ne!(policy(), policy(), "each response has its own nonce");
+    let headers = [("accept", "text/event-stream"), ("origin", "http://other.example")];
+    ask(node, "GET", "/v1/status", &headers, b"").fails(403, "unknown-origin");
+}
+
+#[test]
+fn status_streams_are_limited_and_end_with_the_node() {
+    let mut cluster = cluster(1, &[]);
+    let node = leader(&cluster);
+    let open = || {
+        let mut stream = connect(node);
+        let head = format!("GET /v1/status HTTP/1.1\r\nhost: {node}\r\naccept: text/event-stream");
+        write!(stream, "{head}\r\n\r\n").unwrap();
+        let mut stream = BufReader::new(stream);
+        (read_head(&mut stream).status == 200).then_some(stream)
+    };
+    let streams: Vec<_> = (0..64).map(|_| open().unwrap()).collect();
+    ask(node, "GET", "/v1/status", &[("accept", "text/event-stream")], b"").fails(503, "busy");
+    assert_eq!(get(node, "/v1/status").is(200).json()["role"], "leader");
+    drop(streams);
+    let mut stream = eventually("a stream is accepted again", open);
+    cluster.node(1).signal("TERM");
+    let mut events = String::new();
+    stream.read_to_string(&mut events).unwrap();
+    assert!(events.contains("This node has stopped"), "{events}");
+    assert_eq!(cluster.node(1).ended(), Some(0));
+}
