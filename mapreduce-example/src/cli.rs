@@ -1,6 +1,6 @@
 //! The command line. `run` parses the arguments and runs the command.
 
-mod jobs;
+pub(crate) mod jobs;
 mod submit;
 
 use std::ffi::OsString;
@@ -14,6 +14,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::{Begin, Cluster};
 
+use crate::dashboard::Server;
 use crate::failure::Failure;
 use crate::generate::generate;
 use crate::ground::beside;
@@ -146,6 +147,9 @@ struct RunArgs {
     /// The number of coordinator nodes. Each is a process
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=7))]
     coordinators: u32,
+    /// Serve a live page of the job at this address, without encryption or login
+    #[arg(long, value_name = "HOST:PORT")]
+    http: Option<String>,
     /// Print the report as a JSON object
     #[arg(long)]
     json: bool,
@@ -165,6 +169,9 @@ struct CoordinatorArgs {
     /// Create the data directory. Use this only at the first start of the node
     #[arg(long)]
     init: bool,
+    /// Serve a live page of the jobs at this address, without encryption or login
+    #[arg(long, value_name = "HOST:PORT")]
+    http: Option<String>,
     /// Stop when standard input is closed
     #[arg(long, hide = true)]
     with_parent: bool,
@@ -290,10 +297,11 @@ async fn act(action: Action, registry: Registry) -> Result<(), Failure> {
     match action {
         Action::Run(args) => run_here(args, registry).await,
         Action::Coordinator(args) => {
-            let CoordinatorArgs { id, cluster, data, init, with_parent } = args;
+            let CoordinatorArgs { id, cluster, data, init, http, with_parent } = args;
             let begin = if init { Begin::Anew } else { Begin::Again };
             let id = NodeId(id);
-            process::coordinate(CoordinatorOptions { id, cluster, data, begin, with_parent }).await
+            let options = CoordinatorOptions { id, cluster, data, begin, with_parent };
+            process::coordinate_with_page(options, Server::bind(http).await?).await
         }
         Action::Worker(args) => {
             let WorkerArgs { cluster, slots, hang: HangArgs { seconds }, with_parent } = args;
@@ -333,12 +341,13 @@ async fn act(action: Action, registry: Registry) -> Result<(), Failure> {
 }
 
 async fn run_here(args: RunArgs, registry: Registry) -> Result<(), Failure> {
-    let RunArgs { job, workers, slots, hang, coordinators, json } = args;
+    let RunArgs { job, workers, slots, hang, coordinators, http, json } = args;
+    let server = Server::bind(http).await?;
     let workers = workers.unwrap_or_else(|| cores().div_ceil(2));
     let slots = slots.unwrap_or_else(|| cores().div_ceil(workers));
     let submit::Prepared { spec, is_to_be_cleared } =
         submit::prepare(job, registry.clone()).await?;
-    let report = run::run(run::Options {
+    let options = run::Options {
         spec,
         is_to_be_cleared,
         workers,
@@ -346,8 +355,8 @@ async fn run_here(args: RunArgs, registry: Registry) -> Result<(), Failure> {
         hang_max: Duration::from_secs(hang.seconds),
         coordinators,
         registry,
-    })
-    .await?;
+    };
+    let report = run::run_with_page(options, server).await?;
     let text = if json { report.json().to_string() } else { report.to_string() };
     print(&text).map_err(|failure| failure.after("the job is done"))
 }

@@ -16,6 +16,7 @@
 //! | [`process`] | the long-running processes: a coordinator node and a worker |
 //! | [`cli`] | the command line |
 //! | [`progress`] | shows the progress of a job on the terminal |
+//! | `dashboard` | shows the jobs on a live web page |
 //! | [`ground`] | creates clients, and runs blocking work outside the tokio runtime |
 //! | [`stdio`] | writes lines to stdout and stderr without ever waiting |
 //! | [`failure`] | the error of a command: one line on stderr and an exit code |
@@ -25,6 +26,7 @@
 
 pub mod cli;
 pub mod coordinator;
+mod dashboard;
 pub mod data;
 pub mod execute;
 pub mod failure;

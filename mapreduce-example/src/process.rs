@@ -14,6 +14,7 @@ use raft_rsm::{Begin, Cluster, ServeOptions, StopReason, with_causes};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::coordinator::Coordinator;
+use crate::dashboard::{Dashboard, Server};
 use crate::data::{self, Stores};
 use crate::execute::{DataExecutor, Limits};
 use crate::failure::Failure;
@@ -44,6 +45,14 @@ pub struct CoordinatorOptions {
 /// # Errors
 /// Returns an error if the node cannot start, or if it stopped by itself.
 pub async fn coordinate(options: CoordinatorOptions) -> Result<(), Failure> {
+    coordinate_with_page(options, None).await
+}
+
+/// Does the same as [`coordinate`], and serves the live page with `server`.
+pub(crate) async fn coordinate_with_page(
+    options: CoordinatorOptions,
+    server: Option<Server>,
+) -> Result<(), Failure> {
     let CoordinatorOptions { id, cluster, data, begin, with_parent } = options;
     // Listen for signals before the ready line is printed, because a parent process may send a
     // signal as soon as it reads this line.
@@ -56,6 +65,9 @@ pub async fn coordinate(options: CoordinatorOptions) -> Result<(), Failure> {
         .serve(Coordinator::default())
         .await
         .map_err(|error| in_place(&with_causes(&error)))?;
+    if let Some(server) = server {
+        Dashboard::serve_node(server, raft.clone(), worker_client(&cluster).1);
+    }
     stdio::say(&format!(
         "{READY}node {id} of the coordinator listens on {}",
         cluster.address(id).unwrap_or("?")

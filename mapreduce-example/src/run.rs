@@ -24,6 +24,7 @@ use self::merged::Told;
 pub use self::merged::merge_results;
 use crate::coordinator::limits::tasks_lost_max;
 use crate::coordinator::{Clerk, ClerkError, JobState, JobSummary, JobView};
+use crate::dashboard::{Dashboard, Server};
 use crate::data::Stores;
 use crate::failure::Failure;
 use crate::ground::{abandon, beside, clear, clerk};
@@ -134,6 +135,14 @@ impl fmt::Display for Report {
 /// failed or was stopped, all results and `_SUCCESS` are there. Otherwise `_SUCCESS` is missing.
 /// The intermediate files are removed.
 pub async fn run(options: Options) -> Result<Report, Failure> {
+    run_with_page(options, None).await
+}
+
+/// Does the same as [`run`], and serves the live page with `server`.
+pub(crate) async fn run_with_page(
+    options: Options,
+    server: Option<Server>,
+) -> Result<Report, Failure> {
     let Options { spec, is_to_be_cleared, workers, slots, hang_max, coordinators, registry } =
         options;
     let begin = Instant::now();
@@ -156,7 +165,7 @@ pub async fn run(options: Options) -> Result<Report, Failure> {
         if is_to_be_cleared {
             clear(spec.output.clone()).await?;
         }
-        do_it(&clerk, spec.clone(), &tasks_done).await
+        do_it(&clerk, &spec, &tasks_done, server.map(Dashboard::of_run)).await
     };
     let done = tokio::select! {
         biased;
@@ -237,14 +246,23 @@ fn unmerged(signal: &str, spec: &JobSpec) -> Failure {
 }
 
 /// Submits the job and waits for its end. Stores the number of finished tasks in `tasks_done`.
-async fn do_it(clerk: &Clerk, spec: JobSpec, tasks_done: &AtomicU32) -> Result<JobView, Failure> {
-    let job = clerk.submit(spec.token, spec).await?;
+async fn do_it(
+    clerk: &Clerk,
+    spec: &JobSpec,
+    tasks_done: &AtomicU32,
+    mut dashboard: Option<Dashboard>,
+) -> Result<JobView, Failure> {
+    let job = clerk.submit(spec.token, spec.clone()).await?;
     // After this call, the coordinator accepts no further jobs. So the workers exit when this job
     // has ended.
     clerk.close().await?;
     let mut shown = Shown::new(job);
     loop {
-        if let Some(view) = look(clerk, job).await? {
+        let view = look(clerk, job).await?;
+        if let Some(dashboard) = &mut dashboard {
+            dashboard.show(view.as_ref(), spec);
+        }
+        if let Some(view) = view {
             shown.show(&view);
             let JobSummary { maps, reduces, .. } = &view.summary;
             tasks_done.store(maps.done.saturating_add(reduces.done), Ordering::Relaxed);

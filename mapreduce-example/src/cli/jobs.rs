@@ -136,7 +136,7 @@ fn state_name(state: &JobState) -> &'static str {
     }
 }
 
-fn summary_json(summary: &JobSummary) -> Value {
+pub(crate) fn summary_json(summary: &JobSummary) -> Value {
     let JobSummary { id, job, state, phase, maps, reduces, running } = summary;
     let progress = |progress: &Progress| {
         let Progress { tasks, done, pending, counts } = progress;
@@ -151,7 +151,7 @@ fn summary_json(summary: &JobSummary) -> Value {
     })
 }
 
-pub(super) fn view_json(view: &JobView) -> Value {
+pub(crate) fn view_json(view: &JobView) -> Value {
     let JobView { summary, output, state, age, running, failures } = view;
     let mut object = summary_json(summary);
     object["output"] = json!(output);

@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
+#[path = "../../../kv-example/tests/it/chromium.rs"]
+mod chromium;
 mod data;
 mod processes;
 mod scenarios;

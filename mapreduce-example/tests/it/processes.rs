@@ -5,6 +5,7 @@ mod bad_input;
 mod buckets;
 mod cluster;
 mod crashes;
+mod dashboard;
 mod full_disk;
 mod hangs;
 mod runs;

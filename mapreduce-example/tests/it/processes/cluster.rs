@@ -99,6 +99,13 @@ impl Cluster {
         assert!(self.start_node(id, &[]), "node {id} does not start again");
     }
 
+    /// Restarts a node with a live page.
+    pub(super) fn restart_with_page(&mut self, id: u64) -> &Running {
+        drop(self.nodes.remove(&id));
+        assert!(self.start_node(id, &["--http", "127.0.0.1:0"]), "node {id} does not start again");
+        &self.nodes[&id]
+    }
+
     fn leader(&self) -> u64 {
         let (_runtime, client) = worker_client(&self.text.parse().unwrap());
         eventually("a leader", || {

@@ -1,0 +1,110 @@
+//! The HTTP server of the live page. It limits its connections, and checks the header `Host`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::http::header::HOST;
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+
+use crate::failure::Failure;
+use crate::stdio::tell;
+
+/// The server closes further connections at once.
+const CONNECTIONS_MAX: usize = 128;
+
+/// How long a client may take to send the head of a request, and how long a connection may be idle.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The maximum size of the head of a request, and of the buffer for responses.
+const BUFFER_BYTES_MAX: usize = 32 * 1024;
+
+/// Every connection ends after this time, so that a client that stops reading frees its place. The
+/// page connects again by itself.
+const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
+
+/// The pause after a failed accept, during which file descriptors may become free.
+const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+
+/// A bound port that is not served yet.
+pub(crate) struct Server {
+    listener: TcpListener,
+    bound: SocketAddr,
+    /// The host in the option `--http`.
+    name: Arc<str>,
+}
+
+impl Server {
+    /// Binds the port of the option `--http`, if the option is given.
+    pub(crate) async fn bind(address: Option<String>) -> Result<Option<Server>, Failure> {
+        let Some(address) = address else { return Ok(None) };
+        let cannot = |error| {
+            Failure::environment(format!(
+                "cannot serve the page on {address}: {error}; give --http a free HOST:PORT of this machine"
+            ))
+        };
+        let listener = TcpListener::bind(&address).await.map_err(cannot)?;
+        let bound = listener.local_addr().map_err(cannot)?;
+        Ok(Some(Server { listener, bound, name: without_port(&address).into() }))
+    }
+
+    /// Serves `router` in the background until the process ends.
+    pub(super) fn serve(self, router: Router) {
+        let Server { listener, bound, name } = self;
+        if !bound.ip().to_canonical().is_loopback() {
+            tracing::warn!(address = %bound, "the page has no encryption and no login, so other machines can read file names and errors; give --http a loopback address to prevent this");
+        }
+        tell(&format!("the page is at http://{bound}/"));
+        tokio::spawn(accept(listener, router.layer(from_fn_with_state(name, check_host))));
+    }
+}
+
+async fn accept(listener: TcpListener, router: Router) {
+    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_AGAIN).await;
+            continue;
+        };
+        let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEAD_TIMEOUT)
+            .max_buf_size(BUFFER_BYTES_MAX)
+            .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
+        tokio::spawn(async move {
+            // An error concerns only this client.
+            let _ = tokio::time::timeout(CONNECTION_AGE_MAX, connection).await;
+            drop(place);
+        });
+    }
+}
+
+/// Refuses unknown names. The owner of a name can point it at this machine, and the owner's web pages
+/// could then read the responses (DNS rebinding).
+async fn check_host(State(name): State<Arc<str>>, request: Request, next: Next) -> Response {
+    let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
+    let is_known = host.map(without_port).is_some_and(|host| {
+        host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+            || ["localhost", &name].iter().any(|known| host.eq_ignore_ascii_case(known))
+    });
+    if is_known {
+        return next.run(request).await;
+    }
+    let text = "unknown host; use an IP address, localhost, or the name in the option --http\n";
+    (StatusCode::FORBIDDEN, text).into_response()
+}
+
+fn without_port(address: &str) -> &str {
+    let parts = address.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+    parts.map_or(address, |(host, _)| host)
+}

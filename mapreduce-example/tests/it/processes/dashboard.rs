@@ -1,0 +1,93 @@
+//! Tests of the live page. Without Chromium on the `PATH`, the tests with a browser do nothing.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+
+use super::cluster::{Cluster, eventually};
+use super::{Folder, OWN_JOBS, PATIENCE, Running, run};
+use crate::chromium::Browser;
+
+fn page_address(process: &Running) -> String {
+    process.hears(|line| Some(line.strip_prefix("the page is at http://")?.replace('/', "")))
+}
+
+/// Returns the whole response. It is empty if the server closes the connection.
+fn get(address: &str, path: &str, host: &str) -> String {
+    let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let _ = write!(stream, "GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
+    let _ = stream.read_to_string(&mut response);
+    response
+}
+
+#[test]
+fn page_of_run_shows_straggler_and_end_of_job() {
+    let Some(browser) = Browser::start() else { return };
+    let folder = Folder::of_the_book(3, 1);
+    let stage = folder.dir.path();
+    for name in ["calls", "held"] {
+        fs::create_dir(stage.join(name)).unwrap();
+    }
+    fs::write(stage.join("held/map-2"), "").unwrap();
+    let (argument, input, output) =
+        (format!("stage={}", stage.display()), folder.pattern(), folder.output());
+    let job =
+        ["run", "--job", "staged", "--arg", &argument, "--input", &input, "--output", &output];
+    let args = [&job[..], &["--workers", "1", "--http", "127.0.0.1:0"]].concat();
+    let running = Running::start_program(OWN_JOBS, &args);
+    browser.open(&format!("http://{}/", page_address(&running)));
+    for text in ["2 done, 1 running, 0 waiting", "in/2.txt", "straggler"] {
+        browser.shows("#details", text);
+    }
+    fs::remove_file(stage.join("held/map-2")).unwrap();
+    assert!(!running.end().ok().stderr.contains("no encryption"));
+    browser.shows("#details", "succeeded");
+}
+
+#[test]
+fn page_of_coordinator_shows_file_name_as_text() {
+    const NAME: &str = "<img src=x onerror=alert(1)><i>&amp;";
+    let Some(browser) = Browser::start() else { return };
+    let mut cluster = Cluster::of(OWN_JOBS, 1);
+    browser.open(&format!("http://{}/", page_address(cluster.restart_with_page(1))));
+    let (_worker, folder) = (cluster.worker("1"), Folder::of_the_book(1, 0));
+    let inputs = folder.dir.path().join(NAME);
+    fs::create_dir(&inputs).unwrap();
+    fs::write(inputs.join("1.txt"), "word\n").unwrap();
+    let job = ["--job", "clumsy", "--arg", "how=error in map", "--failures", "1"];
+    let places = ["--input", inputs.to_str().unwrap(), "--output", &folder.output()];
+    cluster.run("submit", &[&job[..], &places].concat()).ok();
+    browser.shows("#details", &format!("{NAME}/1.txt"));
+    browser.shows("#details", "it would not");
+    assert_eq!(browser.evaluate("document.querySelectorAll('img, i').length"), 0);
+    browser.evaluate("document.querySelector('#cluster').click()");
+    browser.shows("#leader", "Node 1");
+}
+
+#[test]
+fn page_server_checks_host_and_limits_connections() {
+    let mut cluster = Cluster::start();
+    let address = page_address(cluster.restart_with_page(1));
+    let idle: Vec<_> = (0..128).map(|_| TcpStream::connect(&address).unwrap()).collect();
+    assert_eq!(get(&address, "/", &address), "");
+    drop(idle);
+    for host in [&address, "LocalHost", "localhost:80", "[::1]", "[::1]:80"] {
+        eventually(host, || get(&address, "/cluster/metrics", host).find("\nraft_term "));
+    }
+    for host in ["other.example", "localhost.example:80", "127.0.0.1.example", ""] {
+        for path in ["/", "/v1/status", "/cluster/metrics"] {
+            assert!(get(&address, path, host).starts_with("HTTP/1.1 403"), "{host}{path}");
+        }
+    }
+}
+
+#[test]
+fn coordinator_with_taken_page_port_creates_no_data() {
+    let (taken, dir) = (TcpListener::bind("127.0.0.1:0").unwrap(), tempfile::tempdir().unwrap());
+    let (address, data) = (taken.local_addr().unwrap().to_string(), dir.path().join("node"));
+    let node = ["coordinator", "--id", "1", "--cluster", "1=127.0.0.1:0", "--init"];
+    let ran = run(&[&node[..], &["--data", data.to_str().unwrap(), "--http", &address]].concat());
+    ran.fails(2, &[&address, "--http"]);
+    assert!(!data.exists());
+}
