@@ -104,6 +104,12 @@ fn membership(configuration: &Configuration, id: NodeId) -> &'static str {
 }
 
 fn status_json(status: &Status, commit: u64) -> Value {
+    let of_tls = status
+        .tls
+        .iter()
+        .flat_map(|tls| &tls.refused)
+        .map(|(reason, count)| (format!("TLS: {reason}"), *count));
+    let refused = refused(status).into_iter().map(|(reason, count)| (reason.to_owned(), count));
     json!({
         "role": role(status),
         "term": status.term.0,
@@ -115,6 +121,6 @@ fn status_json(status: &Status, commit: u64) -> Value {
         "snapshot_bytes": status.snapshot_bytes,
         "version": status.version,
         "version_known": status.version_known,
-        "refused": Value::from_iter(refused(status).into_iter().filter(|(_, count)| *count > 0)),
+        "refused": Value::from_iter(refused.chain(of_tls).filter(|(_, count)| *count > 0)),
     })
 }

@@ -1,6 +1,11 @@
-//! The names of roles and refusals, which the page, the metrics and `kv-example` share.
+//! The names of roles and refusals, and the warnings that the page, the metrics and `kv-example` share.
+
+use std::time::UNIX_EPOCH;
 
 use raft_rsm::{Role, Status};
+
+/// A certificate gets a warning if it expires within this many hours.
+const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
 
 /// Returns how many messages and requests the node has refused, by reason. In a healthy cluster,
 /// these numbers do not grow.
@@ -40,4 +45,26 @@ pub fn role(status: &Status) -> &'static str {
         Role::Candidate => "candidate",
         Role::Leader => "leader",
     }
+}
+
+/// Returns the problems of a node's TLS. Each text continues a sentence that begins with the node.
+#[must_use]
+pub fn tls_warnings(status: &Status) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let Some(tls) = &status.tls else { return warnings };
+    if tls.accepts_plain {
+        warnings.push(format!(
+            "accepts connections without TLS, and has {} now",
+            tls.plain_connections
+        ));
+    }
+    if let Some(error) = &tls.reload_error {
+        warnings.push(format!("cannot use its changed TLS files: {error}"));
+    }
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let hours = tls.expires_at_seconds.saturating_sub(now) / 3600;
+    if hours < EXPIRY_WARNING_HOURS {
+        warnings.push(format!("has a certificate that expires in {hours} h; renew it"));
+    }
+    warnings
 }

@@ -84,6 +84,11 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
+    /// Returns the value of [`crate::Metrics::transport`].
+    fn connection_counters(&self) -> Option<TransportCounters> {
+        None
+    }
+
     /// Returns the value of [`crate::Status::tls`]. `None` means that the transport uses no TLS.
     fn tls_status(&self) -> Option<TlsStatus> {
         None

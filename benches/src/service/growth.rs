@@ -32,7 +32,7 @@ struct Arguments {
     /// The longest log in `log`, as a power of ten. 7 needs a few GB of memory
     #[arg(long, default_value_t = 7, value_parser = value_parser!(u32).range(5..=8))]
     log_exponent: u32,
-    /// The number of pairs of measurements in `log`, `sessions` and `tls`
+    /// The number of pairs of measurements in `log`, `sessions`, `tls` and `pages`
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u16).range(1..))]
     rounds: u16,
     /// The numbers of clients in `connections`, separated by commas
@@ -69,6 +69,8 @@ enum Part {
     Tls,
     /// Latency and memory while 10,000 TLS handshakes arrive and never finish. Needs Linux
     Handshakes,
+    /// Puts per second of 64 clients, with and without 20 streams of the leader's live page
+    Pages,
 }
 
 /// Runs the program `growth` with the arguments of this process.
@@ -93,6 +95,7 @@ pub fn growth() -> Result<()> {
                 Part::Lock => store::lock(&program()?).await,
                 Part::Tls => overhead::tls(&program()?, rounds).await,
                 Part::Handshakes => overhead::handshakes(&program()?, seconds).await,
+                Part::Pages => overhead::pages(&program()?, rounds).await,
                 Part::Keys => store::keys(&program()?, keys, seconds).await,
             }
         })?;

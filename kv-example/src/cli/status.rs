@@ -1,9 +1,8 @@
 //! The command `status`: shows the state of each node.
 
-use std::time::UNIX_EPOCH;
-
+use raft_dashboard::labels::tls_warnings;
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{ClientError, Cluster, Status, TableStatus, TlsStatus};
+use raft_rsm::{ClientError, Cluster, Status, TableStatus};
 use serde_json::{Value, json};
 
 use super::StatusArgs;
@@ -13,9 +12,6 @@ use crate::failure::Failure;
 use crate::output::{self, print_line};
 use crate::report::{refused, role, status_json};
 use crate::stdio::{one_line, tell};
-
-/// The command warns of a certificate that expires within this many hours.
-const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
 
 struct Row<'a> {
     id: NodeId,
@@ -71,27 +67,8 @@ fn warnings(Row { id, status, .. }: &Row<'_>) -> Vec<String> {
     });
     forgetful
         .chain(status.disk_full.then(|| format!("the disk of node {id} is full")))
-        .chain(status.tls.iter().flat_map(|tls| tls_warnings(*id, tls)))
+        .chain(tls_warnings(status).iter().map(|text| format!("node {id} {}", one_line(text))))
         .collect()
-}
-
-fn tls_warnings(id: NodeId, tls: &TlsStatus) -> Vec<String> {
-    let mut warnings = Vec::new();
-    if tls.accepts_plain {
-        warnings.push(format!(
-            "node {id} accepts connections without TLS, and has {} now",
-            tls.plain_connections
-        ));
-    }
-    if let Some(error) = &tls.reload_error {
-        warnings.push(format!("node {id} cannot use its changed TLS files: {}", one_line(error)));
-    }
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let hours = tls.expires_at_seconds.saturating_sub(now) / 3600;
-    if hours < EXPIRY_WARNING_HOURS {
-        warnings.push(format!("the certificate of node {id} expires in {hours} h"));
-    }
-    warnings
 }
 
 /// Returns a row for each node in `cluster`, and for each member that is not in `cluster`.

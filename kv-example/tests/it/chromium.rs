@@ -23,6 +23,11 @@ pub(crate) struct Browser {
 impl Browser {
     /// Returns `None` if no browser is installed.
     pub(crate) fn start() -> Option<Browser> {
+        Browser::with(&[])
+    }
+
+    /// Starts a browser with further options.
+    pub(crate) fn with(options: &[&str]) -> Option<Browser> {
         let names = ["chromium", "chromium-browser", "google-chrome"];
         let is_there = |name: &&str| {
             Command::new(name).arg("--version").output().is_ok_and(|ran| ran.status.success())
@@ -38,7 +43,7 @@ impl Browser {
         command.args(["--headless", "--disable-gpu", "--disable-quic", "--no-first-run"]);
         command.args(["--disable-background-networking", "--disable-component-update"]);
         command.args(["--disable-sync", "--remote-debugging-pipe", "--no-startup-window"]);
-        command.arg(format!("--user-data-dir={}", profile.path().display()));
+        command.args(options).arg(format!("--user-data-dir={}", profile.path().display()));
         if Command::new("id").arg("-u").output().is_ok_and(|id| id.stdout.trim_ascii() == b"0") {
             // Chromium refuses to run as root with its sandbox.
             command.arg("--no-sandbox");

@@ -9,16 +9,17 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto};
 
+use crate::chromium::Browser;
 use crate::http::client::{self, Response};
 use crate::process::{Cluster, PROGRAM, Ran, eventually, run};
 
 type Https = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 
 /// A folder that `kv-example certs` has filled.
-pub(crate) struct Certs(tempfile::TempDir);
+struct Certs(tempfile::TempDir);
 
 impl Certs {
-    pub(crate) fn new() -> Certs {
+    fn new() -> Certs {
         let certs = Certs(tempfile::tempdir().unwrap());
         certs.change(&["--cluster", "1=127.0.0.1:1,2=127.0.0.1:2,3=127.0.0.1:3"]).ok();
         fs::write(certs.path("tokens"), "").unwrap();
@@ -33,7 +34,7 @@ impl Certs {
         run(&[&["certs", "--out", &self.path("")], options].concat())
     }
 
-    pub(crate) fn token(&self, role: &str) -> String {
+    fn token(&self, role: &str) -> String {
         run(&["token", "--file", &self.path("tokens"), "--role", role])
             .ok()
             .text()
@@ -42,7 +43,7 @@ impl Certs {
     }
 
     /// Returns when the cluster has a leader.
-    pub(crate) fn cluster(&self, count: usize) -> Cluster {
+    fn cluster(&self, count: usize) -> Cluster {
         let options = [
             "--tls",
             &self.path("node{id}"),
@@ -126,7 +127,7 @@ fn running_node_takes_renewed_and_revoked_certificates() {
     cluster.node(1).signal("HUP");
     eventually("the reload", || cluster.node(1).logged().find("SIGHUP"));
     let status = certs.run(&cluster, "stolen", &["status"]).ok();
-    assert!(status.stderr.contains("the certificate of node 1 expires in 2"), "{status:?}");
+    assert!(status.stderr.contains("node 1 has a certificate that expires in 2"), "{status:?}");
 
     certs.change(&["--revoke", "alice"]).ok();
     for folder in ["alice", "stolen"] {
@@ -211,7 +212,7 @@ fn https_takes_roles_from_tokens_and_certificates() {
         r#"kv_http_access_refused_total{reason="forbidden"} 6"#,
         r#"raft_tls_refused_total{reason="plain"} 1"#,
         "raft_tls_required 1",
-        "raft_transport_accepted_total",
+        r#"raft_transport_events_total{event="accepted"}"#,
     ] {
         assert!(metrics.text().contains(line), "{}", metrics.text());
     }
@@ -239,6 +240,27 @@ fn revocation_ends_open_watches() {
             (watch.read(&mut [0; 1024]).unwrap_or(0) == 0).then_some(())
         });
     }
+}
+
+#[test]
+fn page_over_https_needs_a_valid_token() {
+    // The browser does not know the authority of this test.
+    let Some(browser) = Browser::with(&["--ignore-certificate-errors"]) else { return };
+    let certs = Certs::new();
+    let token = certs.token("read");
+    let cluster = certs.cluster(2);
+    browser.open(&format!("https://{}/", cluster.http(1)));
+    for (prompt, token) in [("needs a token", "wrong"), ("refuses this token", &token)] {
+        browser.shows("form", prompt);
+        browser.evaluate(&format!("document.querySelector('[type=password]').value = '{token}'"));
+        browser.evaluate("document.querySelector('form').requestSubmit()");
+    }
+    browser.shows("#voters", "2 of 2");
+    browser.open(&format!("https://{}/", cluster.http(1)));
+    fs::write(certs.path("node2/tls.key"), "").unwrap();
+    browser.shows("#warnings", "Node 2 cannot use its changed TLS files");
+    fs::write(certs.path("tokens"), "").unwrap();
+    browser.shows("form", "refuses this token");
 }
 
 #[test]

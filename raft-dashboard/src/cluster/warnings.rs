@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use raft_rsm::{Divergence, NodeId, Status, TableStatus};
 
 use super::peers::Report;
-use crate::labels::refused;
+use crate::labels::{refused, tls_warnings};
 
 /// `earlier` is the status that this node had some seconds ago.
 pub(super) fn of_cluster(
@@ -65,6 +65,9 @@ fn of_availability(own: &Status, reports: &BTreeMap<NodeId, Report>) -> Option<&
 
 /// Each text continues a sentence that begins with the name of the member.
 fn of_member(status: &Status, earlier: &Status, warn: &mut dyn FnMut(&str)) {
+    for text in tls_warnings(status) {
+        warn(&format!("{text}."));
+    }
     if status.disk_full {
         warn("has a full disk. Free some space.");
     }

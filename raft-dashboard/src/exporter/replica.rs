@@ -1,7 +1,7 @@
 //! The metrics of a replica. `docs/metrics.md` explains them.
 
 use raft_rsm::transport::TransportCounters;
-use raft_rsm::{Metrics, Raft, StateMachine, Status, TableStatus};
+use raft_rsm::{Metrics, Raft, StateMachine, Status, TableStatus, TlsStatus};
 
 use super::{Exporter, NO_LABELS};
 use crate::labels::{ROLES, refused, role};
@@ -14,6 +14,7 @@ impl Exporter {
         of_status(&mut text, &status);
         of_tables(&mut text, &status);
         of_refusals(&mut text, &status);
+        of_tls(&mut text, status.tls.as_ref());
         of_work(&mut text, &metrics);
         of_transport(&mut text, metrics.transport);
         text
@@ -99,6 +100,33 @@ fn of_refusals(text: &mut Exporter, status: &Status) {
     let reasons = refused(status).map(|(reason, count)| ([("reason", reason)], count));
     let help = "Messages, requests and snapshots that the node refused, by reason.";
     text.family("raft_refused_total", "counter", help, reasons);
+}
+
+/// Without TLS, only the first of these metrics has a value.
+fn of_tls(text: &mut Exporter, tls: Option<&TlsStatus>) {
+    let is_required = tls.is_some_and(|tls| !tls.accepts_plain);
+    text.single(
+        "raft_tls_required",
+        "gauge",
+        "Whether the node refuses plain connections.",
+        is_required.into(),
+    );
+    let mut add = |name: &str, kind, help, value: fn(&TlsStatus) -> u64| {
+        text.family(name, kind, help, tls.map(|tls| (NO_LABELS, value(tls))));
+    };
+    let help = "Accepted connections without TLS that are open.";
+    add("raft_tls_plain_connections", "gauge", help, |tls| tls.plain_connections);
+    let help = "When the node's certificate expires.";
+    add("raft_tls_expiry_timestamp_seconds", "gauge", help, |tls| tls.expires_at_seconds);
+    add("raft_tls_reloads_total", "counter", "Changes of the TLS files.", |tls| tls.reloads);
+    let help = "Whether the current TLS files are unusable.";
+    add("raft_tls_reload_failed", "gauge", help, |tls| tls.reload_error.is_some().into());
+    add("raft_tls_resumed_total", "counter", "Resumed sessions.", |tls| tls.resumed);
+    let refused = tls
+        .iter()
+        .flat_map(|tls| &tls.refused)
+        .map(|(reason, count)| ([("reason", reason)], *count));
+    text.family("raft_tls_refused_total", "counter", "Refused connections and requests.", refused);
 }
 
 fn of_work(text: &mut Exporter, metrics: &Metrics) {

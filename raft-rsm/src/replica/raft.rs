@@ -360,7 +360,9 @@ impl<M: StateMachine> Raft<M> {
     /// Returns the counters and latency histograms of the replica's work.
     #[must_use]
     pub fn metrics(&self) -> Metrics {
-        lock(&self.metrics).clone()
+        let transport =
+            self.transport.upgrade().and_then(|transport| transport.connection_counters());
+        Metrics { transport, ..lock(&self.metrics).clone() }
     }
 
     /// Stops the replica. Returns when no part of it runs any more, or after

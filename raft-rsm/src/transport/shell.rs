@@ -126,6 +126,10 @@ macro_rules! transport_over_sockets {
                 Some(self.shell.endpoint.setup.limits.frame_bytes_max)
             }
 
+            fn connection_counters(&self) -> Option<$crate::transport::TransportCounters> {
+                Some(self.counters())
+            }
+
             fn tls_status(&self) -> Option<$crate::TlsStatus> {
                 self.shell.endpoint.tls_status()
             }

@@ -3,10 +3,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use kv_example::output::{size, table};
+use kv_example::store::{Answer, Query};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
 use super::store::{allow_open_files, failures, with_latencies};
@@ -132,4 +134,28 @@ pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<Strin
         ],
         &rows,
     ))
+}
+
+/// Real browsers would take the processors from the nodes, so tasks send their request instead.
+pub(super) async fn pages(program: &Path, rounds: u16) -> Result<String> {
+    const REQUEST: &[u8] =
+        b"GET /v1/status HTTP/1.1\r\nhost: localhost\r\naccept: text/event-stream\r\n\r\n";
+    let kv = Kv::start_with(program, None, &["--http", "127.0.0.1:0"]).await?;
+    let clerks = kv.connect_and_fill().await?;
+    let about = clerks[0].client().query_at(kv.leader().await?.id, &Query::About).await?;
+    let Answer::About(about) = about else { bail!("the leader does not describe itself") };
+    let address = about.http.context("the leader serves no HTTP")?;
+    let puts = in_turn("durable puts", rounds, async |has_pages| {
+        let mut pages = JoinSet::new();
+        for _ in 0..if has_pages { 20 } else { 0 } {
+            let (mut stream, mut status) = (TcpStream::connect(&address).await?, [0; 12]);
+            stream.write_all(REQUEST).await?;
+            stream.read_exact(&mut status).await?;
+            ensure!(status.ends_with(b"200"), "the node refuses a stream");
+            pages.spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
+        }
+        let tally = Load::timed(CLIENTS, WINDOW).over(&clerks, load::put).await;
+        Ok(tally.without_failures()?.per_second)
+    });
+    Ok(table(["per second", "no page", "20 pages", "ratio"], &[puts.await?]))
 }

@@ -1,7 +1,6 @@
 //! Tests of the live page. Without Chromium on the `PATH`, the tests with a browser do nothing.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::io::{BufReader, Read, Write};
 use std::time::Instant;
 
 use super::client::{ask, connect, get, read_head};
@@ -77,22 +76,8 @@ fn page_follows_join_death_failover_and_lost_majority() {
     browser.shows("#connection", "No connection");
 }
 
-/// Forwards one request to `node`. A request for the stream needs the token `secret`.
-fn forward_with_token(mut client: &TcpStream, node: &str) -> io::Result<()> {
-    let lines = BufReader::new(client).lines().map_while(Result::ok);
-    let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
-    let head = head.join("\r\n").replace("keep-alive", "close");
-    if !head.starts_with("GET / ") && !head.to_lowercase().contains("authorization: bearer secret")
-    {
-        return write!(client, "HTTP/1.1 401 Unauthorized\r\nconnection: close\r\n\r\n");
-    }
-    let mut node = TcpStream::connect(node)?;
-    write!(node, "{head}\r\n\r\n")?;
-    io::copy(&mut node, &mut client).map(drop)
-}
-
 #[test]
-fn page_asks_for_token_and_shows_address_as_text() {
+fn page_shows_address_as_text() {
     const ADDRESS: &str = "</script><img><i>&amp;:1";
     let Some(browser) = Browser::start() else { return };
     let (dir, http) = (tempfile::tempdir().unwrap(), free_address());
@@ -102,24 +87,9 @@ fn page_asks_for_token_and_shows_address_as_text() {
     let mut args: Vec<_> = args.split(' ').map(str::to_owned).collect();
     args.push(dir.path().join("node").display().to_string());
     let _node = NodeProcess::start(&args, &dir.path().join("log")).unwrap();
-    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}/", proxy.local_addr().unwrap());
-    std::thread::spawn(move || {
-        for client in proxy.incoming() {
-            let http = http.clone();
-            std::thread::spawn(move || forward_with_token(&client?, &http));
-        }
-    });
-    browser.open(&url);
-    for (prompt, token) in [("needs a token", "wrong"), ("refuses this token", "secret")] {
-        browser.shows("form", prompt);
-        browser.evaluate(&format!("document.querySelector('[type=password]').value = '{token}'"));
-        browser.evaluate("document.querySelector('form').requestSubmit()");
-    }
+    browser.open(&format!("http://{http}/"));
     browser.shows("#node-1", ADDRESS);
     assert_eq!(browser.evaluate("document.querySelectorAll('img, i').length"), 0);
-    browser.open(&url);
-    browser.shows("#node-1", ADDRESS);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use super::client::{Response, ask, get, send};
 use super::{cluster, leader};
+use crate::chromium::Browser;
 
 const APP: &str = "https://app.example";
 
@@ -100,4 +101,29 @@ fn post_of_a_browser_needs_json_type() {
         grant(&[sign, ("content-type", "Application/JSON; charset=utf-8")]).is(201);
     }
     grant(&[("content-type", "application/x-www-form-urlencoded")]).is(201);
+}
+
+/// The browser takes the name for the node, as it does after DNS rebinding.
+#[test]
+fn page_under_a_foreign_name_cannot_use_the_node() {
+    let Some(browser) =
+        Browser::with(&["--host-resolver-rules=MAP evil.test 127.0.0.1", "--no-proxy-server"])
+    else {
+        return;
+    };
+    let cluster = cluster(1, &[]);
+    let node = leader(&cluster);
+    browser.open(&format!("http://{}/healthz", node.replace("127.0.0.1", "evil.test")));
+    browser.shows("body", "healthy");
+    browser.evaluate(&format!(
+        r#"const headers = {{ "accept-language": "", "user-agent": "curl", "sec-fetch-mode": "cors" }};
+           const body = '{{"writes": [{{"put": {{"key": "k", "value": "v"}}}}]}}';
+           Promise.all([
+             fetch("/v1/kv", {{ headers }}),
+             fetch("/v1/kv/k", {{ headers, method: "PUT" }}),
+             fetch("http://{node}/v1/transactions", {{ method: "POST", mode: "no-cors", body }}).catch(() => 0),
+           ]).then(([read, write]) => window.result = `${{read.status}} ${{write.status}}`)"#
+    ));
+    browser.wait_for("result === '403 403'");
+    get(node, "/v1/kv/k").fails(404, "no-key");
 }
