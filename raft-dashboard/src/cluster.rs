@@ -53,7 +53,8 @@ async fn sample<M: StateMachine>(raft: Raft<M>, mut peers: Peers<M>, page: Page)
             leader_since = now.at;
         }
         let state = if page.is_watched() {
-            state_json(own, &readings[0].status, &peers.ask(own).await, leader_since)
+            let earlier = (readings.len() == READINGS_MAX).then(|| &readings[0].status);
+            state_json(own, earlier, &peers.ask(own).await, leader_since)
         } else {
             peers.forget();
             Value::Null
@@ -69,7 +70,7 @@ async fn sample<M: StateMachine>(raft: Raft<M>, mut peers: Peers<M>, page: Page)
 /// Node ids are strings, because the numbers of JavaScript have fewer than 64 bits.
 fn state_json(
     own: &Status,
-    earlier: &Status,
+    earlier: Option<&Status>,
     reports: &BTreeMap<NodeId, Report>,
     leader_since: Instant,
 ) -> Value {
@@ -99,7 +100,7 @@ fn membership(configuration: &Configuration, id: NodeId) -> &'static str {
     match (configuration.is_voter(id), configuration.contains(id)) {
         (true, _) => "voter",
         (false, true) => "learner",
-        (false, false) => "no member",
+        (false, false) => "not a member",
     }
 }
 

@@ -63,7 +63,9 @@ pub fn tls_warnings(status: &Status) -> Vec<String> {
     }
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     let hours = tls.expires_at_seconds.saturating_sub(now) / 3600;
-    if hours < EXPIRY_WARNING_HOURS {
+    if tls.expires_at_seconds < now {
+        warnings.push("has an expired certificate; renew it".to_owned());
+    } else if hours < EXPIRY_WARNING_HOURS {
         warnings.push(format!("has a certificate that expires in {hours} h; renew it"));
     }
     warnings

@@ -187,6 +187,7 @@ fn many<W: Workload>(
         shrunk(subject, command, first.seed, &bounds, violated, Some(&file))?;
     } else {
         html::write_failing(&file, subject, command, first.seed, &bounds);
+        show::note("with --shrink, the timeline shows the smallest run that fails in the same way");
     }
     Ok(false)
 }

@@ -40,8 +40,8 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
             "snapshot",
             "sessions",
             "names",
-            "refused",
             "tls",
+            "refused",
         ];
         let cells: Vec<_> = rows.iter().map(row_cells).collect();
         print_line(output::table(heading, &cells).trim_end())?;
@@ -135,12 +135,12 @@ fn row_cells(row: &Row<'_>) -> [String; 15] {
         }),
         fill(status.remembered.sessions),
         fill(status.remembered.names),
-        refused(status).iter().map(|(_, count)| count).sum::<u64>().to_string(),
         match &status.tls {
             None => "off",
             Some(tls) if tls.accepts_plain => "optional",
             Some(_) => "required",
         }
         .to_owned(),
+        refused(status).iter().map(|(_, count)| count).sum::<u64>().to_string(),
     ]
 }

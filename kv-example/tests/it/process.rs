@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -398,6 +399,17 @@ impl Drop for NodeProcess {
     }
 }
 
+/// Binds a port below the range from which the system chooses. So no other socket takes the port while
+/// its node is down.
+fn reserve_port() -> TcpListener {
+    static TAKEN: AtomicU64 = AtomicU64::new(0);
+    let next =
+        || 10_000 + (u64::from(std::process::id()) * 997 + TAKEN.fetch_add(1, Relaxed)) % 20_000;
+    (0..20_000)
+        .find_map(|_| TcpListener::bind(format!("127.0.0.1:{}", next())).ok())
+        .expect("a free port")
+}
+
 /// Returns an address whose port is free at this moment.
 pub(crate) fn free_address() -> String {
     free_members(1).replacen("1=", "", 1)
@@ -405,9 +417,7 @@ pub(crate) fn free_address() -> String {
 
 /// Returns members `1` to `count`, on ports that are free at this moment.
 pub(crate) fn free_members(count: usize) -> String {
-    let listeners: Vec<_> = (0..count)
-        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port"))
-        .collect();
+    let listeners: Vec<_> = (0..count).map(|_| reserve_port()).collect();
     let members = (1..).zip(&listeners).map(|(id, listener): (usize, _)| {
         format!("{id}={}", listener.local_addr().expect("it is bound"))
     });

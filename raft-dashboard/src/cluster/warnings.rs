@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use raft_rsm::raft_core::Member;
 use raft_rsm::{Divergence, NodeId, Status, TableStatus};
 
 use super::peers::Report;
 use crate::labels::{refused, tls_warnings};
 
-/// `earlier` is the status that this node had some seconds ago.
+/// `earlier` is the status that this node had some seconds ago, if it has run that long.
 pub(super) fn of_cluster(
     own: &Status,
-    earlier: &Status,
+    earlier: Option<&Status>,
     reports: &BTreeMap<NodeId, Report>,
 ) -> Vec<String> {
     let mut warnings = Vec::from_iter(of_availability(own, reports).map(str::to_owned));
@@ -23,7 +24,9 @@ pub(super) fn of_cluster(
             of_member(status, earlier, &mut |text| warnings.push(format!("Node {id} {text}")));
         }
     }
-    for ((reason, now), (_, before)) in refused(own).into_iter().zip(refused(earlier)) {
+    for ((reason, now), (_, before)) in
+        refused(own).into_iter().zip(refused(earlier.unwrap_or(own)))
+    {
         if now > before {
             warnings.push(format!(
                 "This node is refusing work: its counter \"{reason}\" grows. See docs/metrics.md."
@@ -41,22 +44,25 @@ pub(super) fn of_cluster(
 
 fn of_availability(own: &Status, reports: &BTreeMap<NodeId, Report>) -> Option<&'static str> {
     let voters = own.configuration.voters();
-    let of_voters = voters.iter().filter_map(|voter| reports.get(&voter.id));
-    let reachable = of_voters.filter(|report| report.problem.is_none()).count();
-    let majority = voters.len() / 2 + 1;
+    let is_down =
+        |voter: &&Member| reports.get(&voter.id).is_none_or(|report| report.problem.is_some());
+    // A joint configuration needs a majority of each set.
+    let sets = [voters, own.configuration.outgoing()];
+    let sets =
+        sets.map(|set| (set.iter().filter(is_down).count(), set.len().saturating_sub(1) / 2));
     if !own.running {
         Some("This node has stopped. Its log says why.")
     } else if voters.is_empty() {
-        Some("This node waits to be added to a cluster.")
+        Some("This node is waiting to be added to a cluster.")
     } else if own.is_removed() {
         Some("The cluster has removed this node. Open the page of a member.")
-    } else if reachable < majority {
+    } else if sets.iter().any(|(down, tolerated)| down > tolerated) {
         Some(
-            "This node reaches no majority of the voters. Without a majority, no command can commit.",
+            "This node cannot reach a majority of the voters. With no majority, no command can commit.",
         )
     } else if own.leader.is_none() {
         Some("This node knows no leader. Commands wait until an election succeeds.")
-    } else if reachable == majority && reachable < voters.len() {
+    } else if sets.iter().any(|(down, tolerated)| *down > 0 && down == tolerated) {
         Some("If one more voter fails, the cluster stops.")
     } else {
         None
@@ -64,7 +70,7 @@ fn of_availability(own: &Status, reports: &BTreeMap<NodeId, Report>) -> Option<&
 }
 
 /// Each text continues a sentence that begins with the name of the member.
-fn of_member(status: &Status, earlier: &Status, warn: &mut dyn FnMut(&str)) {
+fn of_member(status: &Status, earlier: Option<&Status>, warn: &mut dyn FnMut(&str)) {
     for text in tls_warnings(status) {
         warn(&format!("{text}."));
     }
@@ -81,7 +87,7 @@ fn of_member(status: &Status, earlier: &Status, warn: &mut dyn FnMut(&str)) {
     }
     for id in &status.forgetful {
         warn(&format!(
-            "reports that node {id} has started from an old copy of its disk. See docs/storage.md."
+            "has noticed since its start that node {id} ran on an old copy of its disk. See docs/storage.md."
         ));
     }
     for id in &status.version_waits_for {
@@ -91,7 +97,7 @@ fn of_member(status: &Status, earlier: &Status, warn: &mut dyn FnMut(&str)) {
     if status.refused.snapshots_too_long > 0 {
         warn("has refused a snapshot as too long. Raise its option snapshot_bytes_max.");
     }
-    if status.applied < earlier.commit {
+    if earlier.is_some_and(|earlier| status.applied < earlier.commit) {
         warn("is several seconds behind. If it does not catch up, check its disk and its load.");
     }
 }

@@ -58,7 +58,7 @@ impl<N: Network, L: Listener<Socket = N::Socket>> Shell<N, L> {
         if tls.accepts_plain() {
             tracing::warn!(%me, %address, "this node also accepts connections without TLS, which have all rights");
         }
-        if let Err(Denial { reason, .. }) = tls.assign(me) {
+        if let Err(Denial { reason, .. }) = tls.assign(me, self.endpoint.own_address()) {
             tracing::error!(%me, "others will refuse this node until its certificate is replaced: {reason}");
         }
     }

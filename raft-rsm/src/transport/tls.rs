@@ -21,10 +21,10 @@ use std::{fmt, io, thread};
 
 use raft_core::NodeId;
 use rustls::ServerConfig;
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, ServerName};
 
 pub use self::certificate::Certificate;
-use self::connection::TlsConnection;
+use self::connection::{TlsConnection, host_of};
 pub use self::errors::TlsError;
 use self::files::{Credentials, Files};
 use super::net::security::{Cause, Cipher, Denial, MaybeTls, Security};
@@ -83,8 +83,8 @@ type Roles = dyn Fn(&Certificate<'_>) -> Option<Principal> + Send + Sync;
 
 struct Shared {
     dir: PathBuf,
-    /// The node that uses the certificate, once it has started.
-    node: OnceLock<NodeId>,
+    /// The node that uses the certificate, and its host, once the node has started.
+    node: OnceLock<(NodeId, Option<ServerName<'static>>)>,
     /// The contents behind `current`. The lock is held during a reload, so that an older read cannot
     /// replace a newer one.
     files: Mutex<Files>,
@@ -213,15 +213,16 @@ impl Shared {
     /// A certificate that others would refuse does not replace a valid one, because one bad delivery
     /// would stop the whole cluster. New authorities and revocations apply in spite of it.
     fn change(&self, used: &mut Files, files: Files) -> Result<(), TlsError> {
-        let node = self.node.get().copied();
-        let new = Credentials::new(&self.dir, &files)?;
-        if let Err(denial) = new.check_own(node) {
-            let mixed = files.with_certificate_of(used);
-            let kept = Credentials::new(&self.dir, &mixed)?;
-            if kept.check_own(node).is_ok() {
-                self.replace(used, mixed, kept);
-                return Err(TlsError::at(&self.dir, denial));
-            }
+        let (node, host) =
+            self.node.get().map_or((None, None), |(node, host)| (Some(*node), host.as_ref()));
+        let mixed = files.with_certificate_of(used);
+        let (new, kept) =
+            (Credentials::new(&self.dir, &files)?, Credentials::new(&self.dir, &mixed)?);
+        if kept.check_own(node).is_ok()
+            && let Err(denial) = new.check_successor_of(&kept, node, host)
+        {
+            self.replace(used, mixed, kept);
+            return Err(TlsError::at(&self.dir, denial));
         }
         self.replace(used, files, new);
         Ok(())
@@ -246,8 +247,8 @@ impl Security for Tls {
         Ok(Box::new(TlsConnection::new(self.clone(), dialled)?))
     }
 
-    fn assign(&self, node: NodeId) -> Result<(), Denial> {
-        self.shared.node.get_or_init(|| node);
+    fn assign(&self, node: NodeId, address: Option<&str>) -> Result<(), Denial> {
+        self.shared.node.get_or_init(|| (node, address.and_then(|address| host_of(address).ok())));
         self.current().check_own(Some(node))
     }
 

@@ -260,7 +260,9 @@ pub(super) fn link<'r>(records: &[&'r Record], planned: &[Planned]) -> Vec<Row<'
     let mut rows: Vec<Row<'r>> = Vec::with_capacity(records.len());
     // The write of each node, and the operation of each client, that is in progress.
     let mut open = BTreeMap::new();
-    let (mut sent, mut commands, mut entries) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+    let (mut sent, mut entries) = (BTreeMap::new(), BTreeMap::new());
+    // For each command: the latest request of each client that has sent it.
+    let mut commands = BTreeMap::<_, BTreeMap<_, usize>>::new();
     let mut faults = Vec::new();
     for (position, record) in records.iter().enumerate() {
         let mut origin = None;
@@ -272,7 +274,9 @@ pub(super) fn link<'r>(records: &[&'r Record], planned: &[Planned]) -> Vec<Row<'
             Fact::Sent { id, .. } => _ = sent.insert(id, position),
             Fact::Asked { id, command, .. } => {
                 sent.insert(id, position);
-                commands.extend(command.map(|command| (command, position)));
+                if let Some(command) = command {
+                    commands.entry(command).or_default().insert(record.site, position);
+                }
                 if let Some(Site::Client(_)) = record.site {
                     origin = open.get(&record.site).copied();
                 }
@@ -281,7 +285,15 @@ pub(super) fn link<'r>(records: &[&'r Record], planned: &[Planned]) -> Vec<Row<'
                 origin = sent.get(&id).copied()
             }
             Fact::Applied { id, command, .. } => {
-                origin = *entries.entry((id, command)).or_insert(commands.get(&command).copied());
+                origin = *entries.entry((id, command)).or_insert_with(|| {
+                    // If several clients have sent equal commands, only a single waiting one is a likely sender.
+                    let senders = commands.get(&command)?;
+                    let mut likely = senders.iter().filter(|(site, at)| {
+                        senders.len() == 1 || rows[**at].origin == open.get(*site).copied()
+                    });
+                    let (_, request) = likely.next()?;
+                    likely.next().is_none().then_some(*request)
+                });
             }
             // The end of a fault names only its kind. If such faults overlap, the plan tells which
             // one ends first.

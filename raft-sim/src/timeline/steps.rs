@@ -132,7 +132,7 @@ impl<'r> Selection<'r> {
                     let (count, members) = (voters.count(), self.members(lane, at));
                     let note = format!("{} leads term {term} with {members}.", name(lane));
                     self.steps.entry(at).or_default().note =
-                        format!("{note} Votes for it: {count}.");
+                        format!("{note} Number of its votes in this file: {count}.");
                 }
                 Fact::Arrived(id) => {
                     if let Some(Fact::Sent {
@@ -264,7 +264,10 @@ impl<'r> Selection<'r> {
                 self.suspect(at, format!("{note}, which differs from that of {}.", name(other)));
                 self.entry(index);
             } else if response != expected {
-                self.suspect(at, format!("{note}, with another response than {}.", name(other)));
+                self.suspect(
+                    at,
+                    format!("{note}, with a different response from {}.", name(other)),
+                );
             }
             self.add(at, format!("{note}."));
             self.add(self.rows[at].origin, "The command is sent.");
@@ -348,7 +351,10 @@ impl<'r> Selection<'r> {
                     arrivals += 1;
                     match arrivals {
                         1 => self.add(at, format!("The request reaches {}.", name(lane))),
-                        _ => self.suspect(at, "The request arrives again, but was sent only once."),
+                        _ => self.suspect(
+                            at,
+                            "The same message arrives again, so the network has duplicated it.",
+                        ),
                     }
                 }
                 Fact::Applied { id, .. } if entries.insert(*id) => {

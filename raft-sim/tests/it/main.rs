@@ -2,6 +2,9 @@
 #![allow(clippy::expect_used, clippy::unwrap_used, reason = "a test fails by a panic")]
 
 mod bad_input;
+#[path = "../../../kv-example/tests/it/chromium.rs"]
+#[expect(dead_code, reason = "the tests of the examples use the other functions")]
+mod chromium;
 mod determinism;
 mod planted;
 mod scenarios;

@@ -8,8 +8,8 @@ use super::{cluster, leader};
 use crate::chromium::Browser;
 use crate::process::{NodeProcess, eventually, free_address};
 
-/// The node sends two samples a second, so these are two seconds on a machine that keeps up.
-const SAMPLES_MAX: u64 = 4;
+/// The samples of two seconds, on a machine that keeps up.
+const SAMPLES_MAX: u128 = 2000 / raft_dashboard::Page::SAMPLE_EACH.as_millis();
 
 /// Asserts that the page matches `pattern` within [`SAMPLES_MAX`] samples, and prints the time
 /// since the event. The browser counts the samples, so a slow test does not add to their number.
@@ -26,7 +26,7 @@ fn follows(browser: &Browser, event: &str, since: Instant, selector: &str, patte
     browser.wait_for("result.shown");
     let samples = browser.evaluate("result.samples").as_u64().unwrap();
     println!("the page shows {event} after {:.2?} and {samples} samples", since.elapsed());
-    assert!(samples <= SAMPLES_MAX, "{event} took {samples} samples");
+    assert!(u128::from(samples) <= SAMPLES_MAX, "{event} took {samples} samples");
 }
 
 #[test]

@@ -36,6 +36,9 @@ pub(crate) struct PeerConnection {
     serial: u64,
     since: Duration,
     close: Box<dyn Fn() + Send>,
+    /// The connection that this one replaces after a change of certificates. It stays open for the
+    /// packets in transit, until the peer closes it.
+    predecessor: Option<Box<PeerConnection>>,
 }
 
 /// Identifies an accepted connection from a peer.
@@ -125,6 +128,7 @@ impl PeerConnection {
     /// Closes the connection. It counts towards the limits until its reader has ended.
     pub(crate) fn close(&self) {
         (self.close)();
+        self.predecessor.iter().for_each(|older| older.close());
     }
 }
 
@@ -204,9 +208,22 @@ pub(crate) fn admit<N: Network>(
             let place = PeerPlace { node, incarnation, serial: accepted.next_serial() };
             let closing = socket.clone();
             let close = Box::new(move || closing.close());
-            let connection =
-                PeerConnection { incarnation, serial: place.serial, since: now, close };
-            (PlaceKind::Peer(place), accepted.peers.insert(node, connection))
+            let mut replaced = accepted.peers.remove(&node);
+            let mut predecessor = replaced
+                .take_if(|old| socket.is_tls() && old.incarnation == incarnation)
+                .map(Box::new);
+            if let Some(predecessor) = &mut predecessor {
+                replaced = predecessor.predecessor.take().map(|older| *older);
+            }
+            let connection = PeerConnection {
+                incarnation,
+                serial: place.serial,
+                since: now,
+                close,
+                predecessor,
+            };
+            accepted.peers.insert(node, connection);
+            (PlaceKind::Peer(place), replaced)
         }
     };
     let is_plain = !socket.is_tls();
@@ -259,7 +276,10 @@ impl<N: Network> Drop for Place<N> {
             PlaceKind::Handshake { serial } => drop(accepted.handshakes.remove(serial)),
             PlaceKind::Client { serial, .. } => drop(accepted.clients.remove(serial)),
             PlaceKind::Peer(PeerPlace { node, serial, .. }) => {
-                if accepted.peers.get(node).is_some_and(|peer| peer.serial == *serial) {
+                let Some(peer) = accepted.peers.get_mut(node) else { return };
+                peer.predecessor.take_if(|older| older.serial == *serial);
+                if peer.serial == *serial {
+                    peer.close();
                     accepted.peers.remove(node);
                 }
             }

@@ -213,6 +213,11 @@ impl<N: Network> Endpoint<N> {
         }
     }
 
+    /// Returns the address under which the others probably dial this node.
+    pub(crate) fn own_address(&self) -> Option<&str> {
+        self.first_peers.address(self.identity.node).or(self.advertised.as_deref())
+    }
+
     pub(crate) fn tls_status(&self) -> Option<TlsStatus> {
         let status = self.setup.tls.as_ref()?.status();
         Some(TlsStatus { plain_connections: self.accepted().plain, ..status })

@@ -339,12 +339,21 @@ async fn watch<N: Network>(
     let Endpoint { network, setup, tasks, .. } = &*endpoint;
     loop {
         let frame = reader.next(setup.limits.silence_max).await.ok()?;
-        if (frame.is_goodbye() || reader.channel().is_outdated())
-            && let Ok(successor) = dial(network, setup, tasks, address.clone(), hello.clone()).await
-        {
-            setup.counters.connects.add(1);
-            setup.counters.reconnects.add(1);
-            return Some(successor);
+        if !frame.is_goodbye() && !reader.channel().is_outdated() {
+            continue;
+        }
+        match dial(network, setup, tasks, address.clone(), hello.clone()).await {
+            Ok(successor) => {
+                setup.counters.connects.add(1);
+                setup.counters.reconnects.add(1);
+                return Some(successor);
+            }
+            Err(error) => {
+                setup.counters.failed_dials.add(1);
+                if endpoint.warns("no renewal") {
+                    tracing::warn!(me = %endpoint.identity.node, %error, "cannot move a connection to the new certificates");
+                }
+            }
         }
     }
 }

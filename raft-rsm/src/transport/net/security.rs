@@ -25,8 +25,8 @@ pub(crate) trait Security: Send + Sync {
     /// Begins a connection to the address `dialled`, or an accepted one.
     fn cipher(&self, dialled: Option<&str>) -> io::Result<Box<dyn Cipher>>;
 
-    /// Records that `node` uses this certificate. Fails if others will refuse the node.
-    fn assign(&self, node: NodeId) -> Result<(), Denial>;
+    /// Records that `node` uses this certificate at `address`. Fails if others will refuse the node.
+    fn assign(&self, node: NodeId, address: Option<&str>) -> Result<(), Denial>;
 
     fn count(&self, cause: Cause);
 

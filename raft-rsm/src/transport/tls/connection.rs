@@ -89,7 +89,7 @@ impl TlsConnection {
     }
 }
 
-fn host_of(address: &str) -> Result<ServerName<'static>, Denial> {
+pub(super) fn host_of(address: &str) -> Result<ServerName<'static>, Denial> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     ServerName::try_from(host.to_owned()).map_err(|_| {
         Denial::new(Cause::HostName, format!("no certificate can name the host {host:?}"))

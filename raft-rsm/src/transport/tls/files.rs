@@ -217,6 +217,18 @@ impl Credentials {
         self.verify(&self.chain, None)
     }
 
+    /// Checks that this certificate can do all that the valid one in `old` does.
+    pub(super) fn check_successor_of(
+        &self,
+        old: &Credentials,
+        node: Option<NodeId>,
+        host: Option<&ServerName<'_>>,
+    ) -> Result<(), Denial> {
+        self.check_own(node)?;
+        node.map_or(Ok(()), |node| certificate::check_node(&self.chain, &old.clusters, node))?;
+        if old.verify(&old.chain, host).is_ok() { self.verify(&self.chain, host) } else { Ok(()) }
+    }
+
     pub(super) fn mark_replaced(&self) {
         self.replaced_at.get_or_init(Instant::now);
     }

@@ -38,7 +38,12 @@ fn two_rotations_under_load_fail_no_request(sockets: Sockets) {
             change_each(&|owner| fs::write(stand.folder(owner).join("ca.crt"), pem).unwrap())
         };
         trust(&(old.0.pem() + &stand.authority.0.pem()));
+        let connects = |id| stand.nodes[&id].metrics().transport.unwrap().connects;
+        let before = [1, 2, 3].map(connects);
         change_each(&|owner| drop(stand.tls(owner)));
+        eventually("new links", || {
+            (1..).zip(before).all(|(id, before)| connects(id) >= before + 2)
+        });
         trust(&stand.authority.0.pem());
     }
     // A connection that had kept an old certificate would end within this time.
@@ -122,7 +127,11 @@ fn broken_files_leave_earlier_ones_in_use(sockets: Sockets) {
     });
     stand.serves();
 
+    let mut nameless = certificate("raft://test/node/1");
+    nameless.subject_alt_names.remove(0);
     for (bad, problem) in [
+        (nameless, "does not name the host"),
+        (certificate("raft://other/node/1"), "belongs to the cluster"),
         (expiring(certificate("raft://test/node/1"), -60), "has expired"),
         (certificate("raft://test/node/2"), "of node 2"),
     ] {

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use bytes::Bytes;
 use raft_rsm::raft_core::Member;
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::transport::{Inbox, Packet, Reply, Service, TcpTransport};
-use raft_rsm::{NodeId, Transport};
+use raft_rsm::transport::{Checksum, Inbox, Packet, Reply, Service, TcpTransport};
+use raft_rsm::{LogIndex, NodeId, Transport};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -73,11 +73,17 @@ fn node_cuts_off_revoked_client_that_stays(sockets: Sockets) {
     stand.tls_with("stolen", &stolen);
     let mut stream = connect(&stand, Some("stolen")).unwrap();
     stand.authority.revoke(&stand.folder("node/1"), 7);
-    let began = std::time::Instant::now();
+    eventually("the reload", || stand.status(1).reloads > 0);
+    // The client sends a request four seconds after the reload. A slow machine only adds to this time.
+    for _ in 0..4 {
+        let _ = stream.write_all(&frame(6, &[]));
+        std::thread::sleep(std::time::Duration::from_secs(1));
+    }
+    let _ = stream.write_all(&frame(4, &[&[0; 8][..], &[1, 3]].concat()));
     eventually("the end of the connection", || {
         stream.write_all(&frame(6, &[])).and_then(|()| stream.flush()).is_err()
     });
-    println!("closed {:?} after the revocation", began.elapsed());
+    assert_eq!(stand.nodes[&1].metrics().transport.unwrap().requests, 0);
     assert_eq!(stand.status(1).refused["revoked"], 1);
 }
 
@@ -88,24 +94,29 @@ fn client_without_certificate_is_refused(sockets: Sockets) {
 }
 
 #[derive(Default)]
-struct Disconnections(AtomicU64);
+struct Seen {
+    packets: AtomicU64,
+    disconnections: AtomicU64,
+}
 
-impl Inbox for Disconnections {
-    fn deliver(&self, _: Packet) {}
+impl Inbox for Seen {
+    fn deliver(&self, _: Packet) {
+        self.packets.fetch_add(1, Relaxed);
+    }
 
     fn disconnected(&self, _: NodeId) {
-        self.0.fetch_add(1, Relaxed);
+        self.disconnections.fetch_add(1, Relaxed);
     }
 }
 
-impl Service for Disconnections {
+impl Service for Seen {
     fn call(&self, _: Bytes, _: Reply) {}
 }
 
 /// Followers start an election when the connection of their leader closes.
 #[test]
-fn new_certificate_renews_links_without_disconnection() {
-    let (stand, seen) = (Stand::new(Sockets::Std, 0, 1), Arc::new(Disconnections::default()));
+fn new_certificate_renews_links_without_loss() {
+    let (stand, seen) = (Stand::new(Sockets::Std, 0, 1), Arc::new(Seen::default()));
     let nodes = [1, 2].map(|id| {
         let (options, tls) = (options(NodeId(id), "127.0.0.1:0"), stand.tls(&format!("node/{id}")));
         TcpTransport::bind_with_tls(options, tls, Arc::new(ThreadRuntime::new())).unwrap()
@@ -118,11 +129,25 @@ fn new_certificate_renews_links_without_disconnection() {
         node.set_peers(&peers);
         node.start(seen.clone(), seen.clone());
     }
-    for connects in 1..=3 {
-        eventually("new connections", || {
-            nodes.iter().all(|node| node.counters().connects >= connects)
-        });
-        stand.tls("node/1");
-    }
-    assert_eq!(seen.0.load(Relaxed), 0);
+    let has_connects = |count| nodes.iter().all(|node| node.counters().connects >= count);
+    eventually("the first connections", || has_connects(1));
+    stand.tls("node/1");
+    let (from, to, mut sent) = (NodeId(1), NodeId(2), 0);
+    eventually("new connections", || {
+        for _ in 0..1000 {
+            nodes[0].send(Packet::Checksum(Checksum {
+                from,
+                to,
+                index: LogIndex(sent),
+                checksum: 0,
+            }));
+            sent += 1;
+            std::thread::sleep(std::time::Duration::from_micros(100));
+        }
+        has_connects(2)
+    });
+    eventually("all packets", || {
+        seen.packets.load(Relaxed) + nodes[0].counters().dropped_full == sent
+    });
+    assert_eq!(seen.disconnections.load(Relaxed), 0);
 }

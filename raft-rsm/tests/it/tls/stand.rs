@@ -133,6 +133,17 @@ impl Authority {
     }
 }
 
+/// Binds a port below the range from which the system chooses. So no other socket takes the port while
+/// its node is down.
+fn reserve_port() -> TcpListener {
+    static TAKEN: AtomicU64 = AtomicU64::new(0);
+    let next =
+        || 10_000 + (u64::from(std::process::id()) * 997 + TAKEN.fetch_add(1, Relaxed)) % 20_000;
+    (0..20_000)
+        .find_map(|_| TcpListener::bind(format!("127.0.0.1:{}", next())).ok())
+        .expect("a free port")
+}
+
 /// A cluster with the name `test`.
 pub(super) struct Stand {
     sockets: Sockets,
@@ -148,8 +159,7 @@ impl Stand {
     /// Starts the first `running` of `count` nodes, with TLS.
     pub(super) fn new(sockets: Sockets, running: u64, count: u64) -> Stand {
         record_logs();
-        let reserved: BTreeMap<_, _> =
-            (1..=count).map(|id| (id, TcpListener::bind("127.0.0.1:0").unwrap())).collect();
+        let reserved: BTreeMap<_, _> = (1..=count).map(|id| (id, reserve_port())).collect();
         let members =
             reserved.iter().map(|(id, port)| format!("{id}={}", port.local_addr().unwrap()));
         let cluster = members.collect::<Vec<_>>().join(",").parse().unwrap();

@@ -75,7 +75,7 @@ fn steps_show_request_that_arrives_twice() {
 fn steps_show_restore_before_differing_response() {
     let planted = Planted::new(bounds(15, "partitions"), Merges::default, requests);
     let page = pages(planted, &["state machine safety"]).next().unwrap();
-    assert_steps("restore", &page, &["that holds the state of index", "with another response"]);
+    assert_steps("restore", &page, &["that holds the state of index", "a different response"]);
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn steps_show_commit_of_entry_that_leader_lacks() {
     assert_steps(
         "commit",
         &page,
-        &["writes entry", "acknowledgement", "with voters [1 2 3 4 5]", "Votes for it"],
+        &["writes entry", "acknowledgement", "with voters [1 2 3 4 5]", "its votes"],
     );
 }
 

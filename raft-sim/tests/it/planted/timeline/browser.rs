@@ -1,42 +1,28 @@
 //! Tests of the timeline in Chromium. They skip the browser if it is not on the `PATH`.
 
-use std::process::Command;
-
 use raft_sim::{Operation, Requests, Simulation, Timeline};
 use serde_json::{Value, json};
 
 use super::{SECOND_VOTE, data, last_event};
+use crate::chromium::Browser;
 
 /// Opens `page`, runs the body of a JavaScript function in it, and returns the result. Returns
 /// `None` if there is no browser.
 fn evaluate(page: &str, body: &str) -> Option<Value> {
-    let names = ["chromium", "chromium-browser", "google-chrome"];
-    let is_there = |name: &&str| {
-        Command::new(name).arg("--version").output().is_ok_and(|output| output.status.success())
-    };
-    let Some(program) = names.into_iter().find(is_there) else {
-        eprintln!("skipped: none of {names:?} is on the PATH");
-        return None;
-    };
-    let folder = tempfile::tempdir().unwrap();
+    let (browser, folder) =
+        (Browser::with(&["--window-size=1500,950"])?, tempfile::tempdir().unwrap());
     let file = folder.path().join("page.html");
-    let script = format!("document.body.textContent = JSON.stringify((() => {{ {body} }})())");
-    std::fs::write(&file, format!("{page}<script>{script}</script>")).unwrap();
-    let mut browser = Command::new(program);
-    browser.args(["--headless", "--disable-gpu", "--no-first-run", "--window-size=1500,950"]);
-    browser.args(["--disable-background-networking", "--disable-component-update"]);
-    browser.args(["--enable-logging=stderr", "--dump-dom"]);
-    browser.arg(format!("--user-data-dir={}", folder.path().join("profile").display()));
-    if Command::new("id").arg("-u").output().is_ok_and(|id| id.stdout.trim_ascii() == b"0") {
-        // Chromium refuses to run as root with its sandbox.
-        browser.arg("--no-sandbox");
-    }
-    let output = browser.arg(file).output().unwrap();
-    let (dom, log) =
-        (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(!log.contains("Uncaught"), "{log}");
-    let body = dom.split_once("<body>").and_then(|(_, rest)| rest.split_once("</body>"));
-    Some(serde_json::from_str(body.expect(&log).0).expect(&log))
+    let catch =
+        "<script>onerror = (error) => window.result ??= JSON.stringify(error)</script><title>";
+    let script = format!("window.result ??= JSON.stringify((() => {{ {body} }})())");
+    std::fs::write(
+        &file,
+        format!("{}<script>{script}</script>", page.replacen("<title>", catch, 1)),
+    )
+    .unwrap();
+    browser.open(&format!("file://{}", file.display()));
+    browser.wait_for("'result' in window");
+    Some(serde_json::from_str(browser.evaluate("result").as_str().unwrap()).unwrap())
 }
 
 #[test]
