@@ -77,8 +77,10 @@ fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
 
 /// Returns all items of one kind in a PEM file, and at least one.
 fn parse<T: PemObject>(path: &Path, bytes: &[u8], kind: &str) -> Result<Vec<T>, TlsError> {
-    // Editors add byte-order marks and indentation, which would hide an item from the parser.
+    // The parser silently skips an item that does not begin a line. Editors add byte-order marks and
+    // indentation, and `cat` joins two files in one line if the first one lacks its last line end.
     let text = String::from_utf8_lossy(bytes).replace('\u{feff}', "");
+    let text = text.replace("-----BEGIN ", "\n-----BEGIN ");
     let text = text.lines().map(str::trim).collect::<Vec<_>>().join("\n");
     // The parser's error is left out, because it can quote a part of a key.
     let items = T::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();

@@ -23,6 +23,20 @@ fn files_from_an_editor_are_read() {
     assert_eq!(block_on(stand.client(Tls::open(stand.folder("read")).unwrap()).query(&())), Ok(0));
 }
 
+/// `cat` joins two files in one line if the first one lacks its last line end.
+#[test]
+fn joined_files_keep_all_their_items() {
+    let stand = Stand::new(Sockets::Std, 1, 1);
+    stand.tls("read");
+    let joined = format!(
+        "subject=CN = other\n{}{}\n\n",
+        Authority::new("other").0.pem().trim_end(),
+        stand.authority.0.pem()
+    );
+    fs::write(stand.folder("read").join("ca.crt"), joined).unwrap();
+    assert_eq!(block_on(stand.client(Tls::open(stand.folder("read")).unwrap()).query(&())), Ok(0));
+}
+
 #[test]
 fn error_names_the_unusable_file() {
     let stand = Stand::new(Sockets::Std, 0, 1);
