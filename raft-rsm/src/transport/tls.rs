@@ -210,22 +210,29 @@ impl Shared {
         adopted
     }
 
-    /// A certificate that others would refuse does not replace a valid one, because one bad delivery
-    /// would stop the whole cluster. New authorities and revocations apply in spite of it.
+    /// A broken certificate or key, or a certificate that others would refuse, does not replace a valid
+    /// one, because one bad delivery would stop the whole cluster. New authorities and revocations
+    /// apply in spite of it, if the earlier certificate is valid under them.
     fn change(&self, used: &mut Files, files: Files) -> Result<(), TlsError> {
         let (node, host) =
             self.node.get().map_or((None, None), |(node, host)| (Some(*node), host.as_ref()));
         let mixed = files.with_certificate_of(used);
-        let (new, kept) =
-            (Credentials::new(&self.dir, &files)?, Credentials::new(&self.dir, &mixed)?);
-        if kept.check_own(node).is_ok()
-            && let Err(denial) = new.check_successor_of(&kept, node, host)
-        {
+        let kept = Credentials::new(&self.dir, &mixed)?;
+        let is_valid = kept.check_own(node).is_ok();
+        let error = match Credentials::new(&self.dir, &files) {
+            Ok(new) => match new.check_successor_of(&kept, node, host) {
+                Err(denial) if is_valid => TlsError::at(&self.dir, denial),
+                Ok(()) | Err(_) => {
+                    self.replace(used, files, new);
+                    return Ok(());
+                }
+            },
+            Err(error) => error,
+        };
+        if is_valid {
             self.replace(used, mixed, kept);
-            return Err(TlsError::at(&self.dir, denial));
         }
-        self.replace(used, files, new);
-        Ok(())
+        Err(error)
     }
 
     fn replace(&self, used: &mut Files, files: Files, credentials: Credentials) {

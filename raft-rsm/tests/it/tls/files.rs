@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use raft_rsm::block_on;
 use raft_rsm::transport::Tls;
+use raft_rsm::{NodeId, block_on};
 
-use super::stand::{Authority, Sockets, Stand};
+use super::stand::{Authority, Sockets, Stand, certificate};
 
 #[test]
 fn files_from_an_editor_are_read() {
@@ -35,6 +35,22 @@ fn joined_files_keep_all_their_items() {
     );
     fs::write(stand.folder("read").join("ca.crt"), joined).unwrap();
     assert_eq!(block_on(stand.client(Tls::open(stand.folder("read")).unwrap()).query(&())), Ok(0));
+}
+
+#[test]
+fn revocation_applies_in_spite_of_broken_key() {
+    let mut stand = Stand::new(Sockets::Std, 0, 1);
+    let tls = stand.tls("node/1");
+    stand.start(1, tls.clone());
+    let mut stolen = certificate("raft://test/write");
+    stolen.serial_number = Some(7.into());
+    let client = stand.client(stand.tls_with("stolen", &stolen));
+    fs::write(stand.folder("node/1").join("tls.key"), "").unwrap();
+    stand.authority.revoke(&stand.folder("node/1"), 7);
+    assert!(tls.reload().unwrap_err().to_string().contains("tls.key"));
+    let error = block_on(client.status(NodeId(1))).unwrap_err().to_string();
+    assert!(error.contains("revoked"), "{error}");
+    stand.serves();
 }
 
 #[test]
