@@ -98,13 +98,21 @@ impl Tls {
     /// Reads the files in `dir`. A thread watches them until the last clone is dropped.
     ///
     /// # Errors
-    /// A file is missing or invalid, or the key does not belong to the certificate.
+    /// A file is missing or invalid, or the key does not belong to the certificate. Before it fails,
+    /// the function waits 250 ms and reads the files again, because a renewal may be replacing them.
     pub fn open(dir: impl Into<PathBuf>) -> Result<Tls, TlsError> {
         let dir = dir.into();
-        let files = Files::read(&dir)?;
+        let load = || {
+            let files = Files::read(&dir)?;
+            Credentials::new(&dir, &files).map(|credentials| (files, credentials))
+        };
+        let (files, credentials) = load().or_else(|_| {
+            thread::sleep(READ_EACH);
+            load()
+        })?;
         let refused = Cause::ALL.map(|cause| (cause.name().to_owned(), 0)).into();
         let shared = Arc::new(Shared {
-            current: Mutex::new(Arc::new(Credentials::new(&dir, &files)?)),
+            current: Mutex::new(Arc::new(credentials)),
             dir,
             node: OnceLock::new(),
             files: Mutex::new(files),

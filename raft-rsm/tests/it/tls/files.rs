@@ -53,6 +53,26 @@ fn revocation_applies_in_spite_of_broken_key() {
     stand.serves();
 }
 
+/// A named pipe gives the first read another key, and lets the test replace the file during this read.
+#[cfg(unix)]
+#[test]
+fn open_succeeds_while_files_are_replaced() {
+    use std::io::Write;
+
+    let stand = Stand::new(Sockets::Std, 0, 1);
+    let dir = stand.folder("read");
+    stand.authority.issue(&dir, &certificate("raft://test/read"));
+    let (key, new_key) = (dir.join("tls.key"), dir.join("new.key"));
+    fs::rename(&key, &new_key).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(&key).status().unwrap().success());
+    let opening = std::thread::spawn(move || Tls::open(dir));
+    let mut pipe = fs::File::options().write(true).open(&key).unwrap();
+    pipe.write_all(rcgen::KeyPair::generate().unwrap().serialize_pem().as_bytes()).unwrap();
+    fs::rename(&new_key, &key).unwrap();
+    drop(pipe);
+    opening.join().unwrap().unwrap();
+}
+
 #[test]
 fn error_names_the_unusable_file() {
     let stand = Stand::new(Sockets::Std, 0, 1);
