@@ -24,6 +24,10 @@ on_both_transports! {
     node_with_certificate_of_another_node_is_refused
     node_with_certificate_of_a_client_is_refused
     node_with_certificate_of_another_cluster_is_refused
+    node_without_tls_is_refused
+    node_with_expired_certificate_is_refused
+    node_of_another_authority_is_refused
+    node_with_wrong_host_name_is_refused
     roles_limit_requests
     own_function_assigns_roles
     machine_refuses_command_by_its_sender
@@ -135,6 +139,56 @@ fn node_with_certificate_of_a_client_is_refused(sockets: Sockets) {
 
 fn node_with_certificate_of_another_cluster_is_refused(sockets: Sockets) {
     impostor_is_refused(sockets, "raft://other/node/3", "cluster", "belongs to the cluster");
+}
+
+/// Starts node 3 with `tls`. `at_first` and `at_third` are the lines of the nodes 1 and 3.
+fn third_node_is_refused(
+    mut stand: Stand,
+    tls: Option<Tls>,
+    cause: &str,
+    [at_first, at_third]: [&str; 2],
+) {
+    stand.start(3, tls);
+    stand.has_refused(cause, at_first);
+    let first = stand.cluster.address(NodeId(1)).unwrap();
+    eventually("the line of node 3", || has_line(&["cannot connect", "me=3", first, at_third]));
+    stand.serves();
+    assert_eq!(stand.nodes[&3].status().commit, LogIndex::ZERO);
+}
+
+fn node_without_tls_is_refused(sockets: Sockets) {
+    third_node_is_refused(Stand::new(sockets, 2, 3), None, "plain", ["this node requires TLS"; 2]);
+}
+
+fn node_with_expired_certificate_is_refused(sockets: Sockets) {
+    let stand = Stand::new(sockets, 2, 3);
+    let tls = stand.tls_with("old", &expiring(certificate("raft://test/node/3"), -60));
+    let lines = ["of the other side has expired", "our certificate has expired"];
+    third_node_is_refused(stand, Some(tls), "expired", lines);
+}
+
+fn node_of_another_authority_is_refused(sockets: Sockets) {
+    let stand = Stand::new(sockets, 2, 3);
+    Authority::new("other").issue(&stand.folder("foreign"), &certificate("raft://test/node/3"));
+    let tls = Tls::open(stand.folder("foreign")).unwrap();
+    let lines = ["our certificate is not signed by", "of the other side is not signed by"];
+    third_node_is_refused(stand, Some(tls), "authority", lines);
+}
+
+/// Only the dialling side checks a host name.
+fn node_with_wrong_host_name_is_refused(sockets: Sockets) {
+    let mut stand = Stand::new(sockets, 2, 3);
+    let mut nameless = certificate("raft://test/node/3");
+    nameless.subject_alt_names.remove(0);
+    stand.start(3, stand.tls_with("nameless", &nameless));
+    let third = stand.cluster.address(NodeId(3)).unwrap();
+    eventually("the line of node 1", || {
+        has_line(&["cannot connect", "me=1", third, "does not name the host"])
+    });
+    eventually("the counts", || [1, 3].iter().all(|id| stand.status(*id).refused["host_name"] > 0));
+    eventually("the line of node 3", || has_line(&["our certificate does not name the host"]));
+    stand.serves();
+    assert_eq!(stand.nodes[&3].status().commit, LogIndex::ZERO);
 }
 
 fn roles_limit_requests(sockets: Sockets) {
