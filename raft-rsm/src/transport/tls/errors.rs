@@ -38,6 +38,12 @@ pub(super) fn explain(error: &Error, theirs: &str) -> Denial {
                 }
                 Invalid::Revoked => (Cause::Revoked, REVOKED),
                 Invalid::UnknownIssuer | Invalid::BadSignature => (Cause::Authority, UNTRUSTED),
+                // `openssl req -x509` sets this mark by default.
+                Invalid::Other(other)
+                    if matches!(other.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
+                {
+                    (Cause::Authority, "is marked as an authority; it needs CA:FALSE")
+                }
                 Invalid::InvalidPurpose | Invalid::InvalidPurposeContext { .. } => {
                     (Cause::Identity, PURPOSE)
                 }
@@ -55,6 +61,9 @@ pub(super) fn explain(error: &Error, theirs: &str) -> Denial {
                 Alert::CertificateRevoked => (Cause::Revoked, REVOKED),
                 Alert::UnknownCA | Alert::DecryptError => (Cause::Authority, UNTRUSTED),
                 Alert::UnsupportedCertificate => (Cause::Identity, PURPOSE),
+                Alert::CertificateUnknown => {
+                    (Cause::Handshake, "is unusable, for example because it lacks CA:FALSE")
+                }
                 Alert::BadCertificate => {
                     (Cause::HostName, "does not name the host that was dialled, or is malformed")
                 }

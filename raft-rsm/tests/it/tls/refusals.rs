@@ -20,6 +20,7 @@ on_both_transports! {
     expired_certificate_is_refused
     certificate_of_another_cluster_is_refused
     certificate_of_another_authority_is_refused
+    certificate_marked_as_authority_is_refused
     wrong_host_name_is_refused
     node_with_certificate_of_another_node_is_refused
     node_with_certificate_of_a_client_is_refused
@@ -94,6 +95,15 @@ fn certificate_of_another_authority_is_refused(sockets: Sockets) {
         cannot_connect(&stand.client(Tls::open(stand.folder(folder)).unwrap()), 1, at_client);
         stand.has_refused("authority", at_node);
     }
+    stand.serves();
+}
+
+fn certificate_marked_as_authority_is_refused(sockets: Sockets) {
+    let stand = Stand::new(sockets, 1, 1);
+    let mut marked = certificate("raft://test/write");
+    marked.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    cannot_connect(&stand.client(stand.tls_with("marked", &marked)), 1, "lacks CA:FALSE");
+    stand.has_refused("authority", "is marked as an authority");
     stand.serves();
 }
 
