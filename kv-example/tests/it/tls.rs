@@ -146,11 +146,14 @@ fn revocation_keeps_list_of_another_authority() {
     old.change(&["--revoke", "read"]).ok();
     let list = fs::read_to_string(old.path("node1/ca.crl")).unwrap();
     fs::write(new.path("node1/ca.crl"), &list).unwrap();
+    fs::write(new.path("node2/ca.crl"), format!("\u{feff}{list}")).unwrap();
     for folder in ["read", "write"] {
         new.change(&["--revoke", folder]).ok();
     }
-    let both = fs::read_to_string(new.path("node1/ca.crl")).unwrap();
-    assert!(both.contains(&list) && both.matches("-----BEGIN").count() == 2, "{both}");
+    for file in ["node1/ca.crl", "node2/ca.crl"] {
+        let both = fs::read_to_string(new.path(file)).unwrap();
+        assert!(both.contains(&list) && both.matches("-----BEGIN").count() == 2, "{both}");
+    }
 }
 
 #[test]

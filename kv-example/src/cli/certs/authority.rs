@@ -218,7 +218,7 @@ fn lists_of_others(path: &Path, subject: &str) -> String {
         CertificateRevocationListDer::from_pem_slice(pem.as_bytes())
             .is_ok_and(|list| !list.windows(subject.len()).any(|name| name == subject.as_bytes()))
     };
-    let text = fs::read_to_string(path).unwrap_or_default();
+    let text = fs::read_to_string(path).unwrap_or_default().replace('\u{feff}', "");
     text.split_inclusive("-----END X509 CRL-----")
         .map(str::trim)
         .filter(is_of_other)
