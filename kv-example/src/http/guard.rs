@@ -31,16 +31,25 @@ const WATCH: &str = "/v1/watch";
 const TLS_HANDSHAKE: u8 = 22;
 /// The interval at which an open connection checks that its certificate and token are still valid.
 const REVIEW_EACH: Duration = Duration::from_secs(3);
-/// The minimum time between two warnings with the same code.
+/// Within this time, the log gets each text of a refusal once, and at most [`WARNINGS_MAX`] texts with
+/// the same code.
 const WARN_AGAIN: Duration = Duration::from_secs(10);
+const WARNINGS_MAX: usize = 8;
 
 /// Decides which clients may send which requests. Without TLS, it allows all requests.
 #[derive(Debug, Default)]
 pub(crate) struct Guard {
     tls: Option<Tls>,
     tokens: Tokens,
-    /// For each code of a refusal: the number of refusals, and the time of the latest warning.
-    refused: Mutex<BTreeMap<&'static str, (u64, Option<Instant>)>>,
+    refused: Mutex<BTreeMap<&'static str, Refusals>>,
+}
+
+/// The refusals with one code.
+#[derive(Debug, Default)]
+struct Refusals {
+    count: u64,
+    /// The recent texts, and when they were logged.
+    warned: BTreeMap<String, Instant>,
 }
 
 /// The client of one connection.
@@ -70,7 +79,8 @@ impl Guard {
         }
         let tokens = tokens.map(Tokens::open).transpose()?.unwrap_or_default();
         let codes = ["handshake", "tls-required", "unauthenticated", "forbidden"];
-        Ok(Guard { tls, tokens, refused: Mutex::new(codes.map(|code| (code, (0, None))).into()) })
+        let refused = codes.map(|code| (code, Refusals::default()));
+        Ok(Guard { tls, tokens, refused: Mutex::new(refused.into()) })
     }
 
     /// Performs the TLS handshake if the client begins one. Returns `None` if it fails.
@@ -163,15 +173,16 @@ impl Guard {
 
     /// Returns the number of refusals for each code.
     pub(super) fn refused(&self) -> Vec<(&'static str, u64)> {
-        lock(&self.refused).iter().map(|(code, (count, _))| (*code, *count)).collect()
+        lock(&self.refused).iter().map(|(code, refusals)| (*code, refusals.count)).collect()
     }
 
     fn report(&self, code: &'static str, from: Option<SocketAddr>, error: &str) {
         let mut refused = lock(&self.refused);
-        let (count, warned_at) = refused.entry(code).or_default();
+        let Refusals { count, warned } = refused.entry(code).or_default();
         *count += 1;
-        if warned_at.is_none_or(|at| at.elapsed() >= WARN_AGAIN) {
-            *warned_at = Some(Instant::now());
+        warned.retain(|_, at| at.elapsed() < WARN_AGAIN);
+        if warned.len() < WARNINGS_MAX && !warned.contains_key(error) {
+            warned.insert(error.to_owned(), Instant::now());
             tracing::warn!(
                 from = from.map(tracing::field::display),
                 reason = code,

@@ -222,6 +222,18 @@ fn https_takes_roles_from_tokens_and_certificates() {
 }
 
 #[test]
+fn https_logs_each_cause_of_a_refusal() {
+    let certs = Certs::new();
+    let mut cluster = certs.cluster(1);
+    for (proof, line) in [("", "needs a client certificate"), ("kv_wrong", "token is unknown")] {
+        for _ in 0..20 {
+            certs.ask(cluster.http(1), proof, "GET", "/v1/kv").fails(401, "unauthenticated");
+        }
+        eventually(line, || cluster.node(1).logged().find(line));
+    }
+}
+
+#[test]
 fn revocation_ends_open_watches() {
     let certs = Certs::new();
     let cluster = certs.cluster(1);
