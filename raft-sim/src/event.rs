@@ -37,6 +37,9 @@ pub struct CallId(pub u64);
 /// a client.
 pub const OWN_PROCESS: u64 = u64::MAX;
 
+/// The outcome in [`Event::OperationEnded`] of an operation that has no effect.
+pub(crate) const FAILED: &str = "definitely not";
+
 /// The digest of a command, a payload or a response. Equal bytes have equal digests.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Digest(pub u64);

@@ -1,7 +1,7 @@
 //! A [`Timeline`] records a run and turns it into a web page with a space-time diagram.
 //!
 //! - `record.rs`: the parts of an event that are kept, and the links between events.
-//! - `steps.rs`: selects the events that led to the violation.
+//! - `steps.rs`: selects the events that led to the violation; `steps/answers.rs` for a wrong answer.
 //! - `json.rs`: the data of the page.
 //! - `page.html`: draws the data.
 #![expect(clippy::wildcard_enum_match_arm, reason = "each search needs a few kinds of events")]

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::checkers::stale::{StaleRead, StaleReads};
 use crate::cluster::Cluster;
-use crate::event::{Digest, Event, Listener};
+use crate::event::{Digest, Event, FAILED, Listener};
 use crate::executor::Executor;
 use crate::history::{Ended, History};
 use crate::model::Model;
@@ -243,7 +243,7 @@ impl<W: Workload> Session<W> {
         let outcome = match &ended {
             Ended::Answered(output) => shared.model.describe_output(&input, output),
             Ended::Maybe => "maybe".to_owned(),
-            Ended::Failed => "definitely not".to_owned(),
+            Ended::Failed => FAILED.to_owned(),
         };
         let answered = matches!(ended, Ended::Answered(_));
         shared.tell(Event::OperationEnded { client: self.number, answered, outcome });

@@ -65,7 +65,7 @@ fn event(Row { record, lane, origin }: &Row<'_>) -> String {
         }
         Fact::Sent { to, .. } => ("message", Some(object!(to: to))),
         Fact::Asked { to, .. } => ("request", Some(object!(to: to))),
-        Fact::OperationEnded { answered } => ("result", Some(object!(answered: answered))),
+        Fact::OperationEnded { answered, .. } => ("result", Some(object!(answered: answered))),
         Fact::Down => ("down", None),
         Fact::Paused => ("paused", None),
         Fact::Resumed => ("resumed", None),

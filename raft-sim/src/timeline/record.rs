@@ -9,7 +9,7 @@ use raft_rsm::raft_core::{
 use raft_rsm::transport::Packet;
 
 use crate::checkers::{Checker, Durability, View};
-use crate::event::{CallOutcome, Digest, Event, OWN_PROCESS, RequestKind, Site};
+use crate::event::{CallOutcome, Digest, Event, FAILED, OWN_PROCESS, RequestKind, Site};
 use crate::faults::Planned;
 use crate::trace;
 
@@ -74,8 +74,10 @@ pub(super) enum Fact {
     Lost(u64),
     CallEnded(u64, CallOutcome),
     OperationBegan,
+    /// `has_failed`: the client is sure that the operation has no effect.
     OperationEnded {
         answered: bool,
+        has_failed: bool,
     },
     Fault(&'static str),
     FaultEnded(&'static str),
@@ -169,7 +171,9 @@ impl Fact {
             Event::Lost { parcel, .. } => Fact::Lost(parcel.0),
             Event::CallEnded { call, outcome } => Fact::CallEnded(call.0, outcome),
             Event::OperationBegan { .. } => Fact::OperationBegan,
-            Event::OperationEnded { answered, .. } => Fact::OperationEnded { answered },
+            Event::OperationEnded { answered, ref outcome, .. } => {
+                Fact::OperationEnded { answered, has_failed: !answered && outcome == FAILED }
+            }
             Event::Fault { kind, .. } => Fact::Fault(kind),
             Event::FaultEnded { kind } => Fact::FaultEnded(kind),
             Event::Healed => Fact::Healed,

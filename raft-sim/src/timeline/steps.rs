@@ -1,6 +1,8 @@
 //! Selects the events that led to a violation: the history of the term, entry, command, operation
 //! or node that the violation names. A note states only facts of the run, and no guess at the cause.
 
+mod answers;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft_rsm::raft_core::{LogIndex, NodeId, Role, Term};
@@ -61,7 +63,7 @@ pub(super) fn select(
     }
     if selection.steps.is_empty() {
         nodes.iter().for_each(|node| selection.node(*node));
-        selection.ending(problem);
+        selection.ending(problem, !nodes.is_empty());
     }
     if !matches!(checker, "election safety" | "durability") {
         let losses = selection
@@ -367,56 +369,20 @@ impl<'r> Selection<'r> {
         }
     }
 
-    /// Adds the operations that a violation of linearizability lists. Its second line has the
-    /// operation with the wrong answer.
-    fn operations(&mut self, problem: &str) {
-        let mut wrong = None;
-        for (at, lane, _) in
-            self.facts().filter(|(.., it)| matches!(it, Fact::OperationEnded { .. }))
-        {
-            let client = format!("  {}: ", name(lane));
-            let end = format!(" to {:.6} s)", self.rows[at].record.at.as_secs_f64());
-            match problem.lines().position(|it| it.starts_with(&client) && it.ends_with(&end)) {
-                Some(1) => wrong = Some(at),
-                Some(_) => self.add(at, "An operation that the violation lists ends."),
-                None => {}
-            }
-        }
-        let Some(wrong) = wrong else { return };
-        self.suspect(wrong, "No order of the operations explains this answer.");
-        self.leader(wrong);
-        if let Some(operation) = self.rows[wrong].origin {
-            self.last_request(operation);
-        }
-        self.repeated_commands(wrong);
-    }
-
-    fn last_request(&mut self, operation: usize) {
+    /// Adds the last request of an operation, and returns its position.
+    fn last_request(&mut self, operation: usize) -> Option<usize> {
         let request = self.rows.iter().rposition(|row| {
             row.origin == Some(operation) && matches!(row.record.fact, Fact::Asked { .. })
-        });
-        request.into_iter().for_each(|request| self.request(request));
-    }
-
-    /// Adds the latest operations whose command became more than one entry.
-    fn repeated_commands(&mut self, before: usize) {
-        let mut entries = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for (at, _, fact) in self.facts().take(before) {
-            if let (Fact::Applied { id, command, .. }, Some(request)) = (fact, self.rows[at].origin)
-                && let Some(operation) = self.rows[request].origin
-            {
-                entries.entry((operation, *command)).or_default().entry(*id).or_insert(request);
-            }
-        }
-        let repeated = entries.values().filter(|entries| entries.len() > 1);
-        let requests = repeated.rev().take(BACKGROUND_MAX).flat_map(BTreeMap::values);
-        requests.take(STEPS_MAX).for_each(|request| self.request(*request));
+        })?;
+        self.request(request);
+        Some(request)
     }
 
     /// Adds the last events of a node.
     fn node(&mut self, node: Option<Site>) {
         let end = self.rows.len();
         self.machine(node, end);
+        self.endless_write(node);
         let mut add_last = |what: &str, is_wanted: fn(&Fact) -> bool| {
             self.add(
                 self.latest(node, end, is_wanted),
@@ -430,13 +396,33 @@ impl<'r> Selection<'r> {
         add_last("lost message", |fact| matches!(fact, Fact::Lost(_)));
     }
 
-    /// Adds the last leader, fault and request, for violations that name no term, entry or command.
-    fn ending(&mut self, problem: &str) {
+    /// Adds the write that a running node is still waiting for, if it began at least a second ago.
+    fn endless_write(&mut self, node: Option<Site>) {
+        let last = self.latest(node, self.rows.len(), |fact| {
+            matches!(fact, Fact::Write(_) | Fact::WriteEnded { .. } | Fact::Down)
+        });
+        let (Some(at), Some(end)) = (last, self.rows.last()) else { return };
+        let record = self.rows[at].record;
+        let seconds = end.record.at.saturating_sub(record.at).as_secs_f64();
+        if matches!(record.fact, Fact::Write(_)) && seconds >= 1.0 {
+            self.add(
+                at,
+                format!("This write of {} has not ended after {seconds:.1} s.", name(node)),
+            );
+        }
+    }
+
+    /// Adds the last leader and fault, for violations that name no term, entry or command. Also adds
+    /// the last request, unless the violation is only about nodes.
+    fn ending(&mut self, problem: &str, names_nodes: bool) {
         let end = self.rows.len();
         self.leader(end);
         let fault = self.latest(None, end, |fact| matches!(fact, Fact::Fault(_) | Fact::Healed));
         self.add(fault, "The last change of the planned faults.");
         let client = numbers_after(problem, "client").next().map(Site::Client);
+        if client.is_none() && names_nodes {
+            return;
+        }
         let operation = self.facts().rfind(|(_, lane, fact)| {
             matches!(fact, Fact::OperationBegan) && (client.is_none() || *lane == client)
         });

@@ -99,7 +99,7 @@ fn checkers_report_answers_to_wrong_call() {
 
 /// Runs a cluster of three nodes. After three seconds, the checkers expect that all faults have
 /// ended. From then on, applies the fault `wrong` to each of `nodes` again and again.
-fn for_ever(
+pub(super) fn for_ever(
     nodes: &'static [u64],
     wrong: fn(&Cluster<Registers>, NodeId),
 ) -> Planted<Registers, ReadsAndWrites> {
@@ -188,7 +188,10 @@ fn checkers_report_clocks_at_twice_the_speed() {
 /// Repeatedly makes node 1 of five the leader, and cuts it off from the other nodes but not from
 /// the clients. The clocks of nodes 1 and 2 drift by the first value of `drifts_ppm`, the other
 /// clocks by the second value. The leases assume a drift of at most `clock_drift_ppm`.
-fn leases(drifts_ppm: [i32; 2], clock_drift_ppm: u32) -> Planted<Registers, ReadsAndWrites> {
+pub(super) fn leases(
+    drifts_ppm: [i32; 2],
+    clock_drift_ppm: u32,
+) -> Planted<Registers, ReadsAndWrites> {
     let bounds = Bounds {
         nodes: Some(5),
         clients: Some(5),

@@ -10,9 +10,9 @@ use raft_sim::{Simulation, Timeline, Workload, checkers, disk, network};
 use serde_json::Value;
 
 use super::accounts::{Accounts, Merges, requests};
-use super::boundary::{disks_that_lie, network_that_lies};
+use super::boundary::{disks_that_lie, for_ever, leases, network_that_lies};
 use super::clients::Maybe;
-use super::{Planted, SEEDS, bounds};
+use super::{Planted, SECOND, SEEDS, bounds};
 
 /// Returns the pages of the seeds in which one of `checkers` reports a violation.
 fn pages<M: StateMachine, W: Workload<Machine = M>>(
@@ -98,6 +98,43 @@ fn steps_show_repeated_command_before_wrong_answer() {
         &page,
         &["applied as entry", "applied as entry", "explains this answer"],
     );
+}
+
+#[test]
+fn steps_show_applied_command_of_failed_operation() {
+    let planted = Planted::new(bounds(10, "all"), Accounts::default, || Maybe::TakenForNo);
+    let page = pages(planted, &["linearizability"]).next().unwrap();
+    assert_steps("failed", &page, &["applied as entry", "as failed", "explains this answer"]);
+}
+
+#[test]
+fn steps_show_earlier_answer_that_another_call_gets() {
+    let planted = network_that_lies(network::Lie::AnswersOfAnotherCall);
+    let page = pages(planted, &["linearizability"]).next().unwrap();
+    assert_steps("swapped", &page, &["the same answer", "explains this answer"]);
+}
+
+/// A run in which a former leader answers a query, because its clock is slow. The text of the
+/// violation lists many operations.
+static OLD_LEASE: LazyLock<String> =
+    LazyLock::new(|| pages(leases([-700_000, 0], 1000), &["linearizability"]).next().unwrap());
+
+#[test]
+fn steps_show_query_that_reaches_former_leader() {
+    let texts = ["last message from another node", "is elected", "still leads", "this answer"];
+    assert_steps("lease", &OLD_LEASE, &texts);
+    let last = data(&OLD_LEASE)["steps"].as_array().unwrap().last().unwrap()["note"].to_string();
+    assert!(last.contains("explains this answer"), "the steps go on with {last}");
+}
+
+#[test]
+fn steps_show_write_that_never_ends() {
+    let planted = for_ever(&[2], |cluster, id| {
+        cluster.disk(id).set_stuck_until(Some(cluster.now() + SECOND * 60));
+    });
+    let page = pages(planted, &["liveness"]).next().unwrap();
+    assert_steps("stuck", &page, &["This write of node 2 has not ended"]);
+    assert!(!data(&page)["steps"].to_string().contains("client"));
 }
 
 #[test]
