@@ -3,7 +3,7 @@
 use raft_sim::{Operation, Requests, Simulation, Timeline};
 use serde_json::{Value, json};
 
-use super::{SECOND_VOTE, data, last_event};
+use super::{OLD_LEASE, SECOND_VOTE, data, last_event};
 use crate::chromium::Browser;
 
 /// Opens `page`, runs the body of a JavaScript function in it, and returns the result. Returns
@@ -40,6 +40,14 @@ fn browser_draws_second_vote_in_lane_of_voter() {
         "searches": true,
     });
     assert_eq!(shown, expected);
+}
+
+#[test]
+fn browser_shows_steps_beside_long_violation() {
+    let script =
+        "return document.querySelector('#steps li').getBoundingClientRect().bottom < innerHeight";
+    let Some(shown) = evaluate(&OLD_LEASE, script) else { return };
+    assert_eq!(shown, true);
 }
 
 const MARKUP: &str = r#"</script><!--<script><img src="data:," onerror="throw 1">&amp; \ "DATA""#;
