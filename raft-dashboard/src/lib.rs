@@ -16,6 +16,8 @@ mod exporter;
 #[doc(hidden)]
 pub mod labels;
 mod page;
+#[cfg(test)]
+mod testing;
 
 use std::future::ready;
 

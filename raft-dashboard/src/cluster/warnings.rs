@@ -101,3 +101,52 @@ fn of_member(status: &Status, earlier: Option<&Status>, warn: &mut dyn FnMut(&st
         warn("is several seconds behind. If it does not catch up, check its disk and its load.");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_rsm::Configuration;
+
+    use super::*;
+    use crate::testing::status_of_leader;
+
+    /// Returns the warnings of node 1. The members in `down` do not answer, and the others send no status.
+    fn warnings(own: &Status, earlier: Option<&Status>, down: &[u64]) -> String {
+        let reports = own.configuration.members().into_iter().map(|member| {
+            let mut report = Report::default();
+            report.status = (member.id == own.id).then(|| own.clone());
+            report.problem = down.contains(&member.id.0).then(|| "refused".to_owned());
+            (member.id, report)
+        });
+        of_cluster(own, earlier, &reports.collect()).join("\n")
+    }
+
+    #[test]
+    fn warnings_count_majority_in_each_set_of_voters() {
+        let mut own = status_of_leader();
+        own.configuration = Configuration::new([1, 2, 3, 4, 5].map(NodeId), [NodeId(6)]);
+        assert_eq!(warnings(&own, None, &[]), "");
+        assert!(warnings(&own, None, &[5, 6]).starts_with("Node 5 does not answer"));
+        assert!(warnings(&own, None, &[4, 5]).starts_with("If one more voter fails"));
+        assert!(warnings(&own, None, &[3, 4, 5]).contains("no majority"));
+        own.configuration = Configuration::joint([1, 2, 3].map(NodeId), [1, 4, 5].map(NodeId), []);
+        assert!(warnings(&own, None, &[4, 5]).contains("no majority"));
+    }
+
+    #[test]
+    fn warnings_name_each_problem_of_a_node() {
+        let healthy = status_of_leader();
+        let warns = |text: &str, harm: fn(&mut Status)| {
+            let mut own = healthy.clone();
+            harm(&mut own);
+            let shown = warnings(&own, Some(&healthy), &[]);
+            assert!(shown.contains(text), "no {text:?} in {shown:?}");
+        };
+        warns("knows no leader", |own| own.leader = None);
+        warns("Node 1 has a full disk", |own| own.disk_full = true);
+        warns("Node 1 has lost entries", |own| own.lost = Some(own.last));
+        warns("node 2 ran on an old copy", |own| own.forgetful.push(NodeId(2)));
+        warns("Upgrade or start node 2", |own| own.version_waits_for.push(NodeId(2)));
+        warns("\"requests\" grows", |own| own.refused.requests += 1);
+        warns("table of names", |own| own.remembered.names.count = own.remembered.names.count_max);
+    }
+}

@@ -61,6 +61,11 @@ fn of_status(text: &mut Exporter, status: &Status) {
             status.disk_full.into(),
         ),
         (
+            "raft_entries_lost",
+            "Whether the node has lost entries that are not replaced yet.",
+            status.lost.is_some().into(),
+        ),
+        (
             "raft_forgetful_members",
             "Members that have started from an old copy of their disk.",
             status.forgetful.len() as u64,
@@ -178,6 +183,23 @@ fn of_transport(text: &mut Exporter, counters: Option<TransportCounters>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::status_of_leader;
+
+    #[test]
+    fn exporter_has_every_counter_of_refusals() {
+        let (mut text, status) = (Exporter::default(), status_of_leader());
+        of_refusals(&mut text, &status);
+        let fields = format!("{:?} {:?}", status.refused, status.counters).matches(": ").count();
+        assert_eq!(text.to_string().matches("{reason=").count(), fields, "{text}");
+    }
+
+    #[test]
+    fn exporter_shows_lost_entries() {
+        let (mut text, mut status) = (Exporter::default(), status_of_leader());
+        status.lost = Some(status.last);
+        of_status(&mut text, &status);
+        assert!(text.to_string().contains("\nraft_entries_lost 1\n"), "{text}");
+    }
 
     #[test]
     fn exporter_has_every_counter_of_the_transport() {
