@@ -11,6 +11,9 @@
 //! service. [`Page`] and [`Exporter`] are the parts of [`router`], for services that add metrics
 //! or choose the routes themselves. `docs/dashboard.md` in the repository explains the page.
 
+#[cfg(test)]
+#[path = "../../kv-example/tests/it/chromium.rs"]
+mod chromium;
 mod cluster;
 mod exporter;
 #[doc(hidden)]
@@ -18,6 +21,8 @@ pub mod labels;
 mod page;
 #[cfg(test)]
 mod testing;
+#[cfg(test)]
+mod tests;
 
 use std::future::ready;
 

@@ -1,10 +1,14 @@
-//! A real replica for the unit tests, because other crates cannot construct a [`Status`].
+//! A real replica for the tests. Other crates cannot construct a [`Status`].
 
 use std::io;
 
-use raft_rsm::{Begin, Context, NodeId, SnapshotView, StateMachine, Status, block_on, serve};
+use futures::StreamExt;
+use raft_rsm::{
+    Begin, Cluster, Context, NodeId, Raft, SnapshotView, StateMachine, Status, block_on, serve,
+};
+use tempfile::TempDir;
 
-struct Nothing;
+pub(crate) struct Nothing;
 
 impl StateMachine for Nothing {
     type Command = ();
@@ -25,17 +29,20 @@ impl StateMachine for Nothing {
     }
 }
 
-/// Returns the status of node 1, which leads a cluster of one node.
-pub(crate) fn status_of_leader() -> Status {
+/// Starts node 1 as a cluster of one node, and waits until it leads.
+pub(crate) fn leader() -> (Raft<Nothing>, Cluster, TempDir) {
     let (dir, cluster) = (tempfile::tempdir().unwrap(), "1=127.0.0.1:0".parse().unwrap());
-    block_on(async {
-        let raft = serve(&cluster, NodeId(1), dir.path(), Begin::Anew, Nothing).await.unwrap();
-        let mut changes = raft.status_changes();
-        while raft.status().leader.is_none() {
-            futures::StreamExt::next(&mut changes).await;
-        }
-        let status = raft.status();
-        raft.shutdown().await;
-        status
-    })
+    let raft = block_on(serve(&cluster, NodeId(1), dir.path(), Begin::Anew, Nothing)).unwrap();
+    let mut changes = raft.status_changes();
+    while raft.status().leader.is_none() {
+        block_on(changes.next());
+    }
+    (raft, cluster, dir)
+}
+
+pub(crate) fn status_of_leader() -> Status {
+    let (raft, _, _dir) = leader();
+    let status = raft.status();
+    block_on(raft.shutdown());
+    status
 }

@@ -1,5 +1,5 @@
 //! Drives a headless Chromium through the pipes of its DevTools protocol. The tests of
-//! `mapreduce-example` and `raft-sim` use this file too.
+//! `mapreduce-example`, `raft-dashboard` and `raft-sim` use this file too.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};

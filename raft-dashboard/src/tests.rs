@@ -1,0 +1,53 @@
+//! Tests of [`router`] in a browser. Without Chromium on the `PATH`, they do nothing.
+
+use raft_rsm::{block_on, connect};
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+
+use crate::chromium::Browser;
+use crate::testing::{Nothing, leader};
+use crate::{Raft, Router, router};
+
+/// Mounts the router at `path` of a service with its own state, and opens the page for `test`.
+fn with_page(path: &str, test: impl FnOnce(&Browser, &Raft<Nothing>)) {
+    let Some(browser) = Browser::start() else { return };
+    let ((raft, cluster, _dir), runtime) = (leader(), Runtime::new().unwrap());
+    let _entered = runtime.enter();
+    let app = Router::new().nest(path, router(&raft, connect(&cluster))).with_state(7_u8);
+    let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    let url = format!("http://{}{path}", listener.local_addr().unwrap());
+    runtime.spawn(axum::serve(listener, app).into_future());
+    browser.open(&url);
+    browser.shows("#connection", "Live");
+    test(&browser, &raft);
+    block_on(raft.shutdown());
+}
+
+#[test]
+fn page_works_below_nested_path() {
+    for path in ["/admin/raft", "/raft/"] {
+        with_page(path, |browser, _| browser.shows("#leader", "Node 1"));
+    }
+}
+
+#[test]
+fn page_does_not_count_stopped_node_as_voter_that_answers() {
+    with_page("/raft", |browser, raft| {
+        browser.shows("#voters", "1 of 1");
+        block_on(raft.shutdown());
+        browser.shows("#connection", "Ended");
+        browser.shows("#voters", "0 of 1");
+    });
+}
+
+#[test]
+fn narrow_page_has_readable_chart_labels() {
+    with_page("/raft", |browser, _| {
+        let pixels = browser.evaluate(
+            "document.body.style.width = '380px';
+             const text = document.querySelector('.chart text');
+             parseFloat(getComputedStyle(text).fontSize) * text.getScreenCTM().a",
+        );
+        assert!(pixels.as_f64().unwrap() >= 9.5, "{pixels}");
+    });
+}
