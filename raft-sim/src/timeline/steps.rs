@@ -266,10 +266,8 @@ impl<'r> Selection<'r> {
                 self.suspect(at, format!("{note}, which differs from that of {}.", name(other)));
                 self.entry(index);
             } else if response != expected {
-                self.suspect(
-                    at,
-                    format!("{note}, with a different response from {}.", name(other)),
-                );
+                let first = format!("the one that {} gave first", name(other));
+                self.suspect(at, format!("{note}, with a different response from {first}."));
             }
             self.add(at, format!("{note}."));
             self.add(self.rows[at].origin, "The command is sent.");
