@@ -112,6 +112,8 @@ impl Node {
         };
         let Some(end) = entries.last().map(|entry| entry.id.index) else { return };
         self.applying.hand_out(end, entries.len(), bytes);
+        // The next drain can fetch further entries while the state machine applies these.
+        self.has_news |= end < last && end.next() < self.log.tail_first();
         effects.applies =
             Some(Applies { entries, configuration: self.configurations.at(end).clone() });
     }
@@ -174,29 +176,32 @@ impl Node {
             return;
         };
         match result {
-            Fetched::Entries(entries) if self.are_of_the_log(first, &entries) => {
-                match for_applies {
-                    true => self.applying.fetch = ApplyFetch::Found(entries.into()),
-                    false => self.fetched_for_peer(id, Some(entries.into())),
-                }
-            }
+            Fetched::Entries(entries) => match Entries::from(entries) {
+                entries if !self.are_of_the_log(first, &entries) => self.stop(),
+                entries if for_applies => self.applying.fetch = ApplyFetch::Found(entries),
+                entries => self.fetched_for_peer(id, Some(entries)),
+            },
             Fetched::Compacted if !for_applies => self.fetched_for_peer(id, None),
-            // The entries cannot be read, or differ from those that were written. Another fetch
-            // would give the same result, so the node stops. `Compacted` is an error too if the
-            // fetch was for the state machine: the log only compacts entries that the state machine
-            // has already received, and this fetch asked for later ones.
-            Fetched::Entries(_) | Fetched::Compacted | Fetched::Failed => self.stop(),
+            // Another fetch would give the same result, so the node stops. `Compacted` is an error
+            // too if the fetch was for the state machine: the log only compacts entries that the
+            // state machine has already received, and this fetch asked for later ones.
+            Fetched::Compacted | Fetched::Failed => self.stop(),
         }
     }
 
     /// Whether `entries` belong to this log, start at `first` and have no gap. The terms of entries
     /// that were compacted in the meantime are unknown, so these terms are not checked.
-    fn are_of_the_log(&self, first: LogIndex, entries: &[Entry]) -> bool {
+    fn are_of_the_log(&self, first: LogIndex, entries: &Entries) -> bool {
         let start = self.log.start().index;
         let follows = |pair: &[Entry]| pair[0].id.index.next() == pair[1].id.index;
         let own = |entry: &Entry| entry.id.index < start || self.log.terms().contains(entry.id);
-        entries.first().is_some_and(|entry| entry.id.index == first)
-            && entries.windows(2).all(follows)
-            && entries.iter().all(own)
+        let Some(oldest) = entries.first().filter(|entry| entry.id.index == first) else {
+            return false;
+        };
+        if entries.is_plain() && first >= start {
+            // Terms never decrease, so the entries between these two have the same term in the log.
+            return own(oldest) && entries.last().is_some_and(own);
+        }
+        entries.windows(2).all(follows) && entries.iter().all(own)
     }
 }

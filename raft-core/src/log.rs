@@ -218,10 +218,7 @@ impl Log {
     ) -> (Entries, usize) {
         let count =
             usize::try_from(last.0 - first.0 + 1).unwrap_or(usize::MAX).min(entries_max.max(1));
-        let at = match self.runs.back() {
-            Some(run) if run.first <= first => self.runs.len() - 1,
-            _ => self.runs.partition_point(|run| run.first <= first) - 1,
-        };
+        let at = self.run_with(first);
         let run = &self.runs[at];
         let from = run.position(first);
         if from + count <= run.entries.len() || at + 1 == self.runs.len() {
@@ -239,6 +236,18 @@ impl Log {
         let mut gathered = Vec::with_capacity(fitting);
         gathered.extend(all().take(fitting).cloned());
         (gathered.into(), bytes)
+    }
+
+    /// Returns the position of the run that contains the entry at `index`, which must be in memory.
+    fn run_with(&self, index: LogIndex) -> usize {
+        // Most entries that the node needs are recent. A search of a long tail would miss the
+        // processor's cache at each step.
+        const RECENT_RUNS: usize = 8;
+        let recent = self.runs.iter().rev().take(RECENT_RUNS).position(|run| run.first <= index);
+        match recent {
+            Some(newer) => self.runs.len() - 1 - newer,
+            None => self.runs.partition_point(|run| run.first <= index) - 1,
+        }
     }
 
     /// Returns the entries in memory from `last` back to the oldest one.

@@ -10,6 +10,7 @@ mod idle;
 mod limits;
 mod log;
 mod refusals;
+mod replay;
 mod requests;
 #[cfg(feature = "serde")]
 mod serialized;

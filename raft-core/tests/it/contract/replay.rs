@@ -1,0 +1,39 @@
+//! A restarted node fetches its committed entries from disk for the state machine.
+
+use raft_core::{Fetched, Input, NodeId, Options};
+
+use crate::harness::*;
+
+/// Returns a restarted node with these committed entries. Its state machine is slow, and may have
+/// four entries at a time.
+fn restarted(terms: &[u64]) -> Replica {
+    let mut options = Options::new(NodeId(1));
+    options.limits.applying_entries_max = 4;
+    let disk = Disk::with_log(voters(3), terms, 2, terms.len() as u64);
+    let mut replica = Replica::start(options, disk);
+    replica.applies_at_once = false;
+    replica
+}
+
+#[test]
+fn node_fetches_ahead_of_the_machine_within_its_limit() {
+    let mut replica = restarted(&[1; 9]);
+    for first in [0, 2] {
+        let fetch = replica.fetches.pop().expect("the next fetch");
+        assert_eq!(fetch.first.0, first + 1);
+        let result = Fetched::Entries(entries(first, &[1, 1]));
+        replica.step(Input::Fetched { id: fetch.id, result });
+        replica.drain();
+    }
+    assert_eq!((replica.applied.len(), replica.fetches.len()), (4, 0));
+}
+
+#[test]
+fn node_stops_if_one_term_of_fetched_entries_is_wrong() {
+    for wrong in [[1, 1, 1, 1], [2, 2, 2, 2], [1, 1, 1, 2]] {
+        let mut replica = restarted(&[1, 1, 2, 2]);
+        let fetch = replica.fetches.pop().expect("the first fetch");
+        replica.step(Input::Fetched { id: fetch.id, result: Fetched::Entries(entries(0, &wrong)) });
+        assert!(replica.node.is_stopped() && replica.applied.is_empty(), "{wrong:?}");
+    }
+}
