@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use raft_core::{Applies, Configuration, EntryId, LogIndex};
 
+use self::apply::WARM_ENTRIES;
 pub(crate) use self::bookmark::Bookmark;
 use crate::error::{StopReason, Uncertain};
 use crate::replica::checksum::RunningChecksum;
@@ -211,6 +212,9 @@ impl Applier {
                     entries: entries.slice(at..entries.len()),
                     configuration,
                 })));
+            }
+            if at.is_multiple_of(WARM_ENTRIES) && self.sessions.is_large() {
+                self.warm_sessions(&entries[at..]);
             }
             if entry.id.index <= self.applied.index {
                 self.passed_by_snapshot(entry.id.index);

@@ -30,7 +30,7 @@ use smallvec::SmallVec;
 use self::expiry::ByActivity;
 pub(crate) use self::image::FrozenSessions;
 use self::response::ResponseBytes;
-use self::shards::Shards;
+use self::shards::{IdHash, Shards};
 use crate::versions;
 
 /// The maximum number of commands in flight in one session. The replicas store at most this many
@@ -193,7 +193,7 @@ pub(crate) enum SessionRefusal {
 pub(crate) struct Sessions {
     /// The version of the state machine that is in force, or [`versions::UNKNOWN`].
     version: u32,
-    open: Shards<SessionId, Open>,
+    open: Shards<SessionId, Open, IdHash>,
     by_activity: ByActivity,
     /// The size of everything that is stored for sessions.
     session_size: Size,
@@ -329,6 +329,22 @@ impl Sessions {
         if let Some(open) = self.open.remove(&id) {
             self.by_activity.remove(id);
             self.session_size -= open.cost();
+        }
+    }
+
+    /// Whether the open sessions are too many for the processor's cache.
+    pub(crate) fn is_large(&self) -> bool {
+        self.open.len() > 4096
+    }
+
+    /// Loads these sessions into the processor's cache. The processor overlaps the loads, which it
+    /// cannot do if each session is first used by its command.
+    pub(crate) fn warm(&self, ids: &[SessionId]) {
+        for open in ids.iter().filter_map(|id| self.open.get(id)) {
+            std::hint::black_box((
+                open.active_at_nanos,
+                open.kept.first().map(|kept| kept.sequence),
+            ));
         }
     }
 

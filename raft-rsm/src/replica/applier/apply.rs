@@ -3,6 +3,7 @@
 //! the command is in the log twice (diss. §6.3).
 
 use raft_core::{Entry, LogIndex, Payload};
+use smallvec::SmallVec;
 
 use super::{Applier, QUICK};
 use crate::codec::payload::{self, Content, PayloadError};
@@ -15,6 +16,9 @@ use crate::{Context, versions};
 
 /// After a long response, the buffer for responses keeps this capacity.
 const RESPONSE_KEPT_BYTES: usize = 4096;
+
+/// The applier loads the sessions of this many entries together.
+pub(super) const WARM_ENTRIES: usize = 32;
 
 /// The result of an entry.
 enum Outcome {
@@ -37,6 +41,18 @@ enum Step<'a> {
 }
 
 impl Applier {
+    pub(super) fn warm_sessions(&self, next: &[Entry]) {
+        let session = |entry: &Entry| {
+            let Payload::Command(bytes) = &entry.payload else { return None };
+            let content = payload::Payload::decode(bytes).ok()?.content;
+            let Content::InSession { request, .. } = content else { return None };
+            Some(request.session)
+        };
+        let ids: SmallVec<[_; WARM_ENTRIES]> =
+            next.iter().take(WARM_ENTRIES).filter_map(session).collect();
+        self.sessions.warm(&ids);
+    }
+
     pub(super) fn apply_one(&mut self, entry: &Entry, has_callers: bool) -> Result<(), StopReason> {
         let bytes = match &entry.payload {
             Payload::Command(bytes) => bytes,

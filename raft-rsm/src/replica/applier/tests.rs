@@ -465,6 +465,23 @@ fn command_of_a_session_is_applied_once() {
 }
 
 #[test]
+fn commands_of_many_sessions_are_applied_once() {
+    let (mut applier, limits) =
+        (applier(), TableLimits { count_max: 5000, bytes_max: 1 << 20, ..LIMITS });
+    let opens = (0..5000).map(|_| Draft::open(limits));
+    // The sessions after the 5,000th do not exist.
+    let commands = || (1..=5100).map(|id| in_session(SessionId(id), 0, 7));
+    let drafts = opens.chain(commands()).chain(commands()).zip(1..);
+    let entries = drafts.map(|(draft, at)| Entry::command(id(at), draft.stamp(seconds(1))));
+    carry_out(
+        &mut applier,
+        [Work::Apply(Applies { entries: entries.collect(), configuration: voters() })],
+    );
+    assert!(applier.sessions.is_large());
+    assert_eq!(machine(&applier).times.len(), 5000);
+}
+
+#[test]
 fn command_with_a_name_is_applied_once() {
     let mut applier = applier();
     let named =

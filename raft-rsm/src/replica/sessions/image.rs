@@ -14,7 +14,7 @@
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use super::shards::Shards;
+use super::shards::{IdHash, Shards};
 use super::{
     Answer, IN_FLIGHT_MAX, Kept, Named, ONCE_KEY_BYTES_MAX, Open, SessionId, Sessions, TableLimits,
 };
@@ -24,7 +24,7 @@ use crate::versions;
 /// since the copy was made.
 pub(crate) struct FrozenSessions {
     version: u32,
-    open: Shards<SessionId, Open>,
+    open: Shards<SessionId, Open, IdHash>,
     session_limits: TableLimits,
     named: Shards<Arc<[u8]>, Named>,
     name_limits: TableLimits,

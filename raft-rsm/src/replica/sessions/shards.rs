@@ -3,7 +3,7 @@
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
-use std::hash::Hash;
+use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher, RandomState};
 use std::sync::Arc;
 
 use super::SessionId;
@@ -14,10 +14,40 @@ use super::SessionId;
 const SHARDS: usize = 512;
 
 /// A map in parts. Two maps with the same content are iterated in the same order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Shards<K: Eq + Hash, V> {
-    shards: Box<[Arc<HashMap<K, V>>]>,
+#[derive(Clone, Debug)]
+pub(super) struct Shards<K, V, S = RandomState> {
+    shards: Box<[Arc<HashMap<K, V, S>>]>,
     len: usize,
+}
+
+impl<K: Eq + Hash, V: PartialEq, S: BuildHasher> PartialEq for Shards<K, V, S> {
+    fn eq(&self, other: &Self) -> bool {
+        self.shards == other.shards
+    }
+}
+
+impl<K: Eq + Hash, V: Eq, S: BuildHasher> Eq for Shards<K, V, S> {}
+
+/// A quick hash for the ids of sessions. Clients cannot choose these ids, so it needs no secret key.
+pub(super) type IdHash = BuildHasherDefault<IdHasher>;
+
+#[derive(Default)]
+pub(super) struct IdHasher(u64);
+
+impl Hasher for IdHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
+    }
+
+    fn write_u64(&mut self, number: u64) {
+        // The factor is not that of `spread`, because all ids in one part share bits of that product.
+        let product = (self.0 ^ number).wrapping_mul(0xD6E8_FEB8_6659_FD93);
+        self.0 = product ^ (product >> 32);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
 }
 
 /// Assigns keys to the parts of a map, in the same way in every process.
@@ -40,14 +70,14 @@ impl Spread for [u8] {
     }
 }
 
-impl<K: Eq + Hash, V> Default for Shards<K, V> {
-    fn default() -> Shards<K, V> {
-        let empty = Arc::new(HashMap::new());
+impl<K, V, S: Default> Default for Shards<K, V, S> {
+    fn default() -> Self {
+        let empty = Arc::new(HashMap::default());
         Shards { shards: vec![empty; SHARDS].into(), len: 0 }
     }
 }
 
-impl<K: Ord + Hash + Clone, V: Clone> Shards<K, V> {
+impl<K: Ord + Hash + Clone, V: Clone, S: BuildHasher + Clone> Shards<K, V, S> {
     pub(super) fn len(&self) -> usize {
         self.len
     }
