@@ -29,7 +29,7 @@ use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::replica::machine::Encode;
+use crate::replica::machine::Append;
 use crate::replica::sessions::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
 use crate::versions;
 
@@ -38,6 +38,9 @@ const HEADER_BYTES: usize = 9;
 
 /// Below this length, a copy of a payload costs less than a buffer that threads share.
 pub(crate) const SHORT_BYTES: usize = 1024;
+
+/// The length of a buffer that short payloads share.
+const SHARED_BYTES: usize = 16 * 1024;
 
 const COMMAND: u8 = 1;
 const TIME_MARK: u8 = 2;
@@ -64,7 +67,7 @@ pub(crate) enum Deduplicated<'a> {
 /// The payload of a new entry. The leader has not filled in the log time yet.
 #[derive(Debug)]
 pub(crate) struct Draft {
-    bytes: Vec<u8>,
+    bytes: BytesMut,
     command_at: usize,
     /// The version of the state machine that must be in force before the entry is created.
     needs: u32,
@@ -85,7 +88,7 @@ impl Draft {
             let len =
                 postcard::serialize_with_flavor(command, postcard::ser_flavors::Size::default())?;
             let mut draft = Draft::before_command(known, version, len);
-            command.append_to(&mut draft.bytes)?;
+            postcard::serialize_with_flavor(command, Append(&mut draft.bytes))?;
             Ok(draft)
         });
         draft
@@ -146,9 +149,10 @@ impl Draft {
 
     fn new(kind: u8, fields: &[u8], room: usize) -> Draft {
         let command_at = HEADER_BYTES + fields.len();
-        let mut bytes = Vec::with_capacity(command_at + room);
-        bytes.push(kind);
-        bytes.extend_from_slice(&[0; HEADER_BYTES - 1]);
+        let mut bytes = BytesMut::with_capacity(command_at + room);
+        let mut header = [0; HEADER_BYTES];
+        header[0] = kind;
+        bytes.extend_from_slice(&header);
         bytes.extend_from_slice(fields);
         Draft { bytes, command_at, needs: versions::FIRST }
     }
@@ -178,33 +182,26 @@ impl Draft {
         self.command_at
     }
 
+    /// Moves a short payload into `shared`, behind the previous one. The log then reads and frees
+    /// many payloads in one piece. Returns the former buffer.
+    pub(crate) fn move_into(&mut self, shared: &mut BytesMut) -> Option<BytesMut> {
+        if self.bytes.len() >= SHORT_BYTES {
+            return None;
+        }
+        if shared.capacity() < self.bytes.len() {
+            *shared = BytesMut::with_capacity(SHARED_BYTES);
+        }
+        shared.extend_from_slice(&self.bytes);
+        Some(std::mem::replace(&mut self.bytes, shared.split()))
+    }
+
     /// Fills in the log time and returns the payload.
     pub(crate) fn stamp(mut self, time: Duration) -> Bytes {
-        self.set_time(time);
-        Bytes::from(self.bytes)
-    }
-
-    /// Returns how much of the buffer [`Draft::stamp_into`] needs.
-    pub(crate) fn batched_bytes(&self) -> usize {
-        if self.bytes.len() < SHORT_BYTES { self.bytes.len() } else { 0 }
-    }
-
-    /// Like [`Draft::stamp`], but moves a short payload into the buffer of its batch. The log then reads
-    /// and frees the whole batch in one piece.
-    pub(crate) fn stamp_into(mut self, time: Duration, batch: &mut BytesMut) -> Bytes {
-        if self.batched_bytes() == 0 {
-            return self.stamp(time);
-        }
-        self.set_time(time);
-        batch.extend_from_slice(&self.bytes);
-        batch.split().freeze()
-    }
-
-    fn set_time(&mut self, time: Duration) {
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         if let Some(place) = self.bytes.get_mut(1..HEADER_BYTES) {
             place.copy_from_slice(&nanoseconds.to_le_bytes());
         }
+        self.bytes.freeze()
     }
 }
 

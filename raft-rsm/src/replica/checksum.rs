@@ -48,13 +48,16 @@ pub(crate) struct RunningChecksum {
     /// Data that is not in `sum` yet. The buffer is reused, so that adding a command needs no
     /// allocation.
     pending: Vec<u8>,
+    /// No index below this one has a mark. Most entries then need no division.
+    next_mark: u64,
 }
 
 impl RunningChecksum {
     /// Creates the checksum of a machine that has applied no command. If `mark_each_entries` is 0,
     /// no checksum is computed.
     pub(crate) fn new(mark_each_entries: u64) -> RunningChecksum {
-        let mut checksum = RunningChecksum { mark_each_entries, sum: None, pending: Vec::new() };
+        let mut checksum =
+            RunningChecksum { mark_each_entries, sum: None, pending: Vec::new(), next_mark: 0 };
         checksum.restored(Some(0));
         checksum
     }
@@ -102,9 +105,16 @@ impl RunningChecksum {
     }
 
     /// Returns the mark (the checksum to compare) at `index`, if there is one. Must be called once
-    /// for each entry, after the entry is applied, because this method also begins the checksum
+    /// for each entry, in ascending order, after the entry is applied, because this method also begins the checksum
     /// anew.
+    #[inline]
     pub(crate) fn passed(&mut self, index: LogIndex) -> Option<Mark> {
+        if index.0 < self.next_mark {
+            return None;
+        }
+        let next = |each| index.0.saturating_add(1).checked_next_multiple_of(each);
+        let marks = [self.mark_each_entries, ANEW_EACH_ENTRIES].into_iter().filter_map(next);
+        self.next_mark = marks.min().unwrap_or(u64::MAX);
         let begins_anew = index.0.is_multiple_of(ANEW_EACH_ENTRIES);
         if !begins_anew && !index.0.is_multiple_of(self.mark_each_entries) {
             return None;
@@ -225,6 +235,14 @@ mod tests {
         assert!(matches!(marks, [Some(_), None, None]), "{marks:?}");
         let marks = all([&mut known, &mut unknown, &mut off], 2 * ANEW_EACH_ENTRIES);
         assert!(matches!(marks, [Some(one), Some(other), None] if one == other), "{marks:?}");
+    }
+
+    #[test]
+    fn marks_are_at_each_multiple_and_where_the_sum_begins_anew() {
+        let mut checksum = RunningChecksum::new(30_000);
+        let marks = (1..140_000).filter_map(|index| checksum.passed(LogIndex(index)));
+        let indexes: Vec<u64> = marks.map(|mark| mark.index.0).collect();
+        assert_eq!(indexes, [30_000, 60_000, 65_536, 90_000, 120_000, 131_072]);
     }
 
     #[test]

@@ -28,9 +28,8 @@ mod versions;
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::mem;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -119,7 +118,6 @@ pub(crate) struct Driver {
     /// The start time and the result of a finished write, which the next round passes to the core.
     written: Option<(WriteId, Duration, Result<(), StorageError>)>,
     timer: Option<Timer>,
-    effects: Effects,
 
     work: Arc<WorkQueue>,
     /// Callers whose proposals are not committed yet.
@@ -234,7 +232,6 @@ impl Driver {
             writing: None,
             written: None,
             timer: None,
-            effects: Effects::default(),
             work,
             waiters: Waiters::new(),
             handed_out,
@@ -261,16 +258,11 @@ impl Driver {
 
     /// Runs until the node stops.
     pub(crate) async fn run(mut self) {
+        let mut effects = Effects::default();
         let reason = loop {
-            if let Err(reason) = self.round() {
+            if let Err(reason) = poll_fn(|cx| Poll::Ready(self.round(cx, &mut effects))).await {
                 break reason;
             }
-            // The first poll starts the write, so that it overlaps with the work below.
-            poll_fn(|cx| {
-                self.poll_write(cx);
-                Poll::Ready(())
-            })
-            .await;
             self.start_applier();
             self.rounds_in_a_row += 1;
             if self.pass_responses() > 1 || self.rounds_in_a_row >= ROUNDS_IN_A_ROW_MAX {
@@ -301,14 +293,8 @@ impl Driver {
     }
 
     /// Takes the inputs that have arrived, steps the core with them, and starts the core's effects.
-    fn round(&mut self) -> Result<(), StopReason> {
-        // The clock is read after the inputs were taken, and the core gets the new time before it
-        // gets any input. If the process was paused, the core therefore does not rely on a lease
-        // that has expired during the pause.
-        self.now = self.parts.runtime.now();
-        self.tick();
-        self.log_bytes = self.parts.storage.log_bytes();
-        self.step_written()?;
+    fn round(&mut self, cx: &mut Context<'_>, effects: &mut Effects) -> Result<(), StopReason> {
+        self.step_time_and_disk()?;
         self.step_completions()?;
         self.step_packets()?;
         self.advance_version();
@@ -317,10 +303,16 @@ impl Driver {
         self.settle_inquiry();
         self.mark_time_if_due();
         self.watch_machine();
-        let mut effects = mem::take(&mut self.effects);
-        self.node.drain(&mut effects);
-        self.carry_out(&mut effects);
-        self.effects = effects;
+        let handed_out = self.queued_up_to;
+        self.carry_out(cx, effects);
+        if self.written.is_some() {
+            // The storage has finished the write at once, so its result needs no round of its own.
+            self.step_time_and_disk()?;
+            self.carry_out(cx, effects);
+        } else if handed_out < self.queued_up_to && self.is_behind() {
+            // This starts the read of the next old entries.
+            self.carry_out(cx, effects);
+        }
         self.give_up_without_leader();
         self.sweep();
         self.settle_operations()?;
@@ -332,10 +324,35 @@ impl Driver {
         Ok(())
     }
 
-    /// Waits for the next input or the next deadline.
+    fn step_time_and_disk(&mut self) -> Result<(), StopReason> {
+        // The clock is read after the inputs were taken, and the core gets the new time before it
+        // gets any input. If the process was paused, the core therefore does not rely on a lease
+        // that has expired during the pause.
+        self.now = self.parts.runtime.now();
+        self.tick();
+        self.log_bytes = self.parts.storage.log_bytes();
+        self.step_written()
+    }
+
+    /// Waits for the next input or the next deadline. Each round checks all deadlines, so a driver
+    /// that has inputs needs no timer.
     async fn wait(&mut self) {
+        poll_fn(|cx| {
+            if self.poll_inputs(cx).is_ready() || self.poll_timer(cx).is_ready() {
+                return Poll::Ready(());
+            }
+            self.rounds_in_a_row = 0;
+            Poll::Pending
+        })
+        .await;
+    }
+
+    fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.set_timer();
-        poll_fn(|cx| self.poll_inputs(cx)).await;
+        let Some(timer) = &mut self.timer else { return Poll::Pending };
+        ready!(timer.due.poll_unpin(cx));
+        self.timer = None;
+        Poll::Ready(())
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>) {
@@ -352,25 +369,13 @@ impl Driver {
         let mut ready = self.room.poll(cx).is_ready();
         self.poll_write(cx);
         ready |= self.written.is_some();
-        if let Some(timer) = &mut self.timer
-            && timer.due.poll_unpin(cx).is_ready()
-        {
-            self.timer = None;
-            ready = true;
-        }
         let waiting = self.waiters.len() + lock(&self.handed_out).len();
         let snapshots = self.snapshots.callers_len();
         let queries = lock(&self.queries).load();
         let pending =
             Pending { queries, others: waiting + snapshots + self.batching.proposals_len() };
-        if self.parts.intake.poll_take(cx, &mut self.batch, pending).is_ready() {
-            ready = true;
-        }
-        if ready {
-            return Poll::Ready(());
-        }
-        self.rounds_in_a_row = 0;
-        Poll::Pending
+        ready |= self.parts.intake.poll_take(cx, &mut self.batch, pending).is_ready();
+        if ready { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Sets a timer for the next deadline. If the current timer fires before that deadline, it is

@@ -6,6 +6,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::BytesMut;
 use raft_core::{
     EntryId, Envelope, FetchId, Fetched, Message, NodeId, SnapshotMeta, SnapshotOutcome,
 };
@@ -135,6 +136,8 @@ pub(crate) struct Intake {
 
 struct Inner {
     batch: Batch,
+    /// The free part of the buffer that the next short proposals will share.
+    payloads: BytesMut,
     packet_bytes: usize,
     /// The number and the size of the queries in the batch.
     queries: Load,
@@ -206,18 +209,19 @@ impl Batch {
 /// capacity is more than four times as large. Otherwise it would often shrink and grow again.
 pub(crate) const KEPT_ITEMS: usize = 1024;
 
+pub(crate) fn shrink_after_burst<T>(list: &mut Vec<T>) {
+    if list.capacity() > 4 * KEPT_ITEMS {
+        list.shrink_to(KEPT_ITEMS);
+    }
+}
+
 impl Batch {
     /// Frees the memory that a burst of inputs has left in an empty batch.
     fn shrink(&mut self) {
-        fn shrink<T>(list: &mut Vec<T>) {
-            if list.capacity() > 4 * KEPT_ITEMS {
-                list.shrink_to(KEPT_ITEMS);
-            }
-        }
         let Batch { completions, disconnected: _, packets, requests, refused: _ } = self;
-        shrink(completions);
-        shrink(packets);
-        shrink(requests);
+        shrink_after_burst(completions);
+        shrink_after_burst(packets);
+        shrink_after_burst(requests);
     }
 }
 
@@ -281,6 +285,7 @@ impl Intake {
         };
         let inner = Inner {
             batch: Batch::default(),
+            payloads: BytesMut::new(),
             packet_bytes: 0,
             queries: Load::default(),
             others: Load::default(),
@@ -292,7 +297,7 @@ impl Intake {
     }
 
     /// Queues a request, or refuses it if the queue is full or the node has stopped.
-    pub(crate) fn request(&self, request: Request) {
+    pub(crate) fn request(&self, mut request: Request) {
         let len_bytes = request.len_bytes();
         let mut inner = lock(&self.inner);
         let is_query = matches!(request, Request::Query { .. });
@@ -314,6 +319,14 @@ impl Intake {
             true => inner.queries.add(len_bytes),
             false => inner.others.add(len_bytes),
         }
+        // The caller's thread has allocated this buffer, so it can free it fastest.
+        let _emptied = match &mut request {
+            Request::Propose { draft, .. } => draft.move_into(&mut inner.payloads),
+            Request::Query { .. }
+            | Request::Change { .. }
+            | Request::Transfer { .. }
+            | Request::Snapshot(_) => None,
+        };
         inner.batch.requests.push(request);
         wake(inner);
     }

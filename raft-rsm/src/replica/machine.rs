@@ -10,7 +10,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use postcard::ser_flavors::Flavor;
 use raft_core::LogIndex;
 use serde::Serialize;
@@ -285,20 +285,20 @@ impl<M: StateMachine> Gate for MachineGate<M> {
 }
 
 /// Serializes to the end of a buffer.
-struct Append<'b>(&'b mut Vec<u8>);
+pub(crate) struct Append<'b, B>(pub(crate) &'b mut B);
 
-impl Flavor for Append<'_> {
+impl<B: BufMut> Flavor for Append<'_, B> {
     type Output = ();
 
     #[inline]
     fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
+        self.0.put_u8(byte);
         Ok(())
     }
 
     #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.extend_from_slice(bytes);
+        self.0.put_slice(bytes);
         Ok(())
     }
 

@@ -5,23 +5,20 @@ use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
-use bytes::BytesMut;
 use raft_core::{Envelope, Message, Role};
 
 use super::Driver;
 use super::large::Turns;
 use crate::codec::payload::Draft;
 use crate::error::ProposeError;
-use crate::replica::intake::KEPT_ITEMS;
-use crate::replica::responder::Proposer;
+use crate::replica::intake::shrink_after_burst;
+use crate::replica::machine::Value;
+use crate::replica::responder::{Proposer, Responder};
 use crate::replica::watch::lock;
 use crate::transport::Packet;
 
 /// A larger batch of proposals would be no cheaper for each byte.
 const HELD_BYTES_MAX: usize = 256 * 1024;
-
-/// At most this many short entries share a buffer.
-const BUFFER_ENTRIES: usize = 64;
 
 /// A proposal with its caller.
 pub(super) struct Proposal {
@@ -47,6 +44,8 @@ pub(super) struct Batching {
     /// Whether the applier must start at once. Only entries without callers can wait.
     pub(super) has_urgent_work: bool,
     apply_at: Duration,
+    /// An empty list, whose memory `Waiters::answered` uses next.
+    answered: Vec<(Responder<Value, ProposeError>, Value)>,
 }
 
 impl Batching {
@@ -114,17 +113,10 @@ impl Driver {
 
     fn propose_gathered(&mut self) {
         let mut proposals = mem::take(&mut self.batching.proposals);
-        let mut rest = proposals.drain(..);
-        while rest.len() > 0 {
-            let next = rest.as_slice().iter().take(BUFFER_ENTRIES);
-            let mut buffer =
-                BytesMut::with_capacity(next.map(|next| next.draft.batched_bytes()).sum());
-            for proposal in rest.by_ref().take(BUFFER_ENTRIES) {
-                self.propose(proposal, &mut buffer);
-            }
+        for proposal in proposals.drain(..) {
+            self.propose(proposal);
         }
-        drop(rest);
-        proposals.shrink_to(KEPT_ITEMS);
+        shrink_after_burst(&mut proposals);
         self.batching.proposals = proposals;
         (self.batching.proposal_bytes, self.batching.propose_at) = (0, self.delayed());
     }
@@ -162,11 +154,16 @@ impl Driver {
         self.batching.notify_at = self.delayed();
     }
 
+    /// Whether the core holds back entries that the applier could apply.
+    pub(super) fn is_behind(&self) -> bool {
+        self.queued_up_to < self.node.commit().min(self.node.durable())
+    }
+
     /// Starts the applier, unless it runs or its work can wait.
     pub(super) fn start_applier(&mut self) {
-        let is_behind = self.queued_up_to < self.node.commit().min(self.node.durable());
-        let can_wait =
-            self.node.role() == Role::Follower && self.now < self.batching.apply_at && !is_behind;
+        let can_wait = self.node.role() == Role::Follower
+            && self.now < self.batching.apply_at
+            && !self.is_behind();
         if !mem::take(&mut self.batching.has_urgent_work)
             && (!self.batching.has_entries || can_wait)
         {
@@ -192,12 +189,14 @@ impl Driver {
     }
 
     /// Gives local callers the responses that the applier has left for them, and returns their number.
-    pub(super) fn pass_responses(&self) -> usize {
-        let answered = mem::take(&mut lock(&self.handed_out).answered);
+    pub(super) fn pass_responses(&mut self) -> usize {
+        let answered = &mut self.batching.answered;
+        mem::swap(answered, &mut lock(&self.handed_out).answered);
         let count = answered.len();
-        for (respond, response) in answered {
+        for (respond, response) in answered.drain(..) {
             respond.answer(Ok(response));
         }
+        shrink_after_burst(answered);
         count
     }
 }

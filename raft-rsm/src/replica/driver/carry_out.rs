@@ -3,6 +3,7 @@
 //! before the entries that follow the snapshot.
 
 use std::sync::Arc;
+use std::task::Context;
 
 use raft_core::{
     Applies, Effects, Fetch, Fetched, LogIndex, Read, ReadRefused, Role, SendSnapshot,
@@ -18,10 +19,11 @@ use crate::replica::work_queue::Work;
 
 /// Old entries are read in runs of this size. The applier works on one run while the next is read.
 const FETCH_BYTES_MAX: usize = 1024 * 1024;
-const FETCH_ENTRIES_MAX: u64 = 4096;
+const FETCH_ENTRIES_MAX: u64 = 2048;
 
 impl Driver {
-    pub(super) fn carry_out(&mut self, effects: &mut Effects) {
+    pub(super) fn carry_out(&mut self, cx: &mut Context<'_>, effects: &mut Effects) {
+        self.node.drain(effects);
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } =
             effects;
         self.send(messages);
@@ -43,8 +45,10 @@ impl Driver {
         if let Some(outcome) = change.take() {
             self.membership_changed(outcome);
         }
-        self.fetches_later.extend(fetches.drain(..));
-        self.fetch_what_waits();
+        if !fetches.is_empty() || !self.fetches_later.is_empty() {
+            self.fetches_later.extend(fetches.drain(..));
+            self.fetch_what_waits();
+        }
         if self.node.role() != Role::Leader {
             // The core forgets all transfers when it loses the leadership, so the driver ends them
             // too.
@@ -55,6 +59,10 @@ impl Driver {
             self.snapshots.queue_transfer(to);
         }
         self.begin_transfers();
+        // The first poll starts the write, so that it overlaps with the rest of the round.
+        if new.is_some() {
+            self.poll_write(cx);
+        }
     }
 
     /// Starts a write. The event loop polls the write itself instead of starting a task for it.
@@ -106,8 +114,10 @@ impl Driver {
     /// restore that snapshot.
     fn hand_over_queries(&mut self) {
         let ready = lock(&self.queries).ready(self.queued_up_to);
-        self.meter.confirmed(&ready, self.now);
-        self.answer(ready);
+        if !ready.is_empty() {
+            self.meter.confirmed(&ready, self.now);
+            self.answer(ready);
+        }
     }
 
     /// Queues queries for the applier, behind all work that is queued already.

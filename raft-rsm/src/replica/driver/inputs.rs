@@ -307,7 +307,7 @@ impl Driver {
         own
     }
 
-    pub(super) fn propose(&mut self, proposal: Proposal, batch: &mut bytes::BytesMut) {
+    pub(super) fn propose(&mut self, proposal: Proposal) {
         let Proposal { draft, respond, arrived_at } = proposal;
         let time = self.clock.stamp(self.node.term(), self.now);
         if draft.opens_session() && self.has_no_room_for_a_session(time) {
@@ -317,7 +317,7 @@ impl Driver {
             return respond.fail(error);
         }
         let overhead = draft.overhead();
-        let command = draft.stamp_into(time, batch);
+        let command = draft.stamp(time);
         let command_bytes = command.len();
         if self.lacks_room_for(command_bytes) {
             return respond.fail(ProposeError::DiskFull);

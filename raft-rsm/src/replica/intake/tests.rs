@@ -167,3 +167,22 @@ fn answered_queries_wake_the_driver_near_the_limit() {
         assert_eq!(woken.0.load(std::sync::atomic::Ordering::SeqCst), wakes, "{held} of 4");
     }
 }
+
+#[test]
+fn short_proposals_share_a_buffer_and_keep_their_bytes() {
+    let (intake, mut batch) = (intake(|_| ()), Batch::default());
+    let lengths = [0, 1, 5000, 300].into_iter().chain([1000; 40]);
+    assert!(lengths.clone().all(|len_bytes| propose(&intake, len_bytes)));
+    assert!(take(&intake, &mut batch, Pending::default()));
+    let mut places = Vec::new();
+    for ((request, len_bytes), seconds) in batch.requests.drain(..).zip(lengths).zip(1..) {
+        let Request::Propose { draft, .. } = request else { panic!("it is no proposal") };
+        let time = Duration::from_secs(seconds);
+        let alone = Draft::encoded_command(Deduplicated::Not, 1, &vec![0; len_bytes]);
+        let payload = draft.stamp(time);
+        assert_eq!(payload, alone.stamp(time));
+        places.push(payload.as_ptr_range());
+    }
+    assert_eq!(places.len(), 44);
+    assert_eq!((places[0].end, places[1].end), (places[1].start, places[3].start));
+}
