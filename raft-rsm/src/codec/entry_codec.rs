@@ -67,23 +67,36 @@ pub(crate) fn encoded_entry_len(entry: &Entry) -> usize {
 
 /// Appends the binary format of `entry` to `out`.
 pub(crate) fn encode_entry(entry: &Entry, out: &mut impl BufMut) {
+    if let Some(command) = encode_without_command(entry, out) {
+        out.put_slice(command);
+    }
+}
+
+/// Like [`encode_entry`], but returns the command of the entry instead of appending it.
+pub(crate) fn encode_without_command<'e>(
+    entry: &'e Entry,
+    out: &mut impl BufMut,
+) -> Option<&'e Bytes> {
     let mut configuration_bytes = Vec::new();
-    let (kind, payload): (u8, &[u8]) = match &entry.payload {
-        Payload::Empty => (KIND_EMPTY, &[]),
-        Payload::Command(command) => (KIND_COMMAND, command),
+    let (kind, command) = match &entry.payload {
+        Payload::Empty => (KIND_EMPTY, None),
+        Payload::Command(command) => (KIND_COMMAND, Some(command)),
         Payload::Configuration(configuration) => {
             encode_configuration(configuration, &mut configuration_bytes);
-            (KIND_CONFIGURATION, &configuration_bytes)
+            (KIND_CONFIGURATION, None)
         }
     };
     let mut header = [0; ENTRY_HEADER_BYTES];
     header[0..8].copy_from_slice(&entry.id.term.0.to_le_bytes());
     header[8..16].copy_from_slice(&entry.id.index.0.to_le_bytes());
     // A payload has fewer than 2^56 bytes, so its length fits into 7 bytes.
-    let length = payload.len() as u64;
+    let length = command.map_or(configuration_bytes.len(), Bytes::len) as u64;
     header[16..24].copy_from_slice(&(length << 8 | u64::from(kind)).to_le_bytes());
     out.put_slice(&header);
-    out.put_slice(payload);
+    if command.is_none() {
+        out.put_slice(&configuration_bytes);
+    }
+    command
 }
 
 /// Returns the id and the total length in bytes of the entry at the front of `input`. More bytes

@@ -21,9 +21,7 @@ use crate::versions;
 #[must_use]
 pub fn encode_packet(packet: &Packet) -> Bytes {
     let mut body = BytesMut::new();
-    if let Some(payload) = message_codec::encode_packet(packet, &mut body) {
-        body.extend_from_slice(payload);
-    }
+    message_codec::encode_packet(packet, &mut body);
     body.freeze()
 }
 

@@ -192,9 +192,7 @@ impl Shared {
             return Some((packet, bytes));
         }
         let mut body = BytesMut::new();
-        if let Some(payload) = encode_packet(&packet, &mut body) {
-            body.extend_from_slice(payload);
-        }
+        encode_packet(&packet, &mut body);
         let bytes = (HEADER_BYTES + body.len()) as u64;
         decode_packet(body.freeze()).ok().map(|packet| (packet, bytes))
     }

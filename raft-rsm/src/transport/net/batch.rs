@@ -4,8 +4,11 @@ use std::collections::VecDeque;
 use std::io::IoSlice;
 
 use bytes::{Buf, Bytes, BytesMut};
+use smallvec::SmallVec;
 
 use super::frame::{FrameKind, HEADER_BYTES, header};
+use super::message_codec::encode_packet_with;
+use crate::transport::Packet;
 
 /// The minimum length of a payload that is written without a copy, in bytes. For a shorter payload,
 /// a copy into the batch costs less than a separate slice.
@@ -35,6 +38,20 @@ pub(crate) struct TooLong {
     pub(crate) body_bytes_max: usize,
 }
 
+/// The long payloads of a frame, each with the position in the buffer at which it was left out.
+#[derive(Default)]
+struct Gaps<'p>(SmallVec<[(usize, &'p Bytes); 1]>);
+
+impl<'p> Gaps<'p> {
+    /// Appends a short payload to `out`, and leaves a long one out.
+    fn put(&mut self, payload: &'p Bytes, out: &mut BytesMut) {
+        match payload.len() < SHARED_BYTES_MIN {
+            true => out.extend_from_slice(payload),
+            false => self.0.push((out.len(), payload)),
+        }
+    }
+}
+
 impl WriteBatch {
     /// Adds a frame. `encode` appends the body to the buffer. If the body ends with a payload,
     /// `encode` can return the payload instead of appending it, so that a long payload is not
@@ -48,27 +65,54 @@ impl WriteBatch {
         body_bytes_max: usize,
         encode: impl FnOnce(&mut BytesMut) -> Option<&'p Bytes>,
     ) -> Result<(), TooLong> {
-        let start = self.tail.len();
-        self.tail.extend_from_slice(&[0; HEADER_BYTES]);
-        let payload = encode(&mut self.tail);
-        let payload_bytes = payload.map_or(0, Bytes::len);
-        let body_bytes = self.tail.len() - start - HEADER_BYTES + payload_bytes;
-        let length = match u32::try_from(body_bytes) {
-            Ok(length) if body_bytes <= body_bytes_max => length,
-            Ok(_) | Err(_) => {
-                self.tail.truncate(start);
-                return Err(TooLong { body_bytes, body_bytes_max });
+        self.frame_with_gaps(kind, body_bytes_max, |out, gaps| {
+            if let Some(payload) = encode(out) {
+                gaps.put(payload, out);
             }
+        })
+    }
+
+    /// Adds a frame with `packet`. Long commands and chunks of snapshots are not copied.
+    ///
+    /// # Errors
+    /// The same as for [`WriteBatch::frame`].
+    pub(crate) fn packet(&mut self, packet: &Packet, body_bytes_max: usize) -> Result<(), TooLong> {
+        self.frame_with_gaps(FrameKind::Packet, body_bytes_max, |out, gaps| {
+            encode_packet_with(packet, out, &mut |payload, out| gaps.put(payload, out));
+        })
+    }
+
+    fn frame_with_gaps<'p>(
+        &mut self,
+        kind: FrameKind,
+        body_bytes_max: usize,
+        encode: impl FnOnce(&mut BytesMut, &mut Gaps<'p>),
+    ) -> Result<(), TooLong> {
+        let (start, mut gaps) = (self.tail.len(), Gaps::default());
+        let body_at = start + HEADER_BYTES;
+        self.tail.resize(body_at, 0);
+        encode(&mut self.tail, &mut gaps);
+        let (mut parts, mut from) = (SmallVec::<[&[u8]; 3]>::new(), body_at);
+        for (at, payload) in &gaps.0 {
+            parts.extend([&self.tail[from..*at], payload]);
+            from = *at;
+        }
+        parts.push(&self.tail[from..]);
+        let body_bytes = parts.iter().map(|part| part.len()).sum();
+        let length = u32::try_from(body_bytes).ok().filter(|_| body_bytes <= body_bytes_max);
+        let header = length.map(|length| header(kind, length, &parts));
+        drop(parts);
+        let Some(header) = header else {
+            self.tail.truncate(start);
+            return Err(TooLong { body_bytes, body_bytes_max });
         };
-        let (before, encoded) = self.tail.split_at_mut(start + HEADER_BYTES);
-        let header = header(kind, length, &[encoded, payload.map_or(&[], |payload| payload)]);
-        before[start..].copy_from_slice(&header);
-        match payload {
-            Some(payload) if payload_bytes >= SHARED_BYTES_MIN => {
-                self.push_segment(payload.clone());
-            }
-            Some(payload) => self.tail.extend_from_slice(payload),
-            None => {}
+        self.tail[start..body_at].copy_from_slice(&header);
+        let mut split_bytes = 0;
+        for (at, payload) in gaps.0 {
+            let encoded = self.tail.split_to(at - split_bytes).freeze();
+            self.segments_bytes += encoded.len() + payload.len();
+            self.segments.extend([encoded, payload.clone()]);
+            split_bytes = at;
         }
         Ok(())
     }
@@ -81,12 +125,6 @@ impl WriteBatch {
         if self.tail.capacity() > KEPT_BYTES_MAX {
             self.tail = BytesMut::new();
         }
-    }
-
-    fn push_segment(&mut self, segment: Bytes) {
-        let encoded = self.tail.split().freeze();
-        self.segments_bytes += encoded.len() + segment.len();
-        self.segments.extend([encoded, segment]);
     }
 }
 
@@ -132,6 +170,8 @@ impl Buf for WriteBatch {
 
 #[cfg(test)]
 mod tests {
+    use raft_core::{Entry, EntryId, Envelope, Incarnation, LogIndex, Message, NodeId, Term};
+
     use super::super::frame::FrameDecoder;
     use super::*;
 
@@ -189,6 +229,35 @@ mod tests {
         };
         batch.frame(FrameKind::Packet, BODY_BYTES_MAX, encode).unwrap_err();
         assert_eq!(batch.remaining(), before);
+    }
+
+    #[test]
+    fn batch_sends_long_commands_without_a_copy() {
+        let commands = [5000, 10, 4096, 20_000, 4095].map(|len| Bytes::from(vec![7; len]));
+        let entry = |(command, index): (&Bytes, u64)| {
+            Entry::command(EntryId::new(Term(1), LogIndex(index)), command.clone())
+        };
+        let entries = commands.iter().zip(1..).map(entry).collect();
+        let message =
+            Message::AppendEntries { previous: EntryId::ZERO, entries, commit: LogIndex::ZERO };
+        let (from, to, incarnation) = (NodeId(1), NodeId(2), Incarnation(0));
+        let packet = Packet::Raft(Envelope {
+            from,
+            incarnation,
+            is_meant: true,
+            to,
+            term: Term(1),
+            message,
+        });
+        let mut batch = WriteBatch::default();
+        batch.packet(&packet, BODY_BYTES_MAX).unwrap();
+        batch.packet(&packet, 30_000).unwrap_err();
+        batch.packet(&packet, BODY_BYTES_MAX).unwrap();
+        let is_shared = |command: Bytes| {
+            batch.segments.iter().any(|segment| segment.as_ptr() == command.as_ptr())
+        };
+        assert_eq!(commands.map(is_shared), [true, false, true, true, false]);
+        assert_eq!(frames(&mut batch, 777), vec![crate::wire::encode_packet(&packet); 2]);
     }
 
     #[test]

@@ -15,9 +15,8 @@ use super::backoff::Backoff;
 use super::batch::WriteBatch;
 use super::dial::{DialError, Dialled, dial, hello_of_peer};
 use super::endpoint::Endpoint;
-use super::frame::FrameKind;
 use super::handshake::Hello;
-use super::message_codec::{encode_packet, packet_bytes};
+use super::message_codec::packet_bytes;
 use super::pump::{FrameReader, Outgoing, Setup, write_frames};
 use super::queue::{BatchQueue, PushError};
 use super::socket::{Network, Socket};
@@ -370,9 +369,7 @@ impl Outgoing for Packets<'_> {
     const IS_ECHOED: bool = true;
 
     fn encode(&mut self, packet: Packet, batch: &mut WriteBatch) {
-        let body_bytes_max = self.setup.limits.frame_bytes_max;
-        let encode = |out: &mut bytes::BytesMut| encode_packet(&packet, out);
-        if let Err(error) = batch.frame(FrameKind::Packet, body_bytes_max, encode) {
+        if let Err(error) = batch.packet(&packet, self.setup.limits.frame_bytes_max) {
             self.setup.counters.dropped_too_long.add(1);
             tracing::warn!(to = %packet.to(), %error, "a packet is too long to be sent");
         }

@@ -14,7 +14,9 @@ use crate::codec::configuration_codec::{
     NoConfiguration, decode_configuration, encode_configuration,
 };
 
-use crate::codec::entry_codec::{DecodeEntryError, ENTRY_HEADER_BYTES, decode_entry, encode_entry};
+use crate::codec::entry_codec::{
+    DecodeEntryError, ENTRY_HEADER_BYTES, decode_entry, encode_without_command,
+};
 use crate::transport::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
 /// Why received bytes are not a valid packet.
@@ -74,14 +76,20 @@ mod kind {
     pub(super) const TOO_LONG: u8 = 3;
 }
 
-/// Appends the binary form of `packet` to `out`, except for a payload at its end. Returns that
-/// payload, so that the caller can send it without a copy.
-pub(crate) fn encode_packet<'p>(packet: &'p Packet, out: &mut BytesMut) -> Option<&'p Bytes> {
+/// Appends the binary form of `packet` to `out`.
+pub(crate) fn encode_packet(packet: &Packet, out: &mut BytesMut) {
+    encode_packet_with(packet, out, &mut |payload, out| out.extend_from_slice(payload));
+}
+
+/// Like [`encode_packet`], but leaves commands and chunks of snapshots to `put`, so that the caller
+/// can send them without a copy.
+pub(crate) fn encode_packet_with<'p>(
+    packet: &'p Packet,
+    out: &mut BytesMut,
+    put: &mut impl FnMut(&'p Bytes, &mut BytesMut),
+) {
     match packet {
-        Packet::Raft(envelope) => {
-            encode_envelope(envelope, out);
-            None
-        }
+        Packet::Raft(envelope) => encode_envelope(envelope, out, put),
         Packet::SnapshotChunk(chunk) => {
             let SnapshotChunk { from, to, transfer, meta, image_bytes, offset, checksum, data } =
                 chunk;
@@ -92,7 +100,7 @@ pub(crate) fn encode_packet<'p>(packet: &'p Packet, out: &mut BytesMut) -> Optio
             out.put_u64_le(*image_bytes);
             out.put_u64_le(*offset);
             out.put_u32_le(*checksum);
-            Some(data)
+            put(data, out);
         }
         Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status }) => {
             encode_addresses(kind::SNAPSHOT_RESPONSE, *from, *to, out);
@@ -112,13 +120,11 @@ pub(crate) fn encode_packet<'p>(packet: &'p Packet, out: &mut BytesMut) -> Optio
                     out.put_u64_le(*image_bytes_max);
                 }
             }
-            None
         }
         Packet::Checksum(Checksum { from, to, index, checksum }) => {
             encode_addresses(kind::CHECKSUM, *from, *to, out);
             out.put_u64_le(index.0);
             out.put_u32_le(*checksum);
-            None
         }
     }
 }
@@ -186,7 +192,11 @@ pub(crate) fn packet_bytes(packet: &Packet) -> usize {
         }
 }
 
-fn encode_envelope(envelope: &Envelope, out: &mut BytesMut) {
+fn encode_envelope<'p>(
+    envelope: &'p Envelope,
+    out: &mut BytesMut,
+    put: &mut impl FnMut(&'p Bytes, &mut BytesMut),
+) {
     let Envelope { from, incarnation, is_meant, to, term, message } = envelope;
     let mut start = |kind| {
         encode_addresses(kind, *from, *to, out);
@@ -220,7 +230,11 @@ fn encode_envelope(envelope: &Envelope, out: &mut BytesMut) {
             encode_entry_id(*previous, out);
             out.put_u64_le(commit.0);
             encode_count(entries.len(), out);
-            entries.iter().for_each(|entry| encode_entry(entry, out));
+            for entry in entries {
+                if let Some(command) = encode_without_command(entry, out) {
+                    put(command, out);
+                }
+            }
         }
         Message::AppendResponse(AppendOutcome::Accepted { matched }) => {
             start(kind::APPEND_ACCEPTED);

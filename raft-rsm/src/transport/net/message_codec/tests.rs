@@ -121,9 +121,7 @@ fn message(g: &mut Gen) -> Message {
 
 fn encoded(packet: &Packet) -> Vec<u8> {
     let mut out = BytesMut::new();
-    if let Some(payload) = encode_packet(packet, &mut out) {
-        out.extend_from_slice(payload);
-    }
+    encode_packet(packet, &mut out);
     out.to_vec()
 }
 

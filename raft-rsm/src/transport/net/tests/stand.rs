@@ -11,7 +11,6 @@ use raft_core::{Configuration, EntryId, Member, SnapshotMeta};
 
 use super::super::batch::WriteBatch;
 use super::super::frame::FrameDecoder;
-use super::super::message_codec::encode_packet;
 use super::*;
 use crate::transport::{
     Connector, Inbox, Reply, Service, SnapshotChunk, TcpOptions, Transport, TransportCounters,
@@ -342,7 +341,7 @@ impl Raw {
 
 pub(super) fn packet_frame(packet: &Packet) -> Vec<u8> {
     let mut batch = WriteBatch::default();
-    batch.frame(FrameKind::Packet, 1 << 20, |out| encode_packet(packet, out)).unwrap();
+    batch.packet(packet, 1 << 20).unwrap();
     let mut bytes = vec![0; batch.remaining()];
     batch.copy_to_slice(&mut bytes);
     bytes
