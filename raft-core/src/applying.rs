@@ -104,7 +104,8 @@ impl Node {
         let (entries, bytes) = if first >= self.log.tail_first() {
             self.log.entries(first, last, entries_max, bytes_max)
         } else {
-            let Some(entries) = self.fetched_applies(first, last, bytes_max, effects) else {
+            let Some(entries) = self.fetched_applies(first, last, entries_max, bytes_max, effects)
+            else {
                 return;
             };
             let bytes = entries.cost_bytes();
@@ -125,6 +126,7 @@ impl Node {
         &mut self,
         first: LogIndex,
         last: LogIndex,
+        entries_max: usize,
         bytes_max: usize,
         effects: &mut Effects,
     ) -> Option<Entries> {
@@ -144,7 +146,7 @@ impl Node {
         let id = FetchId(self.next_fetch);
         self.next_fetch += 1;
         self.applying.fetch = ApplyFetch::Asked(id);
-        let count = self.options.limits.applying_entries_max as u64;
+        let count = entries_max as u64;
         let last = last.min(LogIndex(first.0.saturating_add(count.saturating_sub(1))));
         let last = last.min(self.log.tail_first().previous());
         effects.fetches.push(Fetch { id, first, last, bytes_max });

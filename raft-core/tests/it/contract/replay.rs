@@ -18,11 +18,11 @@ fn restarted(terms: &[u64]) -> Replica {
 #[test]
 fn node_fetches_ahead_of_the_machine_within_its_limit() {
     let mut replica = restarted(&[1; 9]);
-    for first in [0, 2] {
+    // The first answer has only two of the four entries that the node asks for.
+    for (asked, answer) in [((1, 4), entries(0, &[1, 1])), ((3, 4), entries(2, &[1, 1]))] {
         let fetch = replica.fetches.pop().expect("the next fetch");
-        assert_eq!(fetch.first.0, first + 1);
-        let result = Fetched::Entries(entries(first, &[1, 1]));
-        replica.step(Input::Fetched { id: fetch.id, result });
+        assert_eq!((fetch.first.0, fetch.last.0), asked);
+        replica.step(Input::Fetched { id: fetch.id, result: Fetched::Entries(answer) });
         replica.drain();
     }
     assert_eq!((replica.applied.len(), replica.fetches.len()), (4, 0));
