@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// and rarely starts new ones, and the additional threads of a peak end soon.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// Work is short if it takes less than this time. A caller waits at most this long.
+/// Work is short if it takes less than this time. A caller polls this long for the result.
 const SHORT: Duration = Duration::from_micros(10);
 
 /// How long a thread polls for the next work.
@@ -34,7 +34,8 @@ struct Shared {
     changed: Condvar,
     /// Counts the work that callers have given to a polling thread.
     offered: AtomicU64,
-    /// Counts the finished work. Both counters only end waits early; the queue decides.
+    /// Counts the finished work. A change of either counter only ends a wait: a thread always checks the
+    /// queue under the lock.
     finished: AtomicU64,
 }
 
@@ -95,10 +96,7 @@ impl Pool {
         if state.idle > state.queue.len() {
             state.queue.push_back(work);
             if state.is_polled && state.queue.len() == 1 {
-                let finished = self.shared.finished.load(Ordering::Relaxed);
-                drop(state);
-                self.shared.offered.fetch_add(1, Ordering::Relaxed);
-                poll(&self.shared.finished, finished, Instant::now() + SHORT);
+                self.shared.offer(state);
             } else {
                 drop(state);
                 self.shared.changed.notify_one();
@@ -130,6 +128,20 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Tells the polling thread of the work in the queue, and waits briefly for its end.
+    fn offer(&self, state: MutexGuard<'_, State>) {
+        let finished = self.finished.load(Ordering::Relaxed);
+        drop(state);
+        self.offered.fetch_add(1, Ordering::Relaxed);
+        let began = Instant::now();
+        poll(&self.finished, finished, began + SHORT);
+        let ended = Instant::now();
+        if ended - began >= POLL {
+            // Another thread has taken this processor meanwhile.
+            self.lock().backoff.polled(began, ended);
+        }
+    }
+
     fn serve(&self, first: Work) {
         let mut next = Some(first);
         while let Some(work) = next {
@@ -141,7 +153,7 @@ impl Shared {
         }
     }
 
-    /// The thread has finished work that began at `began`.
+    /// Returns the next work, or `None` if the thread should end. The previous work began at `began`.
     fn wait_for_work(&self, began: Instant) -> Option<Work> {
         let now = Instant::now();
         let nothing_to_do = |state: &mut State| state.queue.is_empty() && !state.closed;
