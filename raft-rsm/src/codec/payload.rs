@@ -23,12 +23,15 @@
 //! `limits` are the limits of the leader for the table of sessions or of names. They are in the
 //! entry, so that all replicas apply the same limits.
 
+mod sharing;
+
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub(crate) use self::sharing::Waste;
 use crate::replica::machine::Append;
 use crate::replica::sessions::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
 use crate::versions;
@@ -38,9 +41,6 @@ const HEADER_BYTES: usize = 9;
 
 /// Below this length, a copy of a payload costs less than a buffer that threads share.
 pub(crate) const SHORT_BYTES: usize = 1024;
-
-/// The length of a buffer that short payloads share.
-const SHARED_BYTES: usize = 16 * 1024;
 
 const COMMAND: u8 = 1;
 const TIME_MARK: u8 = 2;
@@ -180,19 +180,6 @@ impl Draft {
     /// Returns the length of everything before the command, in bytes.
     pub(crate) fn overhead(&self) -> usize {
         self.command_at
-    }
-
-    /// Moves a short payload into `shared`, behind the previous one. The log then reads and frees
-    /// many payloads in one piece. Returns the former buffer.
-    pub(crate) fn move_into(&mut self, shared: &mut BytesMut) -> Option<BytesMut> {
-        if self.bytes.len() >= SHORT_BYTES {
-            return None;
-        }
-        if shared.capacity() < self.bytes.len() {
-            *shared = BytesMut::with_capacity(SHARED_BYTES);
-        }
-        shared.extend_from_slice(&self.bytes);
-        Some(std::mem::replace(&mut self.bytes, shared.split()))
     }
 
     /// Fills in the log time and returns the payload.

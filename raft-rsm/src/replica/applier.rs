@@ -213,7 +213,7 @@ impl Applier {
                     configuration,
                 })));
             }
-            if at.is_multiple_of(WARM_ENTRIES) && self.sessions.is_large() {
+            if self.sessions.is_large() && at.is_multiple_of(WARM_ENTRIES) && entries.len() > 1 {
                 self.warm_sessions(&entries[at..]);
             }
             if entry.id.index <= self.applied.index {

@@ -105,8 +105,8 @@ impl RunningChecksum {
     }
 
     /// Returns the mark (the checksum to compare) at `index`, if there is one. Must be called once
-    /// for each entry, in ascending order, after the entry is applied, because this method also begins the checksum
-    /// anew.
+    /// for each entry, in ascending order and after the entry is applied, because this method also
+    /// begins the checksum anew.
     #[inline]
     pub(crate) fn passed(&mut self, index: LogIndex) -> Option<Mark> {
         if index.0 < self.next_mark {

@@ -1,7 +1,7 @@
 //! The event loop of a node.
 //!
 //! In each round, `Driver::round` takes all inputs that have arrived, steps the protocol core
-//! (`raft_core::Node`) with them, collects the core's effects once, and starts these effects. The
+//! (`raft_core::Node`) with them, collects the core's effects, and starts these effects. The
 //! loop waits only for the next input. Writes to disk, the state machine, snapshots and reads of
 //! old entries run in other tasks and report their results as inputs. Old entries are log entries
 //! that the core no longer keeps in memory.

@@ -319,7 +319,8 @@ impl Intake {
             true => inner.queries.add(len_bytes),
             false => inner.others.add(len_bytes),
         }
-        // The caller's thread has allocated this buffer, so it can free it fastest.
+        // The draft's former buffer is freed after the lock is released. The thread that has allocated
+        // a buffer frees it fastest.
         let _emptied = match &mut request {
             Request::Propose { draft, .. } => draft.move_into(&mut inner.payloads),
             Request::Query { .. }

@@ -334,7 +334,8 @@ impl Sessions {
 
     /// Whether the open sessions are too many for the processor's cache.
     pub(crate) fn is_large(&self) -> bool {
-        self.open.len() > 4096
+        const CACHED_SESSIONS: usize = 4096;
+        self.open.len() > CACHED_SESSIONS
     }
 
     /// Loads these sessions into the processor's cache. The processor overlaps the loads, which it

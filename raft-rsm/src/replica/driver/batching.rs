@@ -9,7 +9,7 @@ use raft_core::{Envelope, Message, Role};
 
 use super::Driver;
 use super::large::Turns;
-use crate::codec::payload::Draft;
+use crate::codec::payload::{Draft, Waste};
 use crate::error::ProposeError;
 use crate::replica::intake::shrink_after_burst;
 use crate::replica::machine::Value;
@@ -36,6 +36,7 @@ pub(super) struct Batching {
     large: Turns<Proposal>,
     proposal_bytes: usize,
     propose_at: Duration,
+    waste: Waste,
     /// Messages that carry only the commit index, at most one for each peer.
     notices: Vec<Envelope>,
     notify_at: Duration,
@@ -44,7 +45,7 @@ pub(super) struct Batching {
     /// Whether the applier must start at once. Only entries without callers can wait.
     pub(super) has_urgent_work: bool,
     apply_at: Duration,
-    /// An empty list, whose memory `Waiters::answered` uses next.
+    /// An empty list that is swapped with `Waiters::answered`, so that both keep their memory.
     answered: Vec<(Responder<Value, ProposeError>, Value)>,
 }
 
@@ -113,8 +114,10 @@ impl Driver {
 
     fn propose_gathered(&mut self) {
         let mut proposals = mem::take(&mut self.batching.proposals);
-        for proposal in proposals.drain(..) {
+        for mut proposal in proposals.drain(..) {
+            let (len, last) = (self.batching.waste.prepare(&mut proposal.draft), self.node.last());
             self.propose(proposal);
+            self.batching.waste.count(len, self.node.last() != last);
         }
         shrink_after_burst(&mut proposals);
         self.batching.proposals = proposals;

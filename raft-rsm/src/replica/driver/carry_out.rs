@@ -1,4 +1,4 @@
-//! Starts the effects that the core hands out: writes, messages, restores, applies, reads and
+//! Drains the core, and starts its effects: writes, messages, restores, applies, reads and
 //! snapshot transfers. All of them start in the same round. The restore of a snapshot is queued
 //! before the entries that follow the snapshot.
 
@@ -17,7 +17,8 @@ use crate::replica::queries::PendingQuery;
 use crate::replica::watch::lock;
 use crate::replica::work_queue::Work;
 
-/// Old entries are read in runs of this size. The applier works on one run while the next is read.
+/// Old entries are read in runs of this size. The applier works on one run while the next is read, and
+/// a short run is still in the cache of the processor then.
 const FETCH_BYTES_MAX: usize = 1024 * 1024;
 const FETCH_ENTRIES_MAX: u64 = 2048;
 

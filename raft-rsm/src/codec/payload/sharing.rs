@@ -1,0 +1,85 @@
+//! Short payloads share buffers, so the log reads and frees many of them in one piece.
+
+use bytes::BytesMut;
+
+use super::{Draft, SHORT_BYTES};
+
+/// The length of a buffer that short payloads share.
+const SHARED_BYTES: usize = 16 * 1024;
+
+impl Draft {
+    /// Moves a short payload into `shared`, behind the previous one. Returns the former buffer.
+    pub(crate) fn move_into(&mut self, shared: &mut BytesMut) -> Option<BytesMut> {
+        if self.bytes.len() >= SHORT_BYTES {
+            return None;
+        }
+        if shared.capacity() < self.bytes.len() {
+            *shared = BytesMut::with_capacity(SHARED_BYTES);
+        }
+        shared.extend_from_slice(&self.bytes);
+        Some(std::mem::replace(&mut self.bytes, shared.split()))
+    }
+}
+
+/// Counts the space that refused proposals have left in shared buffers.
+///
+/// One entry keeps its whole buffer in memory, but the limits of the log count only the entry. So
+/// after refusals, as many bytes of accepted proposals get buffers of their own.
+#[derive(Default)]
+pub(crate) struct Waste {
+    bytes: usize,
+}
+
+impl Waste {
+    /// Prepares `draft` for the log. Returns the length to pass to [`Waste::count`].
+    pub(crate) fn prepare(&self, draft: &mut Draft) -> usize {
+        let len = draft.bytes.len();
+        if len >= SHORT_BYTES {
+            return 0;
+        }
+        if self.bytes > 0 {
+            draft.bytes = BytesMut::from(&draft.bytes[..]);
+        }
+        len
+    }
+
+    pub(crate) fn count(&mut self, len: usize, is_accepted: bool) {
+        self.bytes = match is_accepted {
+            true => self.bytes.saturating_sub(len),
+            false => SHARED_BYTES.min(self.bytes + len),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::payload::Deduplicated;
+
+    /// Returns for each accepted proposal whether it has stayed in a shared buffer.
+    fn accept(decisions: impl Iterator<Item = bool>) -> Vec<bool> {
+        let (mut shared, mut waste, mut log) = (BytesMut::new(), Waste::default(), Vec::new());
+        for is_accepted in decisions {
+            let mut draft = Draft::encoded_command(Deduplicated::Not, 1, &[7; 91]);
+            draft.move_into(&mut shared);
+            let place = draft.bytes.as_ptr();
+            let len = waste.prepare(&mut draft);
+            waste.count(len, is_accepted);
+            assert_eq!(draft.encoded(), [7; 91]);
+            log.extend(is_accepted.then_some(draft.bytes.as_ptr() == place));
+        }
+        log
+    }
+
+    #[test]
+    fn entries_among_many_refusals_keep_no_shared_buffer() {
+        assert_eq!(accept((1..=10_000).map(|number| number % 100 == 0)), [false; 100]);
+    }
+
+    #[test]
+    fn entries_share_buffers_again_after_the_refusals() {
+        let log = accept((0..11_000).map(|number| number >= 10_000));
+        assert_eq!(log.iter().position(|is_shared| *is_shared), Some(SHARED_BYTES.div_ceil(100)));
+        assert_eq!(log.last(), Some(&true));
+    }
+}
