@@ -60,8 +60,10 @@ impl Driver {
             self.snapshots.queue_transfer(to);
         }
         self.begin_transfers();
-        // The first poll starts the write, so that it overlaps with the rest of the round.
         if new.is_some() {
+            // The status shows a new role before the node writes in that role.
+            self.publish();
+            // The first poll starts the write, so that it overlaps with the rest of the round.
             self.poll_write(cx);
         }
     }
