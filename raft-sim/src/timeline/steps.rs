@@ -134,7 +134,7 @@ impl<'r> Selection<'r> {
                     let (count, members) = (voters.count(), self.members(lane, at));
                     let note = format!("{} leads term {term} with {members}.", name(lane));
                     self.steps.entry(at).or_default().note =
-                        format!("{note} Votes for it that this page shows: {count}.");
+                        format!("{note} This page shows {count} of its votes.");
                 }
                 Fact::Arrived(id) => {
                     if let Some(Fact::Sent {
