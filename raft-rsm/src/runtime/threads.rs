@@ -20,9 +20,6 @@ use super::timer::Timer;
 /// A node has about a dozen tasks, so a thread for each costs little. Dropping the runtime does not
 /// stop running tasks, and does not wait for them.
 ///
-/// While short blocking work arrives less than 50 µs apart, one thread of the pool polls for it
-/// instead of sleeping. This thread can then use a whole processor.
-///
 /// On Linux, Android and Windows, the clock also runs while the machine is suspended.
 pub struct ThreadRuntime {
     pool: Pool,

@@ -19,9 +19,6 @@ use super::suspension::Suspension;
 /// blocking threads of tokio: tokio limits their number, and a tokio runtime that is dropped waits
 /// until they have ended.
 ///
-/// While short blocking work arrives less than 50 µs apart, one thread of the pool polls for it
-/// instead of sleeping. This thread can then use a whole processor.
-///
 /// On Linux, Android and Windows, the clock also runs while the machine is suspended. Otherwise it
 /// follows the clock of tokio, which tests can pause.
 pub struct TokioRuntime {
