@@ -141,6 +141,13 @@ fn running_node_takes_renewed_and_revoked_certificates() {
 }
 
 #[test]
+fn certs_have_keys_of_the_quick_curve() {
+    let certs = Certs::new();
+    let key = rcgen::KeyPair::from_pem(&fs::read_to_string(certs.path("node1/tls.key")).unwrap());
+    assert_eq!(key.unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+}
+
+#[test]
 fn revocation_keeps_list_of_another_authority() {
     let (old, new) = (Certs::new(), Certs::new());
     old.change(&["--revoke", "read"]).ok();

@@ -47,7 +47,7 @@ struct Owner {
 
 impl Authority {
     pub(super) fn new(cluster: String) -> Result<Authority, String> {
-        let key = KeyPair::generate().map_err(cannot_sign)?;
+        let key = new_key().map_err(cannot_sign)?;
         let id: String =
             key.public_key_raw().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
         let subject = format!("{cluster} CA {id}");
@@ -207,9 +207,14 @@ impl Owner {
         if !self.hosts.is_empty() {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         Ok((key.serialize_pem(), params.signed_by(&key, issuer)?.pem()))
     }
+}
+
+/// A handshake with P-256 costs a node a fraction of one with P-384, the default of rcgen.
+fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 /// Returns the revocation lists in a file that do not name the authority `subject`.
