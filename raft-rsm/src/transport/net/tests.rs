@@ -13,8 +13,10 @@ use raft_core::{Envelope, Message, NodeId, Term};
 use self::stand::{Answering, Node, Raw, Shell, cluster_of, identity, shell, wait_until};
 use super::frame::{FrameKind, HEADER_BYTES, header};
 use super::handshake::{Dialler, Hello, HelloAnswer, PROTOCOL_VERSION, Refusal};
+use crate::runtime::ThreadRuntime;
+use crate::testing::nothing::Nothing;
 use crate::transport::{CallError, Packet, TcpLimits};
-use crate::{ClusterId, Incarnation};
+use crate::{Client, ClientOptions, ClusterId, Incarnation};
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
@@ -262,6 +264,10 @@ fn refused_client_pauses_its_dials(shell: &Shell) {
         let error = block_on(connector.call(ONE, Bytes::from("x"), LONG)).unwrap_err();
         assert!(error.to_string().contains("it is busy"), "{error}");
     }
+    let runtime = Arc::new(ThreadRuntime::new());
+    let client = Client::<Nothing>::new(connector, runtime, ClientOptions::default());
+    let error = block_on(client.status(ONE)).unwrap_err();
+    assert!(error.to_string().contains("node 1 is busy"), "{error}");
     assert_eq!(node.counters().refused_busy, 1);
 }
 

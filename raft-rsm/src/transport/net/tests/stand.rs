@@ -28,7 +28,7 @@ pub(super) mod shell {
     use super::*;
 
     pub(in super::super) fn std() -> Shell {
-        Shell::Std(Arc::new(crate::runtime::ThreadRuntime::new()))
+        Shell::Std(Arc::new(ThreadRuntime::new()))
     }
 
     #[cfg(feature = "tokio")]
