@@ -141,7 +141,7 @@ fn running_node_takes_renewed_and_revoked_certificates() {
 }
 
 #[test]
-fn certs_have_keys_of_the_quick_curve() {
+fn certs_have_p256_keys() {
     let certs = Certs::new();
     let key = rcgen::KeyPair::from_pem(&fs::read_to_string(certs.path("node1/tls.key")).unwrap());
     assert_eq!(key.unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);

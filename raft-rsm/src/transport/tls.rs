@@ -151,7 +151,8 @@ impl Tls {
     ///
     /// # Errors
     /// As for [`Tls::open`], or an invalid certificate would replace a valid one.
-    /// The earlier contents stay in use.
+    /// The earlier certificate and key stay in use. New authorities and revocations may still take
+    /// effect.
     pub fn reload(&self) -> Result<(), TlsError> {
         let mut used = lock(&self.shared.files);
         self.shared.adopt(&mut used, Files::read(&self.shared.dir))
@@ -212,7 +213,7 @@ impl Shared {
         if error.is_some() && error != earlier {
             tracing::error!(
                 error,
-                "cannot use the changed TLS files; continuing with the earlier ones"
+                "cannot use all of the changed TLS files; the earlier certificate stays in use"
             );
         }
         adopted

@@ -35,8 +35,8 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// The contents of the files.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Files {
-    certificate: Vec<u8>,
-    key: Vec<u8>,
+    /// The certificate and its key. The other files are useful even if these cannot be read.
+    own: Result<(Vec<u8>, Vec<u8>), TlsError>,
     authorities: Vec<u8>,
     revocations: Option<Vec<u8>>,
 }
@@ -52,17 +52,17 @@ impl Files {
             })
         };
         let has_revocations = dir.join(REVOCATIONS).try_exists().unwrap_or(true);
+        let own = read(CERTIFICATE).and_then(|certificate| Ok((certificate, read(KEY)?)));
         Ok(Files {
-            certificate: read(CERTIFICATE)?,
-            key: read(KEY)?,
-            authorities: read(AUTHORITIES)?,
+            authorities: read(AUTHORITIES).map_err(|error| own.clone().err().unwrap_or(error))?,
+            own,
             revocations: has_revocations.then(|| read(REVOCATIONS)).transpose()?,
         })
     }
 
     /// Returns these files with the certificate and the key of `other`.
     pub(super) fn with_certificate_of(&self, other: &Files) -> Files {
-        Files { certificate: other.certificate.clone(), key: other.key.clone(), ..self.clone() }
+        Files { own: other.own.clone(), ..self.clone() }
     }
 }
 
@@ -129,10 +129,11 @@ impl Credentials {
         let at = |name, problem: String| TlsError::at(&dir.join(name), problem);
         let provider = Arc::new(default_provider());
 
-        let chain = parse(&dir.join(CERTIFICATE), &files.certificate, "a certificate")?;
+        let (chain, key) = files.own.as_ref().map_err(TlsError::clone)?;
+        let chain = parse(&dir.join(CERTIFICATE), chain, "a certificate")?;
         let clusters =
             certificate::clusters(&chain).map_err(|denial| at(CERTIFICATE, denial.reason))?;
-        let key = parse(&dir.join(KEY), &files.key, "a private key without a password")?.remove(0);
+        let key = parse(&dir.join(KEY), key, "a private key without a password")?.remove(0);
         let own = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(|error| {
             at(KEY, format!("this is not a usable key for {CERTIFICATE}: {error}"))
         })?;

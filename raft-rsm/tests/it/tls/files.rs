@@ -1,6 +1,7 @@
 //! The files of a certificate, as people save them.
 
-use std::fs;
+use std::path::PathBuf;
+use std::{fs, io};
 
 use raft_rsm::transport::Tls;
 use raft_rsm::{NodeId, block_on};
@@ -39,13 +40,22 @@ fn joined_files_keep_all_their_items() {
 
 #[test]
 fn revocation_applies_in_spite_of_broken_key() {
+    revocation_applies_after(|key| fs::write(key, ""));
+}
+
+#[test]
+fn revocation_applies_in_spite_of_missing_key() {
+    revocation_applies_after(fs::remove_file);
+}
+
+fn revocation_applies_after(break_key: fn(PathBuf) -> io::Result<()>) {
     let mut stand = Stand::new(Sockets::Std, 0, 1);
     let tls = stand.tls("node/1");
     stand.start(1, tls.clone());
     let mut stolen = certificate("raft://test/write");
     stolen.serial_number = Some(7.into());
     let client = stand.client(stand.tls_with("stolen", &stolen));
-    fs::write(stand.folder("node/1").join("tls.key"), "").unwrap();
+    break_key(stand.folder("node/1").join("tls.key")).unwrap();
     stand.authority.revoke(&stand.folder("node/1"), 7);
     assert!(tls.reload().unwrap_err().to_string().contains("tls.key"));
     let error = block_on(client.status(NodeId(1))).unwrap_err().to_string();
@@ -54,7 +64,7 @@ fn revocation_applies_in_spite_of_broken_key() {
 }
 
 /// A named pipe gives the first read another key, and lets the test replace the file during this read.
-#[cfg(unix)]
+#[cfg(target_os = "linux")]
 #[test]
 fn open_succeeds_while_files_are_replaced() {
     use std::io::Write;
@@ -64,7 +74,8 @@ fn open_succeeds_while_files_are_replaced() {
     stand.authority.issue(&dir, &certificate("raft://test/read"));
     let (key, new_key) = (dir.join("tls.key"), dir.join("new.key"));
     fs::rename(&key, &new_key).unwrap();
-    assert!(std::process::Command::new("mkfifo").arg(&key).status().unwrap().success());
+    // A child process would briefly hold the sockets and locks of all other tests.
+    rustix::fs::mkfifoat(rustix::fs::CWD, &key, rustix::fs::Mode::RWXU).unwrap();
     let opening = std::thread::spawn(move || Tls::open(dir));
     let mut pipe = fs::File::options().write(true).open(&key).unwrap();
     pipe.write_all(rcgen::KeyPair::generate().unwrap().serialize_pem().as_bytes()).unwrap();
