@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use raft_rsm::{NodeId, block_on};
 
 use super::stand::{Authority, Load, Sockets, Stand, certificate, eventually, expiring};
@@ -15,6 +16,7 @@ on_both_transports! {
     expiry_ends_connection_and_resumption
     broken_files_leave_earlier_ones_in_use
     resumed_session_carries_long_frames
+    followers_get_many_long_commands
 }
 
 /// Each rotation replaces the authority, and all certificates and keys.
@@ -158,5 +160,19 @@ fn resumed_session_carries_long_frames(sockets: Sockets) {
         let text: String = (0..numbers).map(|number| number.to_string()).collect();
         assert_eq!(block_on(stand.client(tls.clone()).propose(&text)), Ok(text));
         assert_eq!(stand.status(1).resumed, resumed);
+    }
+}
+
+/// The leader writes each of these commands as a slice of its own.
+fn followers_get_many_long_commands(sockets: Sockets) {
+    let stand = Stand::new(sockets, 3, 3);
+    stand.serves();
+    let client = stand.client(stand.tls("write"));
+    let texts: Vec<String> = (0..200).map(|number| format!("{number:5}").repeat(1000)).collect();
+    let answers = block_on(try_join_all(texts.iter().map(|text| client.propose(text))));
+    assert!(answers.unwrap() == texts);
+    for node in stand.nodes.values() {
+        eventually("all commands", || block_on(node.query(())).is_ok_and(|count| count > 200));
+        assert_eq!(node.metrics().transport.unwrap().bad_frames, 0);
     }
 }
