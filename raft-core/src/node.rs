@@ -429,8 +429,9 @@ impl Node {
     /// Replaces the content of `effects` with everything that the driver has to do since the last
     /// drain. The memory that `effects` has allocated is reused.
     ///
-    /// One drain in each round is enough. If [`Effects::applies`] has fetched entries, a second drain
-    /// may ask for the next ones, so that the driver reads them while the state machine works.
+    /// One drain in each round is enough. If [`Effects::applies`] contains entries that were read from
+    /// disk, a second drain may ask for the next ones. The driver can then read them while the state
+    /// machine works.
     #[inline]
     pub fn drain(&mut self, effects: &mut Effects) {
         if !effects.is_empty() {

@@ -303,13 +303,13 @@ impl Driver {
         self.settle_inquiry();
         self.mark_time_if_due();
         self.watch_machine();
-        let handed_out = self.queued_up_to;
+        let queued_before = self.queued_up_to;
         self.carry_out(cx, effects);
         if self.written.is_some() {
             // The storage has finished the write at once, so its result needs no round of its own.
             self.step_time_and_disk()?;
             self.carry_out(cx, effects);
-        } else if handed_out < self.queued_up_to && self.is_behind() {
+        } else if queued_before < self.queued_up_to && self.is_behind() {
             // This starts the read of the next old entries.
             self.carry_out(cx, effects);
         }

@@ -338,8 +338,8 @@ impl Sessions {
         self.open.len() > CACHED_SESSIONS
     }
 
-    /// Loads these sessions into the processor's cache. The processor overlaps the loads, which it
-    /// cannot do if each session is first used by its command.
+    /// Loads these sessions into the processor's cache. The processor can overlap these cache misses.
+    /// It cannot overlap them while it applies commands.
     pub(crate) fn warm(&self, ids: &[SessionId]) {
         for open in ids.iter().filter_map(|id| self.open.get(id)) {
             std::hint::black_box((

@@ -21,12 +21,13 @@ impl Draft {
     }
 }
 
-/// Counts the space that refused proposals have left in shared buffers.
+/// Keeps entries out of shared buffers that also hold refused proposals.
 ///
 /// One entry keeps its whole buffer in memory, but the limits of the log count only the entry. So
-/// after refusals, as many bytes of accepted proposals get buffers of their own.
+/// after a refusal, the next [`SHARED_BYTES`] of accepted proposals get buffers of their own.
 #[derive(Default)]
 pub(crate) struct Waste {
+    /// The length of the accepted proposals that must still get buffers of their own.
     bytes: usize,
 }
 
@@ -45,8 +46,8 @@ impl Waste {
 
     pub(crate) fn count(&mut self, len: usize, is_accepted: bool) {
         self.bytes = match is_accepted {
-            true => self.bytes.saturating_sub(len),
-            false => SHARED_BYTES.min(self.bytes + len),
+            false if len > 0 => SHARED_BYTES,
+            true | false => self.bytes.saturating_sub(len),
         };
     }
 }
@@ -72,8 +73,9 @@ mod tests {
     }
 
     #[test]
-    fn entries_among_many_refusals_keep_no_shared_buffer() {
+    fn entries_among_refusals_keep_no_shared_buffer() {
         assert_eq!(accept((1..=10_000).map(|number| number % 100 == 0)), [false; 100]);
+        assert_eq!(accept((0..10_000).map(|number| number % 5 > 1)), [false; 6000]);
     }
 
     #[test]

@@ -17,8 +17,8 @@ use crate::replica::queries::PendingQuery;
 use crate::replica::watch::lock;
 use crate::replica::work_queue::Work;
 
-/// Old entries are read in runs of this size. The applier works on one run while the next is read, and
-/// a short run is still in the cache of the processor then.
+/// Old entries are read in runs of this size. The applier works on one run while the next is read.
+/// A short run stays in the processor's cache until it is applied.
 const FETCH_BYTES_MAX: usize = 1024 * 1024;
 const FETCH_ENTRIES_MAX: u64 = 2048;
 
