@@ -184,9 +184,9 @@ impl Node {
                 entries => self.fetched_for_peer(id, Some(entries)),
             },
             Fetched::Compacted if !for_applies => self.fetched_for_peer(id, None),
-            // Another fetch would give the same result, so the node stops. `Compacted` is an error
-            // too if the fetch was for the state machine: the log only compacts entries that the
-            // state machine has already received, and this fetch asked for later ones.
+            // Like wrong entries, these results stop the node, because another fetch would give the
+            // same result. `Compacted` is an error if the fetch was for the state machine: the log
+            // only compacts entries that the state machine has already received.
             Fetched::Compacted | Fetched::Failed => self.stop(),
         }
     }

@@ -32,7 +32,8 @@ pub(crate) struct Waste {
 }
 
 impl Waste {
-    /// Prepares `draft` for the log. Returns the length to pass to [`Waste::count`].
+    /// Moves `draft` out of its shared buffer after a recent refusal. Returns the length that the
+    /// draft has taken in the shared buffer, for [`Waste::count`].
     pub(crate) fn prepare(&self, draft: &mut Draft) -> usize {
         let len = draft.bytes.len();
         if len >= SHORT_BYTES {
@@ -45,10 +46,11 @@ impl Waste {
     }
 
     pub(crate) fn count(&mut self, len: usize, is_accepted: bool) {
-        self.bytes = match is_accepted {
-            false if len > 0 => SHARED_BYTES,
-            true | false => self.bytes.saturating_sub(len),
-        };
+        if is_accepted {
+            self.bytes = self.bytes.saturating_sub(len);
+        } else if len > 0 {
+            self.bytes = SHARED_BYTES;
+        }
     }
 }
 

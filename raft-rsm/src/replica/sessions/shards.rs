@@ -40,7 +40,7 @@ impl Hasher for IdHasher {
     }
 
     fn write_u64(&mut self, number: u64) {
-        // The factor is not that of `spread`, because all ids in one part share bits of that product.
+        // With the factor of `spread`, all ids in one part would have some equal bits in their hashes.
         let product = (self.0 ^ number).wrapping_mul(0xD6E8_FEB8_6659_FD93);
         self.0 = product ^ (product >> 32);
     }
