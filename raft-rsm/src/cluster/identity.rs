@@ -33,6 +33,25 @@ impl fmt::Display for ClusterId {
     }
 }
 
+/// A text that is not a [`ClusterId`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text:?} is not a cluster id; expected 16 hexadecimal digits, such as 3f9c0a17d24be685")]
+pub struct ParseClusterIdError {
+    text: String,
+}
+
+/// Reads the form that `Display` writes. It requires all 16 digits, so an id that was copied
+/// incompletely is an error.
+impl FromStr for ClusterId {
+    type Err = ParseClusterIdError;
+
+    fn from_str(text: &str) -> Result<ClusterId, ParseClusterIdError> {
+        let complete = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let id = u64::from_str_radix(text, 16).ok().filter(|_| complete);
+        id.map(ClusterId).ok_or_else(|| ParseClusterIdError { text: text.to_owned() })
+    }
+}
+
 /// The members of a cluster with their addresses, such as `1=127.0.0.1:7101,2=127.0.0.1:7102`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
@@ -173,6 +192,17 @@ mod tests {
         let id = |text: &str| text.parse::<Cluster>().unwrap().default_id();
         assert_eq!(id("1=a:1,2=b:2"), id("2=b:2,1=a:1"));
         assert_ne!(id("1=a:1,2=b:2"), id("1=a:1,2=b:3"));
+    }
+
+    #[test]
+    fn cluster_id_is_parsed_as_printed() {
+        for id in [0, 0xab, u64::MAX].map(ClusterId) {
+            assert_eq!(id.to_string().parse(), Ok(id));
+        }
+        for text in ["", "ab", "+00000000000000a", "0x000000000000ab", "00000000000000abc"] {
+            let error = text.parse::<ClusterId>().expect_err(text).to_string();
+            assert!(error.contains("16 hexadecimal digits"), "{error}");
+        }
     }
 
     #[test]
