@@ -358,8 +358,12 @@ async fn start_tuned<M: StateMachine>(
     // commands of every kind.
     core.limits.command_bytes_max = limits.command_bytes_max();
     let bound = transport.local_address();
-    let started = Raft::start(raft_options, machine, Arc::new(storage), transport, runtime).await;
-    let raft = started.map_err(|error| {
+    let (storage, limits) = (Arc::new(storage), tuning.tcp_limits());
+    let others =
+        TokioConnector::with_tls(cluster.clone(), None, limits, tls::current(), runtime.clone());
+    let started =
+        Raft::start_with_connector(raft_options, machine, storage, transport, runtime, others);
+    let raft = started.await.map_err(|error| {
         Failure::environment(format!("{}: {}", data.display(), with_causes(&error)))
     })?;
     Ok((raft, bound))

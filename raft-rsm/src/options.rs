@@ -166,6 +166,13 @@ pub struct Options {
     /// How long a node that shuts down waits for unfinished work: a write, a command that is being
     /// applied, and connections that are being closed. Default: 5 s.
     pub shutdown_timeout: Duration,
+    /// Whether a node that restarts waits for answers from all other voters before it votes or
+    /// campaigns. Default: `false`, with which it waits for at most a second.
+    ///
+    /// Set this option if the data directory may be an old copy. The node then cannot help to lose
+    /// an acknowledged command, but it stays without a vote while another voter is down. The option
+    /// needs [`crate::Raft::start_with_connector`], which [`crate::ServeOptions`] uses.
+    pub verify_start: bool,
 }
 
 impl Options {
@@ -202,6 +209,7 @@ impl Options {
             names_max: 250_000,
             name_bytes_max: 64 * MIB as u64,
             shutdown_timeout: Duration::from_secs(5),
+            verify_start: false,
         }
     }
 

@@ -335,7 +335,9 @@ impl ServeOptions {
             TcpOptions::of_cluster(storage.identity(), cluster.clone()).ok_or_else(not_a_member)?;
         listen.limits = limits;
         let transport = ground.bind(listen, tls)?;
-        Ok(Raft::start(options, machine, Arc::new(storage), transport, runtime).await?)
+        let storage = Arc::new(storage);
+        Ok(Raft::start_with_connector(options, machine, storage, transport, runtime, others)
+            .await?)
     }
 }
 

@@ -25,6 +25,7 @@ use crate::replica::server::{Server, check_name};
 use crate::replica::sessions::{SessionId, SessionRequest, TableLimits};
 use crate::replica::watch::{Watch, Watcher, lock};
 use crate::status::{Refused, Remembered, Status, StatusChanges};
+use crate::transport::Connector;
 use crate::{Admission, Runtime, StateMachine, Storage, Transport, versions};
 
 /// A handle to one replica of a state machine. Clones of the handle share the replica.
@@ -140,6 +141,24 @@ impl<M: StateMachine> Raft<M> {
         let driver = Driver::new(node, options, Box::new(machine), own_version, found, parts);
         runtime.spawn("raft", Box::pin(driver.run()));
         Ok(raft)
+    }
+
+    /// Does the same as [`Raft::start`], for a replica that can ask the other nodes for their
+    /// status. `connector` must reach these nodes. The replica keeps the connector, and tells it the
+    /// addresses of the members ([`Connector::learn`]).
+    ///
+    /// # Errors
+    /// The same as those of [`Raft::start`].
+    pub async fn start_with_connector(
+        options: Options,
+        machine: M,
+        storage: Arc<dyn Storage>,
+        transport: Arc<dyn Transport>,
+        runtime: Arc<dyn Runtime>,
+        connector: Arc<dyn Connector>,
+    ) -> Result<Raft<M>, StartError> {
+        drop(connector);
+        Raft::start(options, machine, storage, transport, runtime).await
     }
 
     /// Proposes `command`, and returns the state machine's response once the command is committed

@@ -70,7 +70,9 @@ impl Start {
         let machine = Arc::new(Mutex::new((shared.machine)()));
         let observed = ObservedMachine::new(Arc::clone(&machine), observer);
         let transport = shared.network.transport(id, self.process);
-        let started = Raft::start(self.setup.options, observed, storage, transport, self.runtime);
+        let (options, runtime) = (self.setup.options, self.runtime);
+        let started =
+            Raft::start_with_connector(options, observed, storage, transport, runtime, others);
         let replica = started.await.map_err(|error| with_causes(&error))?;
         Ok(Ready { replica, machine })
     }
