@@ -142,7 +142,8 @@ mod versions;
 pub use access::{Access, Principal};
 pub use client::{Answered, Client, ClientError, ClientOptions, Session};
 pub use cluster::identity::{
-    Cluster, ClusterId, Identity, Incarnation, ParseClusterError, ParseClusterIdError, check_address,
+    Cluster, ClusterId, Identity, Incarnation, ParseClusterError, ParseClusterIdError,
+    check_address,
 };
 pub use cluster::join::{JoinError, cluster_to_join};
 pub use cluster::membership::MembershipChange;
