@@ -1,5 +1,5 @@
 //! Nodes and clients of different releases send each other the same bytes. The library of release
-//! 0.1.0 encoded the values below as `released.txt` shows.
+//! 0.1.0 encoded the values below as `released/0.1.0.txt` shows.
 //!
 //! These tests only encode, because the tests of each codec show that decoding is the reverse.
 
@@ -278,7 +278,7 @@ fn encode_all() -> String {
 
 #[test]
 fn messages_have_the_same_bytes_as_in_release_0_1_0() {
-    let (encoded, released) = (encode_all(), include_str!("released.txt"));
+    let (encoded, released) = (encode_all(), include_str!("released/0.1.0.txt"));
     let changed = encoded.lines().zip(released.lines()).find(|(now, before)| now != before);
     assert_eq!(changed, None);
     assert_eq!(encoded.len(), released.len());

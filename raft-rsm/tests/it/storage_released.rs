@@ -1,5 +1,5 @@
 //! Nodes of different releases use the same files. [`write_all_formats`], compiled with the library
-//! of release 0.1.0, wrote the folder `storage_released/0.1.0`. The folder `additions` has the
+//! of release 0.1.0, wrote the folder `storage_released/0.1.0`. The folder `0.1.1` has the
 //! files of later formats for the same data.
 
 use std::collections::BTreeMap;
@@ -112,7 +112,7 @@ fn storage_reads_and_writes_the_files_of_release_0_1_0() {
     // The release ignores this file.
     assert_eq!(
         files(written.path())["synced"],
-        include_bytes!("storage_released/additions/synced")
+        include_bytes!("storage_released/0.1.1/synced")
     );
     fs::remove_file(written.path().join("synced")).unwrap();
     assert!(files(written.path()) == files(&released), "the formats differ");
@@ -131,7 +131,7 @@ fn storage_reads_and_writes_the_files_of_release_0_1_0() {
 fn storage_continues_the_repair_in_identity_format_3() {
     let dir = tempfile::tempdir().unwrap();
     drop(write_all_formats(dir.path()));
-    fs::write(dir.path().join("identity"), include_bytes!("storage_released/additions/identity"))
+    fs::write(dir.path().join("identity"), include_bytes!("storage_released/0.1.1/identity"))
         .unwrap();
     let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
     let opened = block_on(FileStorage::open(options(dir.path()), fs, runtime)).unwrap();

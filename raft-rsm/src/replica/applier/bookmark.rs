@@ -113,7 +113,7 @@ impl Applier {
 
 #[test]
 fn stored_bookmark_opens_unless_a_bit_has_flipped() {
-    let saved = *include_bytes!("../../../tests/it/storage_released/additions/bookmark");
+    let saved = *include_bytes!("../../../tests/it/storage_released/0.1.1/bookmark");
     let last = EntryId::new(raft_core::Term(2), raft_core::LogIndex(9));
     let open = |saved: &[u8]| {
         Bookmark::open(
