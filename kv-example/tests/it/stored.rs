@@ -2,10 +2,10 @@
 //! wrote these folders.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use crate::http::client::ask;
-use crate::process::Cluster;
+use crate::http::client::{ask, get};
+use crate::process::{Cluster, run};
 use crate::recovery::copy;
 
 /// Sends the requests of `make.sh` that have an `Idempotency-Key` once more. Each gets the stored
@@ -28,7 +28,8 @@ fn assert_responses_are_known(node: &str, prefix: &str) {
 }
 
 #[track_caller]
-fn assert_is_complete(cluster: &Cluster, keys: &str) {
+fn assert_is_complete(cluster: &Cluster, release: &Path) {
+    let keys = fs::read_to_string(release.join("scan.jsonl")).unwrap();
     assert_eq!(cluster.run(&["scan", "--json"]).ok().text(), keys);
     let entries = keys.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
     for tied in entries.filter(|entry| entry["lease"].is_u64()) {
@@ -39,29 +40,62 @@ fn assert_is_complete(cluster: &Cluster, keys: &str) {
     for prefix in ["snapshot", "log"] {
         assert_responses_are_known(cluster.http(1), prefix);
     }
+    // The folder of release 0.1.0 has no such file.
+    for line in fs::read_to_string(release.join("etags")).unwrap_or_default().lines() {
+        let (key, etag) = line.split_once(' ').unwrap();
+        assert_eq!(get(cluster.http(1), &format!("/v1/kv/{key}")).is(200).header("etag"), etag);
+    }
     let status = cluster.status().swap_remove(0);
     assert_eq!((&status["sessions"]["count"], &status["names"]["count"]), (&1.into(), &6.into()));
 }
 
+/// Returns the folders of all releases, from the oldest on.
+fn releases() -> Vec<PathBuf> {
+    let stored = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/stored");
+    let entries = fs::read_dir(stored).unwrap().map(|entry| entry.unwrap().path());
+    let mut folders: Vec<_> = entries.filter(|path| path.is_dir()).collect();
+    folders.sort();
+    assert!(folders.len() >= 2, "folders are missing");
+    folders
+}
+
+/// Returns a cluster of one node, which is down and has no directory.
+fn without_data() -> Cluster {
+    let mut cluster = Cluster::start(1, &["--http", "127.0.0.1:0"]);
+    cluster.lose(1);
+    cluster
+}
+
+/// Starts the node with `options`, and compares its data with that of the release.
+#[track_caller]
+fn assert_opens(cluster: &mut Cluster, release: &Path, options: &[&str]) {
+    cluster.restart_with(1, options);
+    assert_is_complete(cluster, release);
+    // The node has stored the data in its own formats now.
+    cluster.run(&["snapshot"]).ok();
+    cluster.kill(1);
+    cluster.restart_with(1, options);
+    assert_is_complete(cluster, release);
+}
+
 #[test]
 fn node_opens_complete_data_of_each_release() {
-    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/stored");
-    let folders = fs::read_dir(releases).unwrap().map(|entry| entry.unwrap().path());
-    let mut opened = 0;
-    for release in folders.filter(|path| path.is_dir()) {
-        let mut cluster = Cluster::start(1, &["--http", "127.0.0.1:0"]);
-        cluster.kill(1);
-        fs::remove_dir_all(cluster.data(1)).unwrap();
+    for release in releases() {
+        let mut cluster = without_data();
         copy(&release.join("node"), &cluster.data(1));
-        let keys = fs::read_to_string(release.join("scan.jsonl")).unwrap();
-        cluster.restart(1);
-        assert_is_complete(&cluster, &keys);
-        // The node has stored the data in its own formats now.
-        cluster.run(&["snapshot"]).ok();
-        cluster.kill(1);
-        cluster.restart(1);
-        assert_is_complete(&cluster, &keys);
-        opened += 1;
+        assert_opens(&mut cluster, &release, &[]);
     }
-    assert!(opened >= 1, "there are no folders");
+}
+
+#[test]
+fn backup_of_each_release_is_restored_completely() {
+    // Release 0.1.0 has no command `backup`.
+    for release in &releases()[1..] {
+        let mut cluster = without_data();
+        let (backup, data) = (cluster.dir().join("backup"), cluster.data(1));
+        copy(&release.join("backup"), &backup);
+        let (from, to) = (backup.to_str().unwrap(), data.to_str().unwrap());
+        run(&["restore", "--from", from, "--data", to, "--members", &cluster.members]).ok();
+        assert_opens(&mut cluster, release, &[]);
+    }
 }

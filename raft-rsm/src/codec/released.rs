@@ -1,5 +1,6 @@
 //! Nodes and clients of different releases send each other the same bytes. The library of release
-//! 0.1.0 encoded the values below as `released/0.1.0.txt` shows.
+//! 0.1.0 encoded the values below as `released/0.1.0.txt` shows. `released/0.1.1.txt` has the forms
+//! that release 0.1.1 added.
 //!
 //! These tests only encode, because the tests of each codec show that decoding is the reverse.
 
@@ -13,7 +14,9 @@ use raft_core::{
 };
 
 use crate::codec::payload::{Deduplicated, Draft};
-use crate::codec::protocol::{Failure, Kind, encode_request, encode_response};
+use crate::codec::protocol::{
+    Failure, Kind, encode_machine_request, encode_request, encode_response, encode_response_in,
+};
 use crate::codec::wire::encode_packet;
 use crate::error::{MembershipError, SnapshotError, TransferError, Uncertain};
 use crate::replica::sessions::{SessionId, SessionRequest, TableLimits};
@@ -23,7 +26,8 @@ use crate::transport::net::handshake::{
 };
 use crate::transport::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::{
-    ClusterId, Consistency, Divergence, Identity, MembershipChange, Remembered, Status, TableStatus,
+    ClusterId, Consistency, Divergence, Identity, MembershipChange, Remembered, Status,
+    TableStatus, TlsStatus,
 };
 
 const FROM: NodeId = NodeId(1);
@@ -194,7 +198,7 @@ fn failures() -> Vec<Bytes> {
     failures.into_iter().map(|failure| encode_response::<()>(Err(failure))).collect()
 }
 
-fn status() -> Bytes {
+fn status() -> Status {
     let table = |count| TableStatus { count, count_max: 31, bytes: 32, bytes_max: 33 };
     let counters = Counters {
         misaddressed: 34,
@@ -206,7 +210,7 @@ fn status() -> Bytes {
         appends_dropped: 40,
         snapshots_refused: 41,
     };
-    let status = Status {
+    Status {
         id: FROM,
         running: true,
         role: Role::Leader,
@@ -241,8 +245,30 @@ fn status() -> Bytes {
         forgetful: Vec::new(),
         disk_full: false,
         tls: None,
+    }
+}
+
+/// Returns the status with the fields that release 0.1.1 added.
+fn second_status() -> Status {
+    let tls = TlsStatus {
+        accepts_plain: true,
+        plain_connections: 54,
+        expires_at_seconds: 55,
+        reloads: 56,
+        reload_error: Some("problem".to_owned()),
+        resumed: 57,
+        refused: [("why".to_owned(), 58)].into(),
     };
-    encode_response(Ok(&status))
+    Status {
+        version: 59,
+        version_known: 60,
+        version_waits_for: vec![TO],
+        lost: Some(ID),
+        forgetful: vec![FROM],
+        disk_full: true,
+        tls: Some(tls),
+        ..status()
+    }
 }
 
 /// Returns the form that `serde` gives to a message, for transports and storages that use it.
@@ -256,30 +282,51 @@ fn serialize(packet: &Packet) -> Bytes {
     serialized.unwrap().into()
 }
 
-fn encode_all() -> String {
+#[track_caller]
+fn assert_same_bytes(released: &str, sections: &[(&str, Vec<Bytes>)]) {
     let mut text = String::new();
-    for (name, encoded) in [
-        ("handshakes, and the header of a frame", handshakes()),
-        ("packets", packets().iter().map(encode_packet).collect()),
-        ("serialized messages", packets().iter().map(serialize).collect()),
-        ("payloads of entries", payloads()),
-        ("requests", requests()),
-        ("failures", failures()),
-        ("a response, and a status", vec![encode_response(Ok(&26_u8)), status()]),
-    ] {
+    for (name, encoded) in sections {
         writeln!(text, "# {name}").unwrap();
         for bytes in encoded {
             bytes.iter().for_each(|byte| write!(text, "{byte:02x}").unwrap());
             text.push('\n');
         }
     }
-    text
+    assert_eq!(text.lines().zip(released.lines()).find(|(now, before)| now != before), None);
+    assert_eq!(text.len(), released.len());
 }
 
 #[test]
 fn messages_have_the_same_bytes_as_in_release_0_1_0() {
-    let (encoded, released) = (encode_all(), include_str!("released/0.1.0.txt"));
-    let changed = encoded.lines().zip(released.lines()).find(|(now, before)| now != before);
-    assert_eq!(changed, None);
-    assert_eq!(encoded.len(), released.len());
+    let responses = vec![encode_response(Ok(&26_u8)), encode_response(Ok(&status()))];
+    let sections = [
+        ("handshakes, and the header of a frame", handshakes()),
+        ("packets", packets().iter().map(encode_packet).collect()),
+        ("serialized messages", packets().iter().map(serialize).collect()),
+        ("payloads of entries", payloads()),
+        ("requests", requests()),
+        ("failures", failures()),
+        ("a response, and a status", responses),
+    ];
+    assert_same_bytes(include_str!("released/0.1.0.txt"), &sections);
+}
+
+#[test]
+fn messages_have_the_same_bytes_as_in_release_0_1_1() {
+    let drafts = [
+        Draft::encoded_command(Deduplicated::InSession(SESSION), 2, &[26]),
+        Draft::put_in_force(2),
+        Draft::recovered(61),
+    ];
+    let responses =
+        [encode_response_in(2, Ok(&26_u8)), encode_response_in(2, Ok(&second_status()))];
+    let sections = [
+        ("payloads of entries", drafts.map(|draft| draft.stamp(Duration::from_nanos(27))).into()),
+        (
+            "a request with versions",
+            vec![encode_machine_request(Kind::Propose, 2, &26_u8).unwrap()],
+        ),
+        ("a response, and a status, in version 2", responses.into()),
+    ];
+    assert_same_bytes(include_str!("released/0.1.1.txt"), &sections);
 }

@@ -15,6 +15,7 @@ mod cluster_snapshots;
 mod cluster_stalls;
 mod cluster_transfer;
 mod configuration_table;
+mod database_released;
 mod error_texts;
 mod logs;
 mod metrics_table;

@@ -1,6 +1,6 @@
 //! Nodes of different releases use the same files. [`write_all_formats`], compiled with the library
-//! of release 0.1.0, wrote the folder `storage_released/0.1.0`. The folder `0.1.1` has the
-//! files of later formats for the same data.
+//! of release 0.1.0, wrote the folder `storage_released/0.1.0`. The folder `storage_released/0.1.1`
+//! has the files that release 0.1.1 added for the same data.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -46,6 +46,11 @@ fn write_all_formats(dir: &Path) -> FileStorage {
     let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
     let create = FileStorage::create(options(dir), configuration(&[]), fs, runtime);
     let storage = block_on(create).unwrap();
+    fill(&storage);
+    storage
+}
+
+fn fill(storage: &dyn Storage) {
     let received = SnapshotMeta { last: id(2, 5), configuration: configuration(&[3]) };
     let mut snapshot = storage.create_snapshot(received.clone()).unwrap();
     // The image is longer than one block of the file.
@@ -74,7 +79,6 @@ fn write_all_formats(dir: &Path) -> FileStorage {
         let write = Write { id: WriteId(number), reset, compact, entries, hard_state };
         block_on(storage.write(write)).unwrap();
     }
-    storage
 }
 
 /// Returns the contents of all files below `dir`.
@@ -95,7 +99,7 @@ fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
 }
 
 /// Everything that a storage returns: its state, its entries and its image.
-fn contents(storage: &FileStorage) -> (Restored, Vec<Entry>, Vec<u8>) {
+fn contents(storage: &dyn Storage) -> (Restored, Vec<Entry>, Vec<u8>) {
     let restored = block_on(storage.load()).unwrap();
     let (first, last) = (restored.start.last.index.next(), restored.terms.last().index);
     let entries = block_on(storage.read(first, last, usize::MAX)).unwrap().unwrap();
@@ -109,11 +113,8 @@ fn storage_reads_and_writes_the_files_of_release_0_1_0() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/storage_released/0.1.0");
     let (written, copied) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let storage = write_all_formats(written.path());
-    // The release ignores this file.
-    assert_eq!(
-        files(written.path())["synced"],
-        include_bytes!("storage_released/0.1.1/synced")
-    );
+    // Release 0.1.0 ignores this file.
+    assert_eq!(files(written.path())["synced"], include_bytes!("storage_released/0.1.1/synced"));
     fs::remove_file(written.path().join("synced")).unwrap();
     assert!(files(written.path()) == files(&released), "the formats differ");
 
@@ -137,4 +138,24 @@ fn storage_continues_the_repair_in_identity_format_3() {
     let opened = block_on(FileStorage::open(options(dir.path()), fs, runtime)).unwrap();
     let (restored, lost) = block_on(opened.load_partial()).unwrap();
     assert_eq!((restored.hard_state.term, lost), (Term(9), Some(id(5, 20))));
+}
+
+#[cfg(feature = "redb")]
+#[test]
+fn redb_storage_reads_the_database_of_release_0_1_1() {
+    use raft_rsm::storage::RedbStorage;
+
+    let (dir, runtime) = (tempfile::tempdir().unwrap(), Arc::new(InlineRuntime::default()));
+    let (new, old) = (dir.path().join("new.redb"), dir.path().join("old.redb"));
+    let create =
+        RedbStorage::create(new, ClusterId(7), NodeId(1), configuration(&[]), runtime.clone());
+    let written = block_on(create).unwrap();
+    fill(&written);
+    fs::copy(
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/storage_released/0.1.1/raft.redb"),
+        &old,
+    )
+    .unwrap();
+    let opened = block_on(RedbStorage::open(old, NodeId(1), runtime)).unwrap();
+    assert_eq!(contents(&opened), contents(&written));
 }

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Usage: make.sh PROGRAM FOLDER
 # Runs a node of kv-example until it has stored every kind of data. Then copies its data directory,
-# and its keys as `scan --json` prints them, to FOLDER.
+# a backup, its keys as `scan --json` prints them, and the ETags of some keys to FOLDER.
 set -eu
 kv=$1 folder=$2
 cluster=1=127.0.0.1:7171 http=127.0.0.1:7172
@@ -19,6 +19,9 @@ store() {
   "$kv" put --cluster $cluster "$1/text" "$(printf 'two\nlines')"
   "$kv" put --cluster $cluster "$1/deleted" ''
   "$kv" delete --cluster $cluster "$1/deleted"
+  "$kv" put --cluster $cluster "$1/again" 'deleted'
+  "$kv" delete --cluster $cluster "$1/again"
+  "$kv" put --cluster $cluster "$1/again" 'created again'
   "$kv" txn --cluster $cluster --if "$1/text=2" --put "$1/more=ä" --delete "$1/none"
   lease=$("$kv" lease grant --cluster $cluster --ttl 86400)
   "$kv" put --cluster $cluster --lease "$lease" "$1/tied" "to lease $lease"
@@ -49,11 +52,17 @@ store snapshot
 "$kv" snapshot --cluster $cluster
 store log
 "$kv" scan --cluster $cluster --json >"$work/scan.jsonl"
+for key in snapshot%2Ftext snapshot%2Fagain log%2Fagain; do
+  curl -sSI "http://$http/v1/kv/$key" | tr -d '\r' | sed -n "s/^etag:/$key/p"
+done >"$work/etags"
+"$kv" backup --data "$work/node" --to "$work/backup"
 kill -9 $node
 # The directory now also contains the former identity of the cluster.
 "$kv" recover --yes --data "$work/node" --members $cluster
 
 mkdir -p "$folder"
-cp -r "$work/node" "$work/scan.jsonl" "$folder"
+cp -r "$work/node" "$work/backup" "$work/scan.jsonl" "$work/etags" "$folder"
+# The node creates this file again.
+rm -f "$folder/node/reserve"
 # Each log file ends with many zeroes. A few of them are enough.
 perl -0777 -pi -e 's/\0+\z/"\0" x 64/e' "$folder"/node/log/*.log

@@ -50,5 +50,7 @@ kill -9 $node
 
 mkdir -p "$folder"
 cp -r $work/node $work/jobs.jsonl "$folder"
+# The node creates this file again.
+rm -f "$folder/node/reserve"
 # Each log file ends with many zeroes. A few of them are enough.
 perl -0777 -pi -e 's/\0+\z/"\0" x 64/e' "$folder"/node/log/*.log
