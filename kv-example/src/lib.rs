@@ -32,6 +32,7 @@ pub mod http;
 pub mod node;
 pub mod output;
 pub mod report;
+mod starting;
 pub mod stdio;
 pub mod store;
 #[cfg(feature = "swarm")]

@@ -4,19 +4,17 @@ use std::any::TypeId;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use raft_rsm::raft_core::{Lease, NodeId};
-use raft_rsm::runtime::TokioRuntime;
-use raft_rsm::storage::fs::StdFileSystem;
-use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError, is_unused};
-use raft_rsm::transport::{BindError, TcpLimits, TcpOptions, TokioConnector, TokioTransport};
-use raft_rsm::{Begin, Cluster, Raft, Runtime, ServeError, StateMachine, StopReason, with_causes};
+use raft_rsm::storage::{StorageError, is_unused};
+use raft_rsm::transport::{BindError, TcpLimits};
+use raft_rsm::{Begin, Cluster, Raft, ServeError, StateMachine, StopReason, with_causes};
 
 use crate::connect::{connect, host_of, is_every_address, patient};
 use crate::failure::Failure;
 use crate::limits::Limits;
+use crate::starting::{StartArgs, takes_part};
 use crate::stdio::{log_to_stderr, say};
 use crate::store::{About, Store};
 use crate::{http, tls};
@@ -39,8 +37,8 @@ const IDEMPOTENCY_KEY_BYTES_MAX: u64 = 512;
 /// compaction removes only whole files.
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = MIB..=64 * MIB;
 
-/// How long a starting node waits for the process of its previous run to release the disk and the
-/// port. The kernel needs some milliseconds to end a killed process, and longer if the process has
+/// How long a starting node waits for the process of its previous run to release the HTTP port.
+/// The kernel needs some milliseconds to end a killed process, and longer if the process has
 /// much memory.
 const LETTING_GO: Duration = Duration::from_secs(1);
 
@@ -129,6 +127,8 @@ impl Options {
 /// More settings of a node. They are no fields of [`Options`], because a new field would break
 /// programs that construct it.
 pub(crate) struct Tuning {
+    /// How the node finds its cluster, apart from [`Options::begin`].
+    pub(crate) start: StartArgs,
     /// The shortest time without a leader after which the node starts an election.
     pub(crate) election_timeout: Duration,
     /// The interval at which the node sends heartbeats while it leads. It must be at most half of
@@ -158,15 +158,9 @@ impl Tuning {
         self.connections_max = self.connections_max.min(connections_max);
     }
 
-    /// Returns the limits of the node's connections. A new connection takes a round trip, and the
-    /// election timeout should be at least ten round trips long.
-    fn tcp_limits(&self) -> TcpLimits {
-        let mut limits = TcpLimits::default();
-        limits.connections_max = self.connections_max;
-        limits.handshakes_max = limits.handshakes_max.max(self.connections_max / 8);
-        limits.connect_timeout = limits.connect_timeout.max(self.election_timeout / 5);
-        limits.place_held = limits.place_held.max(self.election_timeout);
-        limits
+    /// Returns an error of the library in the words of this program.
+    fn reword(&self, error: &str) -> Failure {
+        Failure::environment(self.start.reword(error, "--rejoin", "--init, --join and --rejoin"))
     }
 }
 
@@ -174,6 +168,7 @@ impl Default for Tuning {
     fn default() -> Tuning {
         let library = raft_rsm::Options::new(NodeId(1));
         Tuning {
+            start: StartArgs::default(),
             election_timeout: library.core.election_timeout,
             heartbeat_interval: library.core.heartbeat_interval,
             idempotency_key_age: library.name_age_max,
@@ -210,7 +205,11 @@ pub(crate) async fn run_tuned(options: Options, mut tuning: Tuning) -> Result<()
         .map_err(|error| Failure::environment(format!("cannot listen for signals: {error}")))?;
     let listening = match &options.http {
         Some(http) => {
-            let listening = listen_for_http(http, &options).await?.with_data(&options.data);
+            let listening = tokio::select! {
+                listening = listen_for_http(http, &options, &tuning) => listening?,
+                _ = told_to_stop.next() => return Ok(()),
+            };
+            let listening = listening.with_data(&options.data);
             let guard = http::Guard::new(tls::current(), tuning.http_tokens.clone())
                 .map_err(Failure::environment)?;
             Some(listening.with_origins(origins(http, &options, &tuning)).with_guard(guard))
@@ -221,34 +220,23 @@ pub(crate) async fn run_tuned(options: Options, mut tuning: Tuning) -> Result<()
     let about = About { http, ..About::default() };
     let store = Store::new(options.limits).on_node(about);
     let repeats = store.repeats();
-    let (raft, bound) = start_tuned(&options, &tuning, store).await?;
-    let address = options.address()?;
-    let mut ready = format!("ready: node {} listens on ", options.id);
-    match address.parse::<SocketAddr>() {
-        Ok(_) => ready.push_str(&bound.to_string()),
-        Err(_) => ready.push_str(&format!("{address} ({bound})")),
-    }
+    let raft = start_tuned(&options, &tuning, store).await?;
+    let http_address = listening.as_ref().map(http::Listening::address);
     let mut serving = None;
     if let Some(listening) = listening {
-        let (address, has_tls) = (listening.address(), tls::current().is_some());
-        ready
-            .push_str(&format!(", serves {} on {address}", if has_tls { "HTTPS" } else { "HTTP" }));
-        // If other machines can reach the node's own port, the transport has logged the warning.
-        let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
-        if !has_tls && is_local(bound) && !is_local(address) {
-            tracing::warn!(%address, "this node has no TLS: any program that reaches it can read and change all data; see docs/tls.md");
-        }
         let patience = LEADER_ASKED_FOR.max(tuning.election_timeout / 2);
         let others = connect(&options.cluster, patient(patience))?;
         let listening = listening.with_repeats(repeats);
         serving = Some(listening.serve(raft.clone(), options.limits, others));
     }
-    say(&ready);
-    if options.begin == Begin::Join {
-        say(&waits_to_be_added(&options, &raft)?);
-    }
+    let runs = async {
+        takes_part(&raft).await;
+        say_ready(&options, &raft, http_address)?;
+        Ok::<_, Failure>(raft.stopped().await)
+    };
     let reason = tokio::select! {
         biased;
+        reason = runs => reason?,
         reason = raft.stopped() => reason,
         signal = told_to_stop.next() => {
             tracing::info!(signal, "stopping");
@@ -265,11 +253,42 @@ pub(crate) async fn run_tuned(options: Options, mut tuning: Tuning) -> Result<()
         tracing::info!("stopped");
         return Ok(());
     }
-    Err(Failure::environment(format!(
-        "node {} with data directory {} has stopped: {reason}",
-        options.id,
-        options.data.display()
-    )))
+    let Options { id, data, .. } = &options;
+    let data = data.display();
+    Err(tuning.reword(&format!("node {id} with data directory {data} has stopped: {reason}")))
+}
+
+/// Prints the line `ready: ...`, and tells the operator how to add a node that joins.
+fn say_ready(
+    options: &Options,
+    raft: &Raft<Store>,
+    http: Option<SocketAddr>,
+) -> Result<(), Failure> {
+    let Options { id, cluster, .. } = options;
+    let (address, bound) = (options.address()?, raft.local_address());
+    let mut ready = match (bound, address.parse::<SocketAddr>()) {
+        (Some(bound), Ok(_)) => format!("ready: node {id} listens on {bound}"),
+        (Some(bound), Err(_)) => format!("ready: node {id} listens on {address} ({bound})"),
+        (None, _) => format!("ready: node {id} listens on {address}"),
+    };
+    if let Some(address) = http {
+        let has_tls = tls::current().is_some();
+        ready
+            .push_str(&format!(", serves {} on {address}", if has_tls { "HTTPS" } else { "HTTP" }));
+        // If other machines can reach the node's own port, the transport has logged the warning.
+        let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+        if !has_tls && bound.is_some_and(is_local) && !is_local(address) {
+            tracing::warn!(%address, "this node has no TLS: any program that reaches it can read and change all data; see docs/tls.md");
+        }
+    }
+    say(&ready);
+    if options.begin == Begin::Join {
+        let (incarnation, reached) = (raft.status().incarnation, options.reached()?);
+        say(&format!(
+            "node {id} (incarnation {incarnation}) waits to be added: kv-example add --cluster {cluster} --id {id} --address {reached}"
+        ));
+    }
+    Ok(())
 }
 
 /// Opens the disk and the port of a node, and starts it on the tokio runtime of the caller. The
@@ -280,129 +299,102 @@ pub(crate) async fn run_tuned(options: Options, mut tuning: Tuning) -> Result<()
 /// options, or if the port is not available. The node does not run then, but its data directory may
 /// have been created.
 pub async fn start<M: StateMachine>(options: &Options, machine: M) -> Result<Raft<M>, Failure> {
-    start_tuned(options, &Tuning::default(), machine).await.map(|(raft, _)| raft)
+    start_tuned(options, &Tuning::default(), machine).await
 }
 
-/// Does the same as [`start`]. Also returns the address on which the node listens.
+/// Does the same as [`start`], with more settings.
 async fn start_tuned<M: StateMachine>(
     options: &Options,
     tuning: &Tuning,
     machine: M,
-) -> Result<(Raft<M>, SocketAddr), Failure> {
+) -> Result<Raft<M>, Failure> {
     let Options { id, cluster, advertise, data, snapshot_log_bytes, limits, begin, .. } = options;
     let address = options.address()?;
-    if *begin == Begin::Join {
+    if *begin == Begin::Join || (tuning.start.auto && cluster.address(*id).is_none()) {
         // Other nodes will need an address at which they can reach this node. If there is none, the
         // start fails here, before the data directory is created.
         options.reached()?;
     }
-    if *begin == Begin::Again && is_unused(data) {
+    if *begin == Begin::Again && !tuning.start.auto && is_unused(data) {
         return Err(Failure::environment(format!(
-            "{}: there is no data of a node here; use --init for the first start of a node in a new cluster, --join for a node that will be added to a running cluster, and --rejoin for a node that has lost its data",
+            "{}: there is no data of a node here; use --init for the first start of a node in a new cluster, --join for a node that will be added to a running cluster, and --rejoin for a node that has lost its data; --auto chooses by itself",
             data.display()
         )));
     }
-    let runtime = Arc::new(TokioRuntime::current().map_err(Failure::environment)?);
-    if *begin != Begin::Again {
-        check_port(address)?;
-    }
-    let give_up = tokio::time::Instant::now() + LETTING_GO;
-    let storage = loop {
-        match open(options, tuning, &runtime).await {
-            Err(ServeError::Storage(StorageError::InUse { .. })) if wait_until(give_up).await => {}
-            Err(ServeError::RanBefore { id, incarnation, by }) => {
-                return Err(Failure::environment(format!(
-                    "node {id} has run before: node {by} knows it as incarnation {incarnation}, whose data is not in this directory; use --rejoin to start a node that has lost its disk"
-                )));
+    let mut serve = (tuning.start.options(cluster, *id, data, *begin))
+        .listen(address)
+        .tokio(tokio::runtime::Handle::try_current().map_err(Failure::environment)?)
+        .tls(tls::current())
+        .election_timeout(tuning.election_timeout)
+        .heartbeat_interval(tuning.heartbeat_interval)
+        .storage(|storage| {
+            storage.segment_bytes =
+                (*snapshot_log_bytes).clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end());
+        })
+        .limits(|limits| {
+            limits.connections_max = tuning.connections_max;
+            limits.handshakes_max = limits.handshakes_max.max(tuning.connections_max / 8);
+        })
+        .options(|raft| {
+            raft.snapshot_log_bytes = *snapshot_log_bytes;
+            if TypeId::of::<M>() == TypeId::of::<Store>() {
+                // The store never blocks, and promises no order among concurrent writes.
+                raft.apply_inline_max = Duration::from_millis(1);
+                raft.large_command_bytes = Some(128 * 1024);
             }
-            Err(ServeError::Storage(damage @ StorageError::Damaged { .. })) => {
-                return Err(Failure::environment(format!(
-                    "{damage}. While the other nodes have a leader, --rejoin with an empty directory replaces this node. If no other node has the data, see `kv-example recover --accept-loss`"
-                )));
-            }
-            opened => break opened.map_err(Failure::caused)?,
-        }
-    };
-    let tcp = TcpOptions {
-        identity: storage.identity(),
-        listen: address.to_owned(),
-        advertise: advertise.clone(),
-        peers: cluster.clone(),
-        limits: tuning.tcp_limits(),
-    };
-    let transport = loop {
-        match TokioTransport::bind_with_tls(tcp.clone(), tls::current(), Arc::clone(&runtime)) {
-            Err(error) if is_in_use(&error) && wait_until(give_up).await => {}
-            bound => break bound.map_err(Failure::caused)?,
-        }
-    };
-
-    let mut raft_options = raft_rsm::Options::new(*id);
-    raft_options.snapshot_log_bytes = *snapshot_log_bytes;
-    if TypeId::of::<M>() == TypeId::of::<Store>() {
-        // The store never blocks, and promises no order among concurrent writes.
-        raft_options.apply_inline_max = Duration::from_millis(1);
-        raft_options.large_command_bytes = Some(128 * 1024);
+            raft.name_age_max = tuning.idempotency_key_age;
+            raft.names_max = tuning.idempotency_keys_max;
+            raft.version_max = tuning.version_max;
+            raft.name_bytes_max =
+                tuning.idempotency_keys_max.saturating_mul(IDEMPOTENCY_KEY_BYTES_MAX);
+            raft.core.lease =
+                options.lease_drift_ppm.map(|clock_drift_ppm| Lease { clock_drift_ppm });
+            // The state machine checks the limits on keys and values. This limit is a second check,
+            // on commands of every kind.
+            raft.core.limits.command_bytes_max = limits.command_bytes_max();
+        });
+    if let Some(advertise) = advertise {
+        serve = serve.advertise(advertise);
     }
-    raft_options.name_age_max = tuning.idempotency_key_age;
-    raft_options.names_max = tuning.idempotency_keys_max;
-    raft_options.version_max = tuning.version_max;
-    raft_options.name_bytes_max =
-        tuning.idempotency_keys_max.saturating_mul(IDEMPOTENCY_KEY_BYTES_MAX);
-    let core = &mut raft_options.core;
-    core.election_timeout = tuning.election_timeout;
-    core.heartbeat_interval = tuning.heartbeat_interval;
-    core.write_stall_max = core.write_stall_max.max(tuning.election_timeout);
-    core.lease = options.lease_drift_ppm.map(|clock_drift_ppm| Lease { clock_drift_ppm });
-    // The state machine checks the limits on keys and values. This limit is a second check, on
-    // commands of every kind.
-    core.limits.command_bytes_max = limits.command_bytes_max();
-    let bound = transport.local_address();
-    let (storage, limits) = (Arc::new(storage), tuning.tcp_limits());
-    let others =
-        TokioConnector::with_tls(cluster.clone(), None, limits, tls::current(), runtime.clone());
-    let started =
-        Raft::start_with_connector(raft_options, machine, storage, transport, runtime, others);
-    let raft = started.await.map_err(|error| {
-        Failure::environment(format!("{}: {}", data.display(), with_causes(&error)))
-    })?;
-    Ok((raft, bound))
+    serve.serve(machine).await.map_err(|error| {
+        let mut text = with_causes(&error);
+        if let ServeError::Storage(StorageError::Damaged { .. }) = error {
+            text.push_str(". While the other nodes have a leader, `Begin::Join` with an empty directory replaces this node. If no other node has the data, see `kv-example recover --accept-loss`");
+        } else if let ServeError::Start(_) = error {
+            text = format!("{}: {text}", data.display());
+        }
+        tuning.reword(&text)
+    })
 }
 
-/// Returns a message that tells the operator how to add a node that joins.
-fn waits_to_be_added<M: StateMachine>(
-    options: &Options,
-    raft: &Raft<M>,
-) -> Result<String, Failure> {
-    let reached = options.reached()?;
-    let Options { id, cluster, .. } = options;
-    let incarnation = raft.status().incarnation;
-    Ok(format!(
-        "node {id} (incarnation {incarnation}) waits to be added: kv-example add --cluster {cluster} --id {id} --address {reached}"
-    ))
-}
-
-/// Checks that the port is available. This happens before the data directory is created. Otherwise
-/// a failed attempt would leave a directory, and the next attempt would fail because the directory
-/// exists.
-fn check_port(address: &str) -> Result<(), Failure> {
-    match std::net::TcpListener::bind(address) {
-        Ok(_) => Ok(()),
-        Err(source) => Err(Failure::caused(BindError { address: address.to_owned(), source })),
-    }
-}
-
-async fn listen_for_http(http: &http::Options, node: &Options) -> Result<http::Listening, Failure> {
+async fn listen_for_http(
+    http: &http::Options,
+    node: &Options,
+    tuning: &Tuning,
+) -> Result<http::Listening, Failure> {
     let give_up = tokio::time::Instant::now() + LETTING_GO;
+    let mut has_warned = false;
     loop {
-        match http::Listening::of_node(http, node.id, &node.cluster) {
+        let source = match http::Listening::of_node(http, node.id, &node.cluster) {
             Ok(listening) => return Ok(listening),
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && wait_until(give_up).await => {
+            Err(error) => error,
+        };
+        let address = http.listen.clone();
+        let is_in_use = source.kind() == io::ErrorKind::AddrInUse;
+        let is_unknown_name = address.parse::<SocketAddr>().is_err()
+            && !is_in_use
+            && source.kind() != io::ErrorKind::PermissionDenied;
+        if is_in_use && tokio::time::Instant::now() < give_up {
+            tokio::time::sleep(LETTING_GO / 40).await;
+        } else if is_unknown_name && tuning.start.auto {
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(
+                    "waits for its own name: {address} does not lead to this machine ({source})"
+                );
             }
-            Err(source) => {
-                let address = http.listen.clone();
-                return Err(Failure::caused(BindError { address, source }));
-            }
+            tokio::time::sleep(LETTING_GO).await;
+        } else {
+            return Err(Failure::caused(BindError { address, source }));
         }
     }
 }
@@ -421,42 +413,6 @@ fn origins(http: &http::Options, node: &Options, tuning: &Tuning) -> http::Origi
         hosts: hosts.collect(),
         checks_all_clients: !tuning.http_hosts.is_empty(),
     }
-}
-
-fn is_in_use(error: &BindError) -> bool {
-    error.source.kind() == io::ErrorKind::AddrInUse
-}
-
-/// Waits a short time for another process to release a resource, and returns `true`. Once the
-/// instant `give_up` has passed, returns `false` without waiting.
-async fn wait_until(give_up: tokio::time::Instant) -> bool {
-    let is_early = tokio::time::Instant::now() < give_up;
-    if is_early {
-        tokio::time::sleep(LETTING_GO / 40).await;
-    }
-    is_early
-}
-
-async fn open(
-    options: &Options,
-    tuning: &Tuning,
-    runtime: &Arc<TokioRuntime>,
-) -> Result<FileStorage, ServeError> {
-    let Options { id, cluster, data, begin, snapshot_log_bytes, .. } = options;
-    // `None` accepts the cluster id that an existing data directory holds. The addresses in
-    // `cluster` cannot identify the cluster, because members and addresses can change.
-    let mut file_options = FileStorageOptions::new(data, None, *id);
-    file_options.segment_bytes =
-        (*snapshot_log_bytes).clamp(*SEGMENT_BYTES.start(), *SEGMENT_BYTES.end());
-    let others = TokioConnector::with_tls(
-        cluster.clone(),
-        None,
-        tuning.tcp_limits(),
-        tls::current(),
-        Arc::clone(runtime),
-    );
-    let (fs, runtime) = (Arc::new(StdFileSystem), Arc::clone(runtime) as Arc<dyn Runtime>);
-    begin.storage(cluster, file_options, &*others, fs, runtime).await
 }
 
 /// Raises the limit on open files as far as the system allows. Many systems start a process with a
@@ -531,18 +487,5 @@ impl Signals {
             Ok(()) => "Ctrl-C",
             Err(_) => std::future::pending().await,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn connections_may_take_two_round_trips_of_slow_network() {
-        let round_trip = Duration::from_millis(1200);
-        let tuning = Tuning { election_timeout: 10 * round_trip, ..Tuning::default() };
-        assert_eq!(tuning.tcp_limits().connect_timeout, 2 * round_trip);
-        assert_eq!(Tuning::default().tcp_limits(), TcpLimits::default());
     }
 }

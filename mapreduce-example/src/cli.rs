@@ -21,6 +21,7 @@ use crate::ground::beside;
 use crate::job::Registry;
 use crate::process::{self, CoordinatorOptions, WorkOptions, log_to_stderr};
 use crate::run;
+use crate::starting::StartArgs;
 use crate::stdio::{self, tell};
 use crate::worker::{Ended, HANG_MAX};
 
@@ -33,9 +34,10 @@ Run a job on this machine:
 
 With a coordinator of three nodes (start each in its own terminal, or on machines that can access the same data):
   CLUSTER=1=127.0.0.1:7301,2=127.0.0.1:7302,3=127.0.0.1:7303
-  mapreduce-example coordinator --id 1 --cluster $CLUSTER --data node1 --init
-  mapreduce-example coordinator --id 2 --cluster $CLUSTER --data node2 --init
-  mapreduce-example coordinator --id 3 --cluster $CLUSTER --data node3 --init
+  mkdir node1 node2 node3
+  mapreduce-example coordinator --id 1 --cluster $CLUSTER --data node1 --auto
+  mapreduce-example coordinator --id 2 --cluster $CLUSTER --data node2 --auto
+  mapreduce-example coordinator --id 3 --cluster $CLUSTER --data node3 --auto
   mapreduce-example worker --cluster $CLUSTER
   mapreduce-example submit --cluster $CLUSTER --job word-count --input 'text/*.txt' --output counts/ --wait
 
@@ -166,6 +168,8 @@ struct CoordinatorArgs {
     /// The directory with this node's log and snapshots
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
+    #[command(flatten)]
+    start: StartArgs,
     /// Create the data directory. Use this only at the first start of the node
     #[arg(long)]
     init: bool,
@@ -297,11 +301,11 @@ async fn act(action: Action, registry: Registry) -> Result<(), Failure> {
     match action {
         Action::Run(args) => run_here(args, registry).await,
         Action::Coordinator(args) => {
-            let CoordinatorArgs { id, cluster, data, init, http, with_parent } = args;
+            let CoordinatorArgs { id, cluster, data, start, init, http, with_parent } = args;
             let begin = if init { Begin::Anew } else { Begin::Again };
             let id = NodeId(id);
             let options = CoordinatorOptions { id, cluster, data, begin, with_parent };
-            process::coordinate_with_page(options, Server::bind(http).await?).await
+            process::coordinate_with_page(options, start, Server::bind(http).await?).await
         }
         Action::Worker(args) => {
             let WorkerArgs { cluster, slots, hang: HangArgs { seconds }, with_parent } = args;

@@ -68,7 +68,8 @@ impl Dashboard {
     pub(crate) fn serve_node(server: Server, raft: Raft<Coordinator>, client: Client<Coordinator>) {
         let mut dashboard = Dashboard::new(true);
         let cluster = raft_dashboard::router(&raft, client);
-        server.serve(dashboard.page.router().nest("/cluster", cluster));
+        let healthz = axum::routing::get(async || "the process runs\n");
+        server.serve(dashboard.page.router().nest("/cluster", cluster).route("/healthz", healthz));
         tokio::spawn(async move {
             while raft.status().running {
                 dashboard.sample_node(&raft).await;

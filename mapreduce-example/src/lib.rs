@@ -38,6 +38,8 @@ pub mod process;
 pub mod progress;
 pub mod run;
 pub mod sequential;
+#[path = "../../kv-example/src/starting.rs"]
+mod starting;
 #[path = "../../kv-example/src/stdio.rs"]
 pub mod stdio;
 #[cfg(feature = "swarm")]

@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use futures::FutureExt;
 use futures::channel::oneshot;
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{Begin, Cluster, ServeOptions, StopReason, with_causes};
+use raft_rsm::{Begin, Cluster, StopReason, with_causes};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::coordinator::Coordinator;
@@ -20,6 +20,7 @@ use crate::execute::{DataExecutor, Limits};
 use crate::failure::Failure;
 use crate::ground::{cloud_context, worker_client};
 use crate::job::Registry;
+use crate::starting::{StartArgs, takes_part};
 use crate::stdio;
 use crate::task::{Counts, Executor, Stop, TaskError, Work};
 use crate::worker::{Ended, Ground, Worker, WorkerOptions};
@@ -45,12 +46,13 @@ pub struct CoordinatorOptions {
 /// # Errors
 /// Returns an error if the node cannot start, or if it stopped by itself.
 pub async fn coordinate(options: CoordinatorOptions) -> Result<(), Failure> {
-    coordinate_with_page(options, None).await
+    coordinate_with_page(options, StartArgs::default(), None).await
 }
 
 /// Does the same as [`coordinate`], and serves the live page with `server`.
 pub(crate) async fn coordinate_with_page(
     options: CoordinatorOptions,
+    start: StartArgs,
     server: Option<Server>,
 ) -> Result<(), Failure> {
     let CoordinatorOptions { id, cluster, data, begin, with_parent } = options;
@@ -58,9 +60,10 @@ pub(crate) async fn coordinate_with_page(
     // signal as soon as it reads this line.
     let told_to_stop = told_to_stop(with_parent)?;
     let place = data.display().to_string();
-    let in_place =
-        |error: &dyn std::fmt::Display| Failure::environment(format!("{place}: {error}"));
-    let raft = ServeOptions::new(&cluster, id, data, begin)
+    let in_place = |error: &str| {
+        Failure::environment(format!("{place}: {}", start.reword(error, "--auto", "--init")))
+    };
+    let raft = (start.options(&cluster, id, &data, begin))
         .tls(crate::tls::current())
         .serve(Coordinator::default())
         .await
@@ -68,12 +71,15 @@ pub(crate) async fn coordinate_with_page(
     if let Some(server) = server {
         Dashboard::serve_node(server, raft.clone(), worker_client(&cluster).1);
     }
-    stdio::say(&format!(
-        "{READY}node {id} of the coordinator listens on {}",
-        cluster.address(id).unwrap_or("?")
-    ));
+    let runs = async {
+        takes_part(&raft).await;
+        let address = cluster.address(id).unwrap_or("?");
+        stdio::say(&format!("{READY}node {id} of the coordinator listens on {address}"));
+        raft.stopped().await
+    };
     let reason = tokio::select! {
         biased;
+        reason = runs => reason,
         reason = raft.stopped() => reason,
         () = told_to_stop => {
             raft.shutdown().await;

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use raft_core::NodeId;
+
 /// The role of a client. Each role includes the roles before it.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
@@ -46,13 +48,15 @@ pub struct Principal {
     pub name: String,
     /// The role of the client.
     pub access: Access,
+    /// The node whose certificate the client has shown, if it is a node.
+    pub(crate) node: Option<NodeId>,
 }
 
 impl Principal {
     /// Creates a principal with this name and role.
     #[must_use]
     pub fn new(name: impl Into<String>, access: Access) -> Principal {
-        Principal { name: name.into(), access }
+        Principal { name: name.into(), access, node: None }
     }
 
     /// Checks that the client has at least the role `needed`.
@@ -60,7 +64,7 @@ impl Principal {
     /// # Errors
     /// Returns a message for the client, on one line.
     pub fn require(&self, needed: Access) -> Result<(), String> {
-        let Principal { name, access } = self;
+        let Principal { name, access, .. } = self;
         if *access >= needed {
             return Ok(());
         }

@@ -2,14 +2,20 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `serve.rs` | `serve`, `ServeOptions` and `connect`; `Begin` opens or creates the data directory |
+//! | `serve.rs` | `serve`, `ServeOptions` and `connect` |
+//! | `begin.rs` | `Begin` opens or creates the data directory, as the caller says |
+//! | `auto.rs` | an automatic start finds out by itself whether to restart, to found or to join |
+//! | `sockets.rs` | opens the port and the connections of a node |
 //! | `join.rs` | how a new node learns the id of its cluster from the other nodes |
 //! | `repair.rs` | whether other nodes can replace the damaged data of a node |
 //! | `identity.rs` | the identity of a node, and the addresses of a cluster |
 //! | `membership.rs` | requests to change the members |
 
+pub(crate) mod auto;
+pub(crate) mod begin;
 pub(crate) mod identity;
 pub(crate) mod join;
 pub(crate) mod membership;
 mod repair;
 pub(crate) mod serve;
+mod sockets;

@@ -63,7 +63,8 @@
 //! ```
 //!
 //! Each replica has its own data directory. [`Begin::Anew`] creates this directory, so it is only
-//! for the first start of a node. Every later start uses [`Begin::Again`].
+//! for the first start of a node. Every later start uses [`Begin::Again`]. With
+//! [`ServeOptions::auto`], all starts use the same call, also the start after the loss of a disk.
 //!
 //! # Where to start
 //!
@@ -141,6 +142,9 @@ mod versions;
 
 pub use access::{Access, Principal};
 pub use client::{Answered, Client, ClientError, ClientOptions, Session};
+#[doc(hidden)]
+pub use cluster::auto::{Automatic, Ports};
+pub use cluster::begin::{Begin, ServeError};
 pub use cluster::identity::{
     Cluster, ClusterId, Identity, Incarnation, ParseClusterError, ParseClusterIdError,
     check_address,
@@ -149,7 +153,7 @@ pub use cluster::join::{JoinError, cluster_to_join};
 pub use cluster::membership::MembershipChange;
 #[cfg(feature = "tls")]
 pub use cluster::serve::connect_with_tls;
-pub use cluster::serve::{Begin, ServeError, ServeOptions, connect, serve};
+pub use cluster::serve::{ServeOptions, connect, serve};
 pub use codec::wire;
 pub use consistency::Consistency;
 pub use error::{

@@ -1,9 +1,10 @@
 //! The state of a node and its cluster, for monitoring.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -98,6 +99,25 @@ pub struct Status {
     /// The state of the node's TLS, or `None` if the node uses no TLS.
     #[serde(with = "crate::Since::<2>")]
     pub tls: Option<TlsStatus>,
+    /// What an automatic node ([`crate::ServeOptions::auto`]) waits for before it takes part in its
+    /// cluster, as a text for people. `None` if it takes part, or if another node has sent this
+    /// status.
+    #[serde(skip)]
+    pub waits_for: Option<String>,
+}
+
+/// The transport of a replica, and the address on which it listens. An automatic node gets both
+/// only when it has data.
+#[derive(Debug, Default)]
+pub(crate) struct Port {
+    pub(crate) transport: OnceLock<Weak<dyn Transport>>,
+    pub(crate) address: OnceLock<SocketAddr>,
+}
+
+impl Port {
+    pub(crate) fn transport(&self) -> Option<Arc<dyn Transport>> {
+        self.transport.get()?.upgrade()
+    }
 }
 
 /// The state of a node's TLS. The counts begin when the node reads its certificate for the first time.
@@ -122,8 +142,9 @@ pub struct TlsStatus {
 
 impl Status {
     /// Adds the fields that the transport knows. The event loop does not publish them.
-    pub(crate) fn completed_by(self, transport: &Weak<dyn Transport>) -> Status {
-        Status { tls: transport.upgrade().and_then(|transport| transport.tls_status()), ..self }
+    pub(crate) fn completed_by(self, port: &Port) -> Status {
+        let tls = port.transport().and_then(|transport| transport.tls_status());
+        Status { tls: tls.or(self.tls), ..self }
     }
 
     /// Returns whether the cluster has removed this node, as far as the node's log shows: the node
@@ -250,12 +271,12 @@ pub struct Refused {
 pub struct StatusChanges {
     watcher: Watcher<Status>,
     /// The stream only reads from the transport, so it stays `UnwindSafe`.
-    transport: AssertUnwindSafe<Weak<dyn Transport>>,
+    port: AssertUnwindSafe<Arc<Port>>,
 }
 
 impl StatusChanges {
-    pub(crate) fn new(watch: Arc<Watch<Status>>, transport: Weak<dyn Transport>) -> StatusChanges {
-        StatusChanges { watcher: Watcher::new(watch), transport: AssertUnwindSafe(transport) }
+    pub(crate) fn new(watch: Arc<Watch<Status>>, port: Arc<Port>) -> StatusChanges {
+        StatusChanges { watcher: Watcher::new(watch), port: AssertUnwindSafe(port) }
     }
 }
 
@@ -263,6 +284,6 @@ impl Stream for StatusChanges {
     type Item = Status;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Status>> {
-        self.watcher.poll_next(cx).map(|status| Some(status?.completed_by(&self.transport)))
+        self.watcher.poll_next(cx).map(|status| Some(status?.completed_by(&self.port)))
     }
 }

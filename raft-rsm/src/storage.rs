@@ -20,6 +20,7 @@
 //! | `redb.rs` | `RedbStorage`, with the feature `redb` |
 
 mod data_dir;
+mod empty_dir;
 mod file;
 pub mod fs;
 mod inspection;
@@ -42,6 +43,7 @@ use raft_core::{Entry, EntryId, LogIndex, Restored, SnapshotMeta, Write};
 
 pub(crate) use data_dir::IDENTITY;
 pub use data_dir::is_unused;
+pub(crate) use empty_dir::EmptyDir;
 pub use file::{FileStorage, FileStorageOptions};
 pub use inspection::{DataFile, Inspection};
 pub use memory::MemoryStorage;

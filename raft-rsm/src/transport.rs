@@ -281,6 +281,13 @@ pub trait Service: Send + Sync + 'static {
     fn call_as(&self, client: &Principal, request: Bytes, reply: Reply) -> Result<(), String> {
         client.require(Access::Operator).map(|()| self.call(request, reply))
     }
+
+    /// Returns what the node waits for, if it has no data yet. The transport then refuses all
+    /// connections but those that name its own cluster id, and gives this text as the reason.
+    #[doc(hidden)]
+    fn waits_for(&self) -> Option<String> {
+        None
+    }
 }
 
 /// Returns an answer to the client of one request. If the reply is dropped unused, the client

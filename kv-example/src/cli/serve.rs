@@ -11,18 +11,23 @@ use crate::failure::Failure;
 use crate::http;
 use crate::limits::Limits;
 use crate::node::{self, Tuning};
+use crate::starting::StartArgs;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   CLUSTER=1=10.0.0.1:7101,2=10.0.0.2:7101,3=10.0.0.3:7101
+  kv-example node --id 1 --cluster $CLUSTER --data /var/lib/kv --auto    # every start, also after the loss of the disk
   kv-example node --id 1 --cluster $CLUSTER --data /var/lib/kv --init    # the first start
   kv-example node --id 1 --cluster $CLUSTER --data /var/lib/kv           # each later start
   kv-example node --id 1 --cluster $CLUSTER --data /var/lib/kv --tls certs/node1
   kv-example node --id 4 --cluster $CLUSTER --data /var/lib/kv --listen 10.0.0.4:7101 --join
                                                     # another node, to be added with `kv-example add`
 
-The first start of a node needs --init, --join or --rejoin. Later starts must not have any of these options. An empty \
+With --auto, the nodes found their cluster once all of them run, and a node that has lost its disk returns by itself. A node \
+that has to wait logs why. See docs/starting.md.
+
+Without --auto, the first start of a node needs --init, --join or --rejoin. Later starts must not have any of these options. An empty \
 directory can mean a new node or a lost disk, and only you know which. Use --init for the nodes that begin a new cluster \
 together. With --join, the node asks the others for the id of their cluster, and takes part in the cluster only after it \
 is added. A node that has lost its disk has also lost its votes and the entries that it acknowledged, so it must not \
@@ -32,7 +37,7 @@ The nodes that begin a cluster together must have the same --cluster at their fi
 disk which cluster it belongs to. --cluster may then differ: it gives the address on which this node listens, unless \
 --listen does, and addresses at which it may find other nodes.
 
-The line `ready: ...` on stdout means that the node listens. The node logs to stderr, and RUST_LOG sets the log level \
+The line `ready: ...` on stdout means that the node listens and, with --auto, that it has its place in the cluster. The node logs to stderr, and RUST_LOG sets the log level \
 (error, warn, info, debug, trace). SIGTERM and SIGINT stop the node cleanly. With --tls, the node reads changed certificates within \
 a second, and at once after SIGHUP.")]
 pub(super) struct NodeArgs {
@@ -51,14 +56,16 @@ pub(super) struct NodeArgs {
     /// The directory for the log and the snapshots of this node
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
+    #[command(flatten)]
+    start: StartArgs,
     /// First start of a node that begins a new cluster together with others: create the directory
     #[arg(long, conflicts_with_all = ["join", "rejoin"])]
     init: bool,
     /// First start of a node that will be added to a running cluster: create the directory
-    #[arg(long, conflicts_with = "rejoin")]
+    #[arg(long, conflicts_with_all = ["rejoin", "auto"])]
     join: bool,
     /// Restart of a node that has lost its disk and will be added again: create the directory
-    #[arg(long)]
+    #[arg(long, conflicts_with = "auto")]
     rejoin: bool,
     /// Start an election after one to two times this long without a leader. Choose at least ten
     /// times the longest round trip between two nodes: 1000 for 60 ms, 12000 for 1.2 s. If it is
@@ -146,6 +153,7 @@ pub(super) fn node_options(args: NodeArgs) -> Result<(node::Options, Tuning), Fa
         listen,
         advertise,
         data,
+        start,
         init,
         join,
         rejoin,
@@ -198,6 +206,7 @@ pub(super) fn node_options(args: NodeArgs) -> Result<(node::Options, Tuning), Fa
         ..node::Options::new(NodeId(id), cluster, data)
     };
     let tuning = Tuning {
+        start,
         election_timeout,
         heartbeat_interval,
         idempotency_key_age,

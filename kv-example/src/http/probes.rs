@@ -41,6 +41,9 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
     if status.is_removed() {
         return Err(HttpError::unavailable("removed", "the cluster has removed this node"));
     }
+    if let Some(text) = &status.waits_for {
+        return Err(HttpError::unavailable("waiting", format!("the node waits for {text}")));
+    }
     if status.lost.is_some() {
         return Err(HttpError::unavailable("repairing", "the node is replacing lost entries"));
     }

@@ -99,14 +99,15 @@ impl Cluster {
     /// change, but the id in the data directories stays the same.
     #[must_use]
     pub fn default_id(&self) -> ClusterId {
-        const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
-        const PRIME: u64 = 0x0000_0100_0000_01b3;
-        let hash = self
-            .to_string()
-            .bytes()
-            .fold(OFFSET, |h, byte| (h ^ u64::from(byte)).wrapping_mul(PRIME));
-        ClusterId(hash)
+        hash(&self.to_string())
     }
+}
+
+/// Returns the FNV-1a hash of a text, as a cluster id.
+pub(crate) fn hash(text: &str) -> ClusterId {
+    const OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
+    const PRIME: u64 = 0x0000_0100_0000_01b3;
+    ClusterId(text.bytes().fold(OFFSET, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME)))
 }
 
 impl fmt::Display for Cluster {

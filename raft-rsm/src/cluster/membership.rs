@@ -30,6 +30,19 @@ pub enum MembershipChange {
 }
 
 impl MembershipChange {
+    /// Returns the change that puts `member` in the place of its former incarnation, with the same
+    /// role. The change has no effect if `configuration` lacks this id at this address.
+    pub(crate) fn rejoin(member: Member, configuration: &Configuration) -> MembershipChange {
+        let place = configuration.member(member.id);
+        if place.is_none_or(|place| place.address != member.address) {
+            MembershipChange::To(configuration.clone())
+        } else if configuration.is_voter(member.id) {
+            MembershipChange::AddVoter(member)
+        } else {
+            MembershipChange::AddLearner(member)
+        }
+    }
+
     /// The approximate size of the request in memory, in bytes.
     pub(crate) fn len_bytes(&self) -> usize {
         let one = |member: &Member| size_of::<Member>() + member.address.len();
@@ -79,5 +92,26 @@ impl MembershipChange {
             MembershipChange::AddLearner(member) => configuration.with_learner(member),
             MembershipChange::Remove(id) => configuration.without_member(id),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::Incarnation;
+
+    use super::*;
+
+    #[test]
+    fn rejoin_keeps_the_role_and_adds_no_member() {
+        let member =
+            |id, own, address| Member::of_incarnation(NodeId(id), Incarnation(own), address);
+        let of = |voter, learner| {
+            Configuration::of_members([member(1, voter, "h:1")], [], [member(2, learner, "h:2")])
+        };
+        let after = |member| MembershipChange::rejoin(member, &of(10, 20)).target(&of(10, 20));
+        assert_eq!(after(member(1, 11, "h:1")), of(11, 20));
+        assert_eq!(after(member(2, 21, "h:2")), of(10, 21));
+        assert_eq!(after(member(2, 21, "other:2")), of(10, 20));
+        assert_eq!(after(member(3, 31, "h:3")), of(10, 20));
     }
 }

@@ -4,191 +4,29 @@
 //! other parts.
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Configuration, NodeId};
+use futures::FutureExt;
+use futures::future::{Either, select};
+use raft_core::NodeId;
 
-use crate::cluster::join::{cluster_of_majority, known_already};
-use crate::cluster::repair;
+use super::sockets::{RuntimeKind, Sockets, retry_while_held};
+use crate::replica::raft::Starting;
 use crate::runtime::ThreadRuntime;
 #[cfg(feature = "tokio")]
 use crate::runtime::TokioRuntime;
 use crate::storage::fs::{FileSystem, StdFileSystem};
-use crate::storage::{FileStorage, FileStorageOptions, IDENTITY, StorageError, is_unused};
+use crate::storage::{FileStorage, FileStorageOptions, StorageError};
 #[cfg(feature = "tls")]
 use crate::transport::Tls;
 use crate::transport::net::security::MaybeTls;
-use crate::transport::{BindError, Connector, TcpConnector, TcpLimits, TcpOptions, TcpTransport};
-#[cfg(feature = "tokio")]
-use crate::transport::{TokioConnector, TokioTransport};
+use crate::transport::{TcpConnector, TcpLimits};
 use crate::{
-    Client, ClientOptions, Cluster, Incarnation, JoinError, Options, Raft, Runtime, StartError,
-    StateMachine, Transport, cluster_to_join,
+    Automatic, Begin, Client, ClientOptions, Cluster, Options, Ports, Raft, Runtime, ServeError,
+    StateMachine, with_causes,
 };
-
-/// How long a joining node waits for the other nodes to answer with the id of their cluster. If the
-/// first name server does not answer, many systems ask the second one after five seconds.
-const CLUSTER_ID_WAIT: Duration = Duration::from_secs(10);
-
-/// The pause before a joining node asks the other nodes again.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
-
-/// How long a node of a new cluster waits for the other nodes to say whether they know it from an
-/// earlier start. The time is short, because most of the other nodes do not run yet and cannot
-/// answer.
-const RAN_BEFORE_WAIT: Duration = Duration::from_secs(1);
-
-/// Whether a node has run before. The node cannot find this out by itself: after the loss of its
-/// disk, its directory is as empty as at the first start. But the node may have voted before the
-/// loss, and a second vote in the same term could elect two leaders (Raft dissertation, §11.7.2).
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Begin {
-    /// The first start of a node in a new cluster. The data directory must be empty or absent.
-    ///
-    /// The node asks the other nodes whether they know it from an earlier start. If none of them
-    /// answers, the node trusts the caller that this is its first start.
-    Anew,
-    /// A restart. The data directory must hold the data of the node, which includes the id of its
-    /// cluster.
-    Again,
-    /// The first start of a node in a cluster that runs, or the start of a node that has lost its
-    /// disk. The data directory must be empty or absent. The node gets a new incarnation.
-    ///
-    /// The node waits until a leader contacts it, and neither votes nor starts elections until
-    /// then. A change of membership that names the new incarnation adds the node: see
-    /// [`crate::MembershipChange::AddVoter`].
-    Join,
-}
-
-impl Begin {
-    /// Opens or creates the data directory of the node `options.node`.
-    ///
-    /// A new cluster starts with the members in `cluster`. A joining node needs the id of the
-    /// cluster. If `options.cluster` is `None`, the joining node asks the nodes in `cluster` for
-    /// the id through `connector`, for up to ten seconds.
-    ///
-    /// [`Begin::Again`] verifies the log and the snapshot. If they are damaged, the node asks the
-    /// nodes of `connector`, for up to ten seconds, whether a voter has its entries. If so, it
-    /// removes the damaged data, and gets the entries from the leader once it runs
-    /// ([`crate::Status::lost`]). This usually causes an election. Without such a voter, the start
-    /// fails with [`StorageError::Damaged`], and the directory is unchanged. The start also fails if
-    /// a majority of the nodes in `cluster` answers for another cluster than that of the directory.
-    ///
-    /// # Errors
-    /// For [`Begin::Anew`] and [`Begin::Join`], an unfinished data directory may remain. A second
-    /// call with the same arguments accepts this directory and starts over. Files that existed
-    /// before the first call are never changed.
-    pub async fn storage(
-        self,
-        cluster: &Cluster,
-        mut options: FileStorageOptions,
-        connector: &dyn Connector,
-        fs: Arc<dyn FileSystem>,
-        runtime: Arc<dyn Runtime>,
-    ) -> Result<FileStorage, ServeError> {
-        if self != Begin::Again {
-            FileStorage::check_new(&options, &fs, &*runtime).await?;
-        } else if options.cluster.is_none()
-            && FileStorage::cluster_of(&options, &fs, &*runtime)
-                .await
-                .is_some_and(|id| id != cluster.default_id())
-        {
-            // Either the members have changed since the first start, or this is the wrong directory.
-            options.cluster =
-                cluster_of_majority(connector, cluster, options.node, RAN_BEFORE_WAIT).await;
-        }
-        let (members, id) = match (self, options.cluster) {
-            (Begin::Again, _) => return Ok(repair::open(options, connector, fs, runtime).await?),
-            (Begin::Anew, told) => {
-                let (id, own) = (told.unwrap_or(cluster.default_id()), options.node);
-                let known = known_already(connector, cluster, id, own, RAN_BEFORE_WAIT).await;
-                if let Some((by, incarnation)) = known {
-                    return Err(ServeError::RanBefore { id: own, incarnation, by });
-                }
-                (cluster.configuration(), id)
-            }
-            (Begin::Join, Some(told)) => (Configuration::default(), told),
-            (Begin::Join, None) => {
-                let ends_at = runtime.now().saturating_add(CLUSTER_ID_WAIT);
-                let joined = loop {
-                    let left = ends_at.saturating_sub(runtime.now());
-                    match cluster_to_join(connector, cluster, options.node, left).await {
-                        // The other nodes may be about to start.
-                        Err(JoinError::NoAnswer { .. }) if left > ASK_AGAIN => {
-                            runtime.sleep(ASK_AGAIN).await;
-                        }
-                        joined => break joined?,
-                    }
-                };
-                (Configuration::default(), joined)
-            }
-        };
-        let options = FileStorageOptions { cluster: Some(id), ..options };
-        Ok(FileStorage::create(options, members, fs, runtime).await?)
-    }
-
-    /// If the data directory needs another variant of [`Begin`], replaces the error by one that
-    /// names this variant.
-    fn explain(self, error: ServeError) -> ServeError {
-        let ServeError::Storage(StorageError::Refused { path, .. }) = &error else { return error };
-        let problem = match self {
-            Begin::Anew | Begin::Join if path.join(IDENTITY).exists() => {
-                "it is a data directory already, because the node has run before; restart the node \
-                 with this data (`Begin::Again`)"
-            }
-            Begin::Again if is_unused(path) => {
-                "there is no data of a node here; for the first start of a node in a new cluster, \
-                 create it (`Begin::Anew`); a node that is new in a running cluster, or has lost \
-                 its data, must join (`Begin::Join`)"
-            }
-            Begin::Anew | Begin::Again | Begin::Join => return error,
-        };
-        let (path, problem) = (path.clone(), problem.to_owned());
-        ServeError::Storage(StorageError::Refused { path, problem })
-    }
-}
-
-/// The reason why a replica could not start. After this error, no part of the replica is running.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ServeError {
-    /// The list of members has no address for this node, so the node cannot listen.
-    #[error("node {id} has no address to listen on: it is not in the cluster {cluster}")]
-    NotAMember {
-        /// The node.
-        id: NodeId,
-        /// The list of members.
-        cluster: Cluster,
-    },
-    /// The node was started with [`Begin::Anew`], but another node knows it from an earlier start.
-    /// Either the node has lost its disk, or the path of its data directory is wrong. Start a node
-    /// that has lost its disk with [`Begin::Join`]. The failed start has not created a data
-    /// directory.
-    #[error(
-        "node {id} has run before: node {by} knows it as incarnation {incarnation}, whose data is not in this directory; if its disk was lost, it must join the cluster again (`Begin::Join`)"
-    )]
-    RanBefore {
-        /// The node.
-        id: NodeId,
-        /// The incarnation that the other node knows.
-        incarnation: Incarnation,
-        /// The other node.
-        by: NodeId,
-    },
-    /// The id of the cluster to join is not known.
-    #[error(transparent)]
-    Join(#[from] JoinError),
-    /// The data directory cannot be used.
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    /// The node cannot listen on its address.
-    #[error(transparent)]
-    Bind(#[from] BindError),
-    /// The replica cannot start with its options, or from the contents of its data directory.
-    #[error(transparent)]
-    Start(#[from] StartError),
-}
 
 /// Starts a replica with options of your choice. [`serve`] is the short form, with the default
 /// options.
@@ -209,21 +47,11 @@ pub enum ServeError {
 /// ```
 #[derive(Clone)]
 pub struct ServeOptions {
-    cluster: Cluster,
-    dir: PathBuf,
-    begin: Begin,
+    /// `None` means an automatic start.
+    begin: Option<Begin>,
     options: Options,
-    limits: TcpLimits,
-    ground: Ground,
-    tls: MaybeTls,
-}
-
-/// The runtime of a replica. It determines the kind of sockets.
-#[derive(Clone)]
-enum Ground {
-    Std(Arc<dyn Runtime>),
-    #[cfg(feature = "tokio")]
-    Tokio(Arc<TokioRuntime>),
+    storage: FileStorageOptions,
+    sockets: Sockets,
 }
 
 impl ServeOptions {
@@ -235,15 +63,71 @@ impl ServeOptions {
         dir: impl Into<PathBuf>,
         begin: Begin,
     ) -> ServeOptions {
-        ServeOptions {
+        ServeOptions { begin: Some(begin), ..ServeOptions::auto(cluster, id, dir) }
+    }
+
+    /// Returns the default options for an automatic start of the replica `id`. A program can use the
+    /// same call for all nodes and all starts. `dir` must exist.
+    ///
+    /// | state of `dir` | the replica |
+    /// |---|---|
+    /// | has data | restarts |
+    /// | empty, as on all other nodes in `cluster` | founds a cluster with them, once all of them answer |
+    /// | empty, and the leader has this id at this address | replaces its former incarnation |
+    /// | empty, in any other case | waits, for example until it is added to the cluster |
+    ///
+    /// [`ServeOptions::serve`] returns as soon as the replica runs or begins to wait. While it waits,
+    /// [`crate::Status::waits_for`] says why, and requests fail as on a node that knows no leader.
+    /// If the start fails after that, [`Raft::stopped`] returns the reason.
+    ///
+    /// If all listed nodes lose their data, they found a new cluster. To prevent this, set
+    /// [`FileStorageOptions::cluster`] through [`ServeOptions::storage`] once the cluster exists.
+    ///
+    /// ```no_run
+    /// # use raft_rsm::{Cluster, NodeId, Raft, ServeError, ServeOptions, StateMachine};
+    /// # async fn start<M: StateMachine>(id: NodeId, machine: M) -> Result<Raft<M>, Box<dyn std::error::Error>> {
+    /// let cluster: Cluster = "1=node1:7101,2=node2:7101,3=node3:7101".parse()?;
+    /// let raft = ServeOptions::auto(&cluster, id, "/var/lib/counter").serve(machine).await?;
+    /// # Ok(raft)
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn auto(cluster: &Cluster, id: NodeId, dir: impl Into<PathBuf>) -> ServeOptions {
+        let sockets = Sockets {
             cluster: cluster.clone(),
-            dir: dir.into(),
-            begin,
-            options: Options::new(id),
+            listen: cluster.address(id).map(str::to_owned),
+            advertise: None,
             limits: TcpLimits::default(),
-            ground: Ground::Std(Arc::new(ThreadRuntime::new())),
+            runtime: RuntimeKind::Std(Arc::new(ThreadRuntime::new())),
             tls: None,
-        }
+        };
+        let storage = FileStorageOptions::new(dir, None, id);
+        ServeOptions { begin: None, options: Options::new(id), storage, sockets }
+    }
+
+    /// Sets the address on which the replica listens, `HOST:PORT`. Default: its address in the
+    /// cluster. With this setting, the replica does not have to be in the cluster's list.
+    #[must_use]
+    pub fn listen(mut self, address: impl Into<String>) -> ServeOptions {
+        self.sockets.listen = Some(address.into());
+        self
+    }
+
+    /// Sets the address at which the other nodes reach the replica, `HOST:PORT`: see
+    /// [`crate::transport::TcpOptions::advertise`]. Default: the address on which it listens.
+    #[must_use]
+    pub fn advertise(mut self, address: impl Into<String>) -> ServeOptions {
+        self.sockets.advertise = Some(address.into());
+        self
+    }
+
+    /// Changes the options of the replica's storage, except its node id. With
+    /// [`FileStorageOptions::cluster`], the replica takes part in no other cluster.
+    #[must_use]
+    pub fn storage(mut self, change: impl FnOnce(&mut FileStorageOptions)) -> ServeOptions {
+        change(&mut self.storage);
+        self.storage.node = self.options.core.id;
+        self
     }
 
     /// Sets [`raft_core::Options::election_timeout`]. Default: 500 ms. The options
@@ -276,7 +160,7 @@ impl ServeOptions {
     /// Changes the limits of the replica's connections.
     #[must_use]
     pub fn limits(mut self, change: impl FnOnce(&mut TcpLimits)) -> ServeOptions {
-        change(&mut self.limits);
+        change(&mut self.sockets.limits);
         self
     }
 
@@ -284,7 +168,7 @@ impl ServeOptions {
     /// [`ThreadRuntime`].
     #[must_use]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> ServeOptions {
-        self.ground = Ground::Std(runtime);
+        self.sockets.runtime = RuntimeKind::Std(runtime);
         self
     }
 
@@ -293,7 +177,7 @@ impl ServeOptions {
     #[cfg(feature = "tokio")]
     #[must_use]
     pub fn tokio(mut self, handle: tokio::runtime::Handle) -> ServeOptions {
-        self.ground = Ground::Tokio(Arc::new(TokioRuntime::new(handle)));
+        self.sockets.runtime = RuntimeKind::Tokio(Arc::new(TokioRuntime::new(handle)));
         self
     }
 
@@ -301,93 +185,136 @@ impl ServeOptions {
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn tls(mut self, tls: impl Into<Option<Tls>>) -> ServeOptions {
-        self.tls = Tls::erased(tls);
+        self.sockets.tls = Tls::erased(tls);
         self
     }
 
-    /// Starts the replica. It serves clients when this method returns.
+    /// Starts the replica. It serves clients when this method returns, unless an
+    /// [automatic](ServeOptions::auto) start has to wait.
+    ///
+    /// If another process holds the directory or the port, the start waits for up to a second,
+    /// because a killed process needs some time to release them.
     ///
     /// # Errors
     /// The same as those of [`serve`].
-    pub async fn serve<M: StateMachine>(self, machine: M) -> Result<Raft<M>, ServeError> {
-        let ServeOptions { cluster, dir, begin, mut options, mut limits, ground, tls } = self;
-        let core = &mut options.core;
+    pub async fn serve<M: StateMachine>(mut self, machine: M) -> Result<Raft<M>, ServeError> {
+        self.fit_to_election_timeout();
+        if self.sockets.listen.is_none() {
+            return Err(ServeError::NotAMember {
+                id: self.storage.node,
+                cluster: self.sockets.cluster,
+            });
+        }
+        let mut starting = Starting::new(self.options.clone(), &machine)?;
+        if self.begin.is_none() {
+            starting.check_options(self.sockets.limits.frame_bytes_max)?;
+        }
+        starting.set_tls(self.sockets.tls.as_ref().map(|tls| tls.status()));
+        let (raft, runtime) = (starting.raft.clone(), self.sockets.runtime());
+        let start = async move {
+            let started = self.start(&mut starting, machine).await;
+            started.inspect_err(|error| starting.fail(with_causes(error)))
+        };
+        match select(start.boxed(), pin!(raft.begins_to_wait())).await {
+            Either::Left((started, _)) => started?,
+            // The handle reports an error of the rest of the start.
+            Either::Right(((), rest)) => runtime.spawn("start", rest.map(drop).boxed()),
+        }
+        Ok(raft)
+    }
+
+    fn fit_to_election_timeout(&mut self) {
+        let (core, limits) = (&mut self.options.core, &mut self.sockets.limits);
         core.write_stall_max = core.write_stall_max.max(core.election_timeout);
         limits.place_held = limits.place_held.max(core.election_timeout);
         // A new connection takes a round trip, and the election timeout should be ten round trips.
         limits.connect_timeout = limits.connect_timeout.max(core.election_timeout / 5);
-        let id = core.id;
-        let not_a_member = || ServeError::NotAMember { id, cluster: cluster.clone() };
-        let address = cluster.address(id).ok_or_else(not_a_member)?;
-        if begin != Begin::Again {
-            // If the node created its data directory and then failed to listen, the next attempt
-            // would need another `Begin`.
-            check_port(address)?;
+    }
+
+    async fn start<M: StateMachine>(
+        self,
+        starting: &mut Starting<M>,
+        machine: M,
+    ) -> Result<(), ServeError> {
+        let (raft, runtime) = (starting.raft.clone(), self.sockets.runtime());
+        let automatic = Automatic {
+            cluster: self.sockets.cluster.clone(),
+            address: self.sockets.own_address(self.storage.node),
+            patience: self.options.core.election_timeout.saturating_mul(2).max(PATIENCE_MIN),
+            ports: Arc::new(self.sockets.clone()),
+            runtime: Arc::clone(&runtime),
+        };
+        let waits_for = |text| raft.set_waits_for(Some(text));
+        let opened = async {
+            let storage =
+                retry_while_held(&*runtime, is_locked, || self.open(&automatic, &waits_for));
+            let storage = storage.await?;
+            Ok::<_, ServeError>((self.sockets.bind(storage.identity()).await?, storage))
+        };
+        let Some(opened) = starting.refuse_during(opened).await else { return Ok(()) };
+        let ((transport, address), storage) = opened?;
+        let identity = storage.identity();
+        tracing::info!(node = %identity.node, cluster = %identity.cluster, incarnation = %identity.incarnation, "starting");
+        starting.listens_on(address);
+        let others = Some(self.sockets.connector(None));
+        starting.launch(machine, Arc::new(storage), transport, runtime, others).await?;
+        if self.begin.is_none() {
+            automatic.keep_place(raft, identity);
         }
-        let runtime = ground.runtime();
-        let others = ground.connector(cluster.clone(), limits.clone(), tls.clone());
-        let (file_options, fs) = (FileStorageOptions::new(dir, None, id), Arc::new(StdFileSystem));
-        let storage = begin
-            .storage(&cluster, file_options, &*others, fs, Arc::clone(&runtime))
-            .await
-            .map_err(|error| begin.explain(error))?;
-        let mut listen =
-            TcpOptions::of_cluster(storage.identity(), cluster.clone()).ok_or_else(not_a_member)?;
-        listen.limits = limits;
-        let transport = ground.bind(listen, tls)?;
-        let storage = Arc::new(storage);
-        Ok(Raft::start_with_connector(options, machine, storage, transport, runtime, others)
-            .await?)
+        Ok(())
+    }
+
+    /// Opens or creates the data directory.
+    async fn open(
+        &self,
+        automatic: &Automatic,
+        waits_for: &(dyn Fn(String) + Sync),
+    ) -> Result<FileStorage, ServeError> {
+        let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);
+        let begin = match self.begin {
+            None => {
+                self.sockets.wait_for_own_name(waits_for).await;
+                match automatic.create(self.storage.clone(), Arc::clone(&fs), waits_for).await? {
+                    Some(storage) => return Ok(storage),
+                    None => Begin::Again,
+                }
+            }
+            Some(Begin::Again) => Begin::Again,
+            Some(begin @ (Begin::Anew | Begin::Join)) => {
+                // If the node created its data directory and then failed to listen, the next
+                // attempt would need another `Begin`.
+                self.sockets.check_port()?;
+                begin
+            }
+        };
+        let (sockets, options) = (&self.sockets, self.storage.clone());
+        let others = sockets.connector(None);
+        let opened =
+            begin.storage(&sockets.cluster, options, &*others, fs, sockets.runtime()).await;
+        opened.map_err(|error| begin.explain(error))
     }
 }
 
-/// Checks that the port is available.
-fn check_port(address: &str) -> Result<(), BindError> {
-    let bound = std::net::TcpListener::bind(address);
-    bound.map(drop).map_err(|source| BindError { address: address.to_owned(), source })
+/// An automatic start waits at least this long for an answer, even with a short election timeout.
+const PATIENCE_MIN: Duration = Duration::from_secs(1);
+
+fn is_locked(error: &ServeError) -> bool {
+    matches!(error, ServeError::Storage(StorageError::InUse { .. }))
 }
 
 impl std::fmt::Debug for ServeOptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let ServeOptions { cluster, dir, begin, options, limits, ground: _, tls } = self;
+        let ServeOptions { begin, options, storage, sockets } = self;
         f.debug_struct("ServeOptions")
-            .field("cluster", cluster)
-            .field("dir", dir)
+            .field("cluster", &sockets.cluster)
+            .field("listen", &sockets.listen)
+            .field("advertise", &sockets.advertise)
             .field("begin", begin)
             .field("options", options)
-            .field("limits", limits)
-            .field("tls", &tls.is_some())
+            .field("storage", storage)
+            .field("limits", &sockets.limits)
+            .field("tls", &sockets.tls.is_some())
             .finish_non_exhaustive()
-    }
-}
-
-impl Ground {
-    fn runtime(&self) -> Arc<dyn Runtime> {
-        match self {
-            Ground::Std(runtime) => Arc::clone(runtime),
-            #[cfg(feature = "tokio")]
-            Ground::Tokio(runtime) => Arc::clone(runtime) as _,
-        }
-    }
-
-    fn connector(&self, nodes: Cluster, limits: TcpLimits, tls: MaybeTls) -> Arc<dyn Connector> {
-        match self {
-            Ground::Std(runtime) => {
-                TcpConnector::create(nodes, None, limits, tls, Arc::clone(runtime))
-            }
-            #[cfg(feature = "tokio")]
-            Ground::Tokio(runtime) => {
-                TokioConnector::create(nodes, None, limits, tls, Arc::clone(runtime))
-            }
-        }
-    }
-
-    fn bind(self, options: TcpOptions, tls: MaybeTls) -> Result<Arc<dyn Transport>, BindError> {
-        Ok(match self {
-            Ground::Std(runtime) => TcpTransport::create(options, tls, runtime)?,
-            #[cfg(feature = "tokio")]
-            Ground::Tokio(runtime) => TokioTransport::create(options, tls, runtime)?,
-        })
     }
 }
 
@@ -438,4 +365,24 @@ fn client<M: StateMachine>(cluster: &Cluster, tls: MaybeTls) -> Client<M> {
     let limits = TcpLimits::default();
     let connector = TcpConnector::create(cluster.clone(), None, limits, tls, Arc::clone(&runtime));
     Client::new(connector, runtime, ClientOptions::default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_may_take_two_round_trips_of_slow_network() {
+        let limits = |mut options: ServeOptions| {
+            options.fit_to_election_timeout();
+            options.sockets.limits
+        };
+        let options = ServeOptions::auto(&"1=h:1".parse().unwrap(), NodeId(1), "data");
+        assert_eq!(limits(options.clone()), TcpLimits::default());
+        let round_trip = Duration::from_millis(1200);
+        assert_eq!(
+            limits(options.election_timeout(10 * round_trip)).connect_timeout,
+            2 * round_trip
+        );
+    }
 }

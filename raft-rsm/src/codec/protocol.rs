@@ -44,6 +44,8 @@ const CLOSE_SESSION: u8 = 10;
 const PROPOSE_IN_SESSION: u8 = 11;
 const PROPOSE_ONCE: u8 = 12;
 const QUERY_WHEN_READY: u8 = 13;
+const REJOIN: u8 = 14;
+const IS_EMPTY: u8 = 15;
 
 /// This bit of a request's kind says that [`RequestVersions`] follow.
 const HAS_VERSIONS: u8 = 0x80;
@@ -91,13 +93,20 @@ pub(crate) enum Kind {
     ProposeOnce,
     /// The body is the longest time that the node waits, and a query.
     QueryWhenReady,
+    /// The body is a member with its new incarnation. A node may send this request for itself, and
+    /// an operator for any node.
+    Rejoin,
+    /// The body says whether the sender founds a cluster. Only a node without data answers.
+    IsEmpty,
 }
 
 impl Kind {
     /// Returns the role that a client needs for this kind of request.
     pub(crate) fn access(self) -> Access {
         match self {
-            Kind::Query(_) | Kind::QueryWhenReady | Kind::Status => Access::Read,
+            Kind::Query(_) | Kind::QueryWhenReady | Kind::Status | Kind::Rejoin | Kind::IsEmpty => {
+                Access::Read
+            }
             Kind::Propose
             | Kind::ProposeInSession
             | Kind::ProposeOnce
@@ -122,6 +131,8 @@ impl Kind {
             Kind::ProposeInSession => PROPOSE_IN_SESSION,
             Kind::ProposeOnce => PROPOSE_ONCE,
             Kind::QueryWhenReady => QUERY_WHEN_READY,
+            Kind::Rejoin => REJOIN,
+            Kind::IsEmpty => IS_EMPTY,
         }
     }
 }
@@ -389,6 +400,8 @@ pub(crate) fn decode_versioned(
         PROPOSE_IN_SESSION => Kind::ProposeInSession,
         PROPOSE_ONCE => Kind::ProposeOnce,
         QUERY_WHEN_READY => Kind::QueryWhenReady,
+        REJOIN => Kind::Rejoin,
+        IS_EMPTY => Kind::IsEmpty,
         kind => return Err(ProtocolError::UnknownKind(kind)),
     };
     Ok((kind, versions, body))

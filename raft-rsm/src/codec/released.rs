@@ -244,6 +244,7 @@ fn status() -> Status {
         lost: None,
         forgetful: Vec::new(),
         disk_full: false,
+        waits_for: None,
         tls: None,
     }
 }

@@ -118,8 +118,8 @@ pub fn read_request(request: &[u8]) -> Option<Request<'_>> {
         Kind::OpenSession | Kind::CloseSession => Request::Session,
         Kind::Query(_) => Request::Query(body),
         Kind::QueryWhenReady => Request::Query(protocol::read_first::<Duration>(body).ok()?.1),
-        Kind::Status => Request::Status,
-        Kind::Change | Kind::Transfer | Kind::Snapshot => Request::Operation,
+        Kind::Status | Kind::IsEmpty => Request::Status,
+        Kind::Change | Kind::Rejoin | Kind::Transfer | Kind::Snapshot => Request::Operation,
     })
 }
 
@@ -136,7 +136,9 @@ pub fn read_consistency(request: &[u8]) -> Option<Consistency> {
             | Kind::OpenSession
             | Kind::CloseSession
             | Kind::Status
+            | Kind::IsEmpty
             | Kind::Change
+            | Kind::Rejoin
             | Kind::Transfer
             | Kind::Snapshot,
             _,

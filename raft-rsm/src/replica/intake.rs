@@ -50,6 +50,11 @@ pub(crate) enum Request {
         change: MembershipChange,
         respond: ChangeCaller,
     },
+    /// Gives a member a new incarnation, if the configuration has its id and address.
+    Rejoin {
+        member: raft_core::Member,
+        respond: ChangeCaller,
+    },
     Transfer {
         to: Option<NodeId>,
         respond: TransferCaller,
@@ -231,6 +236,7 @@ impl Request {
             Request::Propose { draft, .. } => draft.encoded().len(),
             Request::Query { len_bytes, .. } => *len_bytes,
             Request::Change { change, .. } => change.len_bytes(),
+            Request::Rejoin { member, .. } => member.address.len(),
             Request::Transfer { .. } | Request::Snapshot(_) => 0,
         }
     }
@@ -240,22 +246,29 @@ impl Request {
         match self {
             Request::Propose { respond, .. } => respond.fail(match why {
                 Refusal::Busy => ProposeError::Busy,
+                Refusal::NoLeader => ProposeError::NotLeader { leader: None },
                 Refusal::Stopped => ProposeError::Stopped,
             }),
             Request::Query { respond, .. } => respond.answer(Err(match why {
                 Refusal::Busy => QueryError::Busy,
+                Refusal::NoLeader => QueryError::NotLeader { leader: None },
                 Refusal::Stopped => QueryError::Stopped,
             })),
-            Request::Change { respond, .. } => respond.answer(Err(match why {
-                Refusal::Busy => MembershipError::Busy,
-                Refusal::Stopped => MembershipError::Stopped,
-            })),
+            Request::Change { respond, .. } | Request::Rejoin { respond, .. } => {
+                respond.answer(Err(match why {
+                    Refusal::Busy => MembershipError::Busy,
+                    Refusal::NoLeader => MembershipError::NotLeader { leader: None },
+                    Refusal::Stopped => MembershipError::Stopped,
+                }))
+            }
             Request::Transfer { respond, .. } => respond.answer(Err(match why {
                 Refusal::Busy => TransferError::Busy,
+                Refusal::NoLeader => TransferError::NotLeader { leader: None },
                 Refusal::Stopped => TransferError::Stopped,
             })),
             Request::Snapshot(caller) => caller.answer(Err(match why {
                 Refusal::Busy => SnapshotError::Busy,
+                Refusal::NoLeader => SnapshotError::NothingApplied,
                 Refusal::Stopped => SnapshotError::Stopped,
             })),
         }
@@ -266,6 +279,8 @@ impl Request {
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum Refusal {
     Busy,
+    /// The node has no data yet.
+    NoLeader,
     Stopped,
 }
 
@@ -325,6 +340,7 @@ impl Intake {
             Request::Propose { draft, .. } => draft.move_into(&mut inner.payloads),
             Request::Query { .. }
             | Request::Change { .. }
+            | Request::Rejoin { .. }
             | Request::Transfer { .. }
             | Request::Snapshot(_) => None,
         };

@@ -1,12 +1,16 @@
 //! The handle of a replica.
 
+mod start;
+
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, Weak};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::channel::oneshot;
 use raft_core::{Configuration, EntryId, LogIndex, Node, NodeId, Role, SnapshotMeta};
 
+pub(crate) use self::start::Starting;
 use crate::cluster::membership::MembershipChange;
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::consistency::Consistency;
@@ -16,15 +20,13 @@ use crate::error::{
 };
 use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::replica::applier::Bookmark;
-use crate::replica::driver::{Driver, Found, Parts};
 use crate::replica::intake::{Completion, Intake, Request};
-use crate::replica::machine::{MachineGate, Value, check_decodable};
+use crate::replica::machine::{Value, check_decodable};
 use crate::replica::responder::{Proposer, Responder};
-use crate::replica::server::{Server, check_name};
+use crate::replica::server::check_name;
 use crate::replica::sessions::{SessionId, SessionRequest, TableLimits};
 use crate::replica::watch::{Watch, Watcher, lock};
-use crate::status::{Refused, Remembered, Status, StatusChanges};
+use crate::status::{Port, Refused, Remembered, Status, StatusChanges};
 use crate::transport::Connector;
 use crate::{Admission, Runtime, StateMachine, Storage, Transport, versions};
 
@@ -37,7 +39,7 @@ pub struct Raft<M: StateMachine> {
     metrics: Arc<Mutex<Metrics>>,
     status: Arc<Watch<Status>>,
     stopped: Arc<Watch<Option<StopReason>>>,
-    transport: Weak<dyn Transport>,
+    port: Arc<Port>,
     admission: Admission<M::Command>,
     session_limits: TableLimits,
     name_limits: TableLimits,
@@ -50,7 +52,7 @@ impl<M: StateMachine> Clone for Raft<M> {
             metrics: Arc::clone(&self.metrics),
             status: Arc::clone(&self.status),
             stopped: Arc::clone(&self.stopped),
-            transport: Weak::clone(&self.transport),
+            port: Arc::clone(&self.port),
             admission: Arc::clone(&self.admission),
             session_limits: self.session_limits,
             name_limits: self.name_limits,
@@ -83,64 +85,9 @@ impl<M: StateMachine> Raft<M> {
         transport: Arc<dyn Transport>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Raft<M>, StartError> {
-        options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
-        let (restored, lost) = storage.load_partial().await?;
-        let snapshot = restored.snapshot.clone();
-        let own_version = M::version().min(options.version_max);
-        let bookmark = machine
-            .saved_bookmark()
-            .map(|saved| Bookmark::open(&saved, own_version, &restored, lost));
-        let bookmark = bookmark.transpose().map_err(|problem| StartError::Database { problem })?;
-        let mut core = options.core.clone();
-        // The random number makes replicas draw different election timeouts even if they were
-        // started with the same options.
-        core.seed ^= runtime.random();
-        let mut node = Node::new(core, restored)?;
-        if let Some(last) = lost {
-            node.set_lost(last);
-        }
-        node.set_clock_counts_suspension(runtime.counts_suspension());
-
-        let room_bytes = storage.room_bytes().await;
-        let intake = Arc::new(Intake::new(&options));
-        let mut status = first_status(&node, snapshot.as_ref(), storage.log_bytes(), &options);
-        status.version_known = own_version;
-        let status = Arc::new(Watch::new(status));
-        let stopped = Arc::new(Watch::new(None));
-        let (admission, gate) = MachineGate::of(&machine, own_version);
-        let (session_limits, name_limits) = (options.session_limits(), options.name_limits());
-        let server = Server::new(
-            Arc::clone(&intake),
-            Arc::clone(&status),
-            Arc::downgrade(&transport),
-            gate,
-            session_limits,
-            name_limits,
-        );
-        transport.start(Arc::clone(&intake) as _, Arc::new(server));
-        let raft = Raft {
-            intake: Arc::clone(&intake),
-            metrics: Arc::default(),
-            status: Arc::clone(&status),
-            stopped: Arc::clone(&stopped),
-            transport: Arc::downgrade(&transport),
-            admission,
-            session_limits,
-            name_limits,
-        };
-        let parts = Parts {
-            intake,
-            metrics: Arc::clone(&raft.metrics),
-            status,
-            stopped,
-            storage,
-            transport,
-            runtime: Arc::clone(&runtime),
-        };
-        let found = Found { snapshot, bookmark, room_bytes };
-        let driver = Driver::new(node, options, Box::new(machine), own_version, found, parts);
-        runtime.spawn("raft", Box::pin(driver.run()));
-        Ok(raft)
+        let mut starting = Starting::new(options, &machine)?;
+        starting.launch(machine, storage, transport, runtime, None).await?;
+        Ok(starting.raft.clone())
     }
 
     /// Does the same as [`Raft::start`], for a replica that can ask the other nodes for their
@@ -157,8 +104,9 @@ impl<M: StateMachine> Raft<M> {
         runtime: Arc<dyn Runtime>,
         connector: Arc<dyn Connector>,
     ) -> Result<Raft<M>, StartError> {
-        drop(connector);
-        Raft::start(options, machine, storage, transport, runtime).await
+        let mut starting = Starting::new(options, &machine)?;
+        starting.launch(machine, storage, transport, runtime, Some(connector)).await?;
+        Ok(starting.raft.clone())
     }
 
     /// Proposes `command`, and returns the state machine's response once the command is committed
@@ -363,24 +311,32 @@ impl<M: StateMachine> Raft<M> {
     /// Returns the status of the replica, with its view of the cluster.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.status.read(Status::clone).completed_by(&self.transport)
+        self.status.read(Status::clone).completed_by(&self.port)
+    }
+
+    /// Returns the address on which the replica listens, with the actual port if port 0 was
+    /// requested. Returns `None` unless [`crate::ServeOptions`] or [`crate::serve`] has started the
+    /// replica, and while an automatic node has no data.
+    #[must_use]
+    pub fn local_address(&self) -> Option<SocketAddr> {
+        self.port.address.get().copied()
     }
 
     /// Returns a stream of the status: the current one, and then one after each change of role,
-    /// leader or term, and when a divergence ([`crate::Status::diverged`]) is found or ends.
+    /// leader, term or [`Status::waits_for`], and when a divergence ([`crate::Status::diverged`]) is
+    /// found or ends.
     ///
     /// A slow reader gets only the latest status. The stream ends when the replica accepts no more
     /// requests; [`Raft::stopped`] completes later, when no part of the replica runs any more.
     #[must_use]
     pub fn status_changes(&self) -> StatusChanges {
-        StatusChanges::new(Arc::clone(&self.status), Weak::clone(&self.transport))
+        StatusChanges::new(Arc::clone(&self.status), Arc::clone(&self.port))
     }
 
     /// Returns the counters and latency histograms of the replica's work.
     #[must_use]
     pub fn metrics(&self) -> Metrics {
-        let transport =
-            self.transport.upgrade().and_then(|transport| transport.connection_counters());
+        let transport = self.port.transport().and_then(|transport| transport.connection_counters());
         Metrics { transport, ..lock(&self.metrics).clone() }
     }
 
@@ -441,5 +397,6 @@ pub(crate) fn first_status(
         forgetful: Vec::new(),
         disk_full: false,
         tls: None,
+        waits_for: None,
     }
 }

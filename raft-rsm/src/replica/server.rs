@@ -1,11 +1,11 @@
 //! Receives the requests of remote clients ([`crate::Client`]), checks them, and passes them to the
 //! driver.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::NodeId;
+use raft_core::{Member, NodeId};
 
 use crate::cluster::membership::MembershipChange;
 use crate::codec::payload::{Deduplicated, Draft};
@@ -18,16 +18,16 @@ use crate::replica::machine::{Gate, Objection};
 use crate::replica::responder::{Proposer, Responder};
 use crate::replica::sessions::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
 use crate::replica::watch::Watch;
-use crate::status::Status;
+use crate::status::{Port, Status};
 use crate::transport::{Reply, Service};
 use crate::versions::FIRST;
-use crate::{Principal, Transport};
+use crate::{Access, Principal};
 
 /// Passes client requests from the transport to the driver.
 pub(crate) struct Server {
     intake: Arc<Intake>,
     status: Arc<Watch<Status>>,
-    transport: Weak<dyn Transport>,
+    port: Arc<Port>,
     gate: Arc<dyn Gate>,
     session_limits: TableLimits,
     name_limits: TableLimits,
@@ -37,12 +37,12 @@ impl Server {
     pub(crate) fn new(
         intake: Arc<Intake>,
         status: Arc<Watch<Status>>,
-        transport: Weak<dyn Transport>,
+        port: Arc<Port>,
         gate: Arc<dyn Gate>,
         session_limits: TableLimits,
         name_limits: TableLimits,
     ) -> Server {
-        Server { intake, status, transport, gate, session_limits, name_limits }
+        Server { intake, status, port, gate, session_limits, name_limits }
     }
 
     /// Passes a request on, or answers that it is refused. Returns the reason if the client lacks the
@@ -109,6 +109,14 @@ impl Server {
                 let change = protocol::read::<MembershipChange>(FIRST, body)?;
                 Request::Change { change, respond: Responder::remote(reply.take()) }
             }
+            Kind::Rejoin => {
+                let member = protocol::read::<Member>(FIRST, body)?;
+                if let Some(client) = client.filter(|client| client.node != Some(member.id)) {
+                    client.require(Access::Operator).map_err(Objection::NotAuthorized)?;
+                }
+                Request::Rejoin { member, respond: Responder::remote(reply.take()) }
+            }
+            Kind::IsEmpty => return Err(Objection::NotAdmitted("the node has data".to_owned())),
             Kind::Transfer => {
                 let to = protocol::read::<Option<NodeId>>(FIRST, body)?;
                 Request::Transfer { to, respond: Responder::remote(reply.take()) }
@@ -116,7 +124,7 @@ impl Server {
             Kind::Snapshot => Request::Snapshot(Responder::remote(reply.take())),
             Kind::Status => {
                 let version = versions.client.min(STATUS_WITH_VERSIONS);
-                let status = self.status.read(Status::clone).completed_by(&self.transport);
+                let status = self.status.read(Status::clone).completed_by(&self.port);
                 reply.take().send(protocol::encode_response_in(version, Ok(&status)));
                 return Ok(());
             }

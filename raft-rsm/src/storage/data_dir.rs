@@ -6,6 +6,7 @@
 //! identity     names the cluster, the node and the incarnation; written last, and changed only by
 //!              a recovery or a repair
 //! identity.tmp there while the identity is being written
+//! .incarnation before an automatic start has created the other files: see `empty_dir.rs`
 //! lock         held by the process that uses it
 //! log/         the write-ahead log
 //! synced       names the last synced record of the log
@@ -283,7 +284,7 @@ pub(super) fn refuse_foreign(fs: &dyn FileSystem, path: &Path) -> Result<(), Sto
     Ok(())
 }
 
-fn take_lock(fs: &dyn FileSystem, path: &Path) -> Result<Box<dyn Lock>, StorageError> {
+pub(super) fn take_lock(fs: &dyn FileSystem, path: &Path) -> Result<Box<dyn Lock>, StorageError> {
     let file = path.join(LOCK);
     let lock = fs.lock(&file).map_err(unusable("lock", &file))?;
     lock.ok_or_else(|| StorageError::InUse { path: path.to_owned() })

@@ -168,6 +168,17 @@ impl FileStorage {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, StorageError> {
+        FileStorage::create_as(options, None, configuration, fs, runtime).await
+    }
+
+    /// Does the same as [`FileStorage::create`]. The node gets `incarnation`, unless that is `None`.
+    pub(super) async fn create_as(
+        options: FileStorageOptions,
+        incarnation: Option<Incarnation>,
+        configuration: Configuration,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<FileStorage, StorageError> {
         FileStorage::start(options, fs, runtime, move |options, fs, runtime| {
             let Some(cluster) = options.cluster else {
                 let problem = "a new data directory needs the id of a cluster, and none is given";
@@ -176,7 +187,7 @@ impl FileStorage {
             let identity = Identity {
                 cluster,
                 node: options.node,
-                incarnation: Incarnation(runtime.random()),
+                incarnation: incarnation.unwrap_or_else(|| Incarnation(runtime.random())),
             };
             DataDir::create(fs, &options.dir, Owner::of(identity), |dir| {
                 let state = LogState::first_start(configuration);

@@ -13,6 +13,7 @@ macro_rules! on_both_transports {
     };
 }
 
+mod automatic;
 mod changes;
 mod connections;
 mod files;

@@ -8,6 +8,7 @@ use raft_core::{Fetched, Input, NodeId, Role};
 use super::Driver;
 use super::batching::Proposal;
 use super::divergence::{Finding, Heard};
+use crate::cluster::membership::MembershipChange;
 use crate::codec::payload::Draft;
 use crate::consistency::Consistency;
 use crate::error::{ProposeError, QueryError, StopReason};
@@ -241,6 +242,10 @@ impl Driver {
                     }
                 }
                 Request::Change { change, respond } => self.change_membership(change, respond),
+                Request::Rejoin { member, respond } => {
+                    let change = MembershipChange::rejoin(member, self.node.configuration());
+                    self.change_membership(change, respond);
+                }
                 Request::Transfer { to, respond } => self.transfer_leadership(to, respond),
                 Request::Snapshot(caller) => {
                     let deadline = self.deadline_in(self.options.snapshot_timeout);

@@ -182,6 +182,14 @@ async fn shake_hands<N: Network>(
             return None;
         }
     };
+    if hello.cluster != Some(endpoint.identity.cluster)
+        && let Some(text) = endpoint.delivery().and_then(|delivery| delivery.service.waits_for())
+    {
+        let reason = format!("node {me} has no data yet, and waits for {text}");
+        let refused = Refused { refusal: Refusal::Other, reason };
+        answer(socket, UNDISCLOSED, Err(refused), setup.limits.handshake_timeout).await;
+        return None;
+    }
     let verdict = hello
         .judge(&endpoint.identity)
         .and_then(|()| admit(endpoint, socket, &hello.dialler, client));

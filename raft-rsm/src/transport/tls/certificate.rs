@@ -104,7 +104,8 @@ pub(super) fn client(
     let claims = certificate.claims_in(clusters)?;
     // A starting node asks the others for their status, as a client.
     if let Some(node) = claims.iter().find_map(Claim::node) {
-        return Ok(Principal::new(format!("node {node}"), Access::Read));
+        let principal = Principal::new(format!("node {node}"), Access::Read);
+        return Ok(Principal { node: Some(node), ..principal });
     }
     certificate.principal =
         claims.iter().find_map(|claim| Some(Principal::new(claim.name, claim.role.parse().ok()?)));

@@ -188,15 +188,30 @@ impl Stand {
 
     /// Starts or restarts a node.
     pub(super) fn start(&mut self, id: u64, tls: impl Into<Option<Tls>>) {
+        let begin = if self.reserved.contains_key(&id) { Begin::Anew } else { Begin::Again };
+        self.serve(id, ServeOptions::new(&self.cluster, NodeId(id), self.data(id), begin), tls);
+    }
+
+    /// Starts or restarts a node automatically, with its own certificate.
+    pub(super) fn start_auto(&mut self, id: u64) {
+        fs::create_dir_all(self.data(id)).unwrap();
+        let options = ServeOptions::auto(&self.cluster, NodeId(id), self.data(id));
+        self.serve(id, options, self.tls(&format!("node/{id}")));
+    }
+
+    pub(super) fn data(&self, id: u64) -> PathBuf {
+        self.folder(&format!("data{id}"))
+    }
+
+    fn serve(&mut self, id: u64, options: ServeOptions, tls: impl Into<Option<Tls>>) {
         if let Some(running) = self.nodes.remove(&id) {
             block_on(running.shutdown());
         }
-        let begin = self.reserved.remove(&id).map_or(Begin::Again, |_| Begin::Anew);
-        let options =
-            ServeOptions::new(&self.cluster, NodeId(id), self.folder(&format!("data{id}")), begin)
-                .election_timeout(Duration::from_secs(2))
-                .limits(|limits| limits.connect_timeout = PATIENCE)
-                .tls(tls);
+        self.reserved.remove(&id);
+        let options = options
+            .election_timeout(Duration::from_secs(2))
+            .limits(|limits| limits.connect_timeout = PATIENCE)
+            .tls(tls);
         let options = match self.sockets {
             Sockets::Std => options,
             #[cfg(feature = "tokio")]

@@ -1,0 +1,144 @@
+//! Automatic starts: the node finds out by itself whether to restart, to found a cluster, or to join
+//! one.
+//!
+//! A node with data restarts. A node without data is *empty*. It draws its incarnation, listens, and
+//! asks the listed nodes in rounds, until it can create its data directory.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `empty.rs` | the answers of an empty node |
+//! | `round.rs` | one round of questions to the other nodes |
+//! | `decision.rs` | the rules that decide from the answers of a round |
+//! | `rejoin.rs` | asks the leader to put the node in the place of its former incarnation |
+
+mod decision;
+mod empty;
+mod rejoin;
+mod round;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use raft_core::Configuration;
+
+use self::decision::{Decision, Own};
+use self::empty::{Empty, EmptyNode, NO_CLUSTER};
+use self::round::Asker;
+use crate::storage::fs::FileSystem;
+use crate::storage::{EmptyDir, FileStorage, FileStorageOptions};
+use crate::transport::{BindError, Connector};
+use crate::{Cluster, ClusterId, Identity, Runtime, ServeError, Transport};
+
+/// The pause between two rounds of questions.
+const ASK_AGAIN: Duration = Duration::from_millis(200);
+
+/// The network of a node. This trait is for the simulator, and no part of the public interface.
+#[async_trait]
+pub trait Ports: Send + Sync + 'static {
+    /// Returns a connector to the listed nodes. With `cluster`, it calls only nodes of that cluster.
+    fn connector(&self, cluster: Option<ClusterId>) -> Arc<dyn Connector>;
+
+    /// Opens the port of the node.
+    async fn listen(&self, identity: Identity) -> Result<Arc<dyn Transport>, BindError>;
+}
+
+/// The automatic start of a node. This type is for the simulator, and no part of the public
+/// interface: programs use [`crate::ServeOptions::auto`].
+pub struct Automatic {
+    /// The listed nodes.
+    pub cluster: Cluster,
+    /// The address at which the node believes that other nodes reach it, if it knows one.
+    pub address: Option<String>,
+    /// The longest wait for one answer.
+    pub patience: Duration,
+    /// The network of the node.
+    pub ports: Arc<dyn Ports>,
+    /// The runtime of the node.
+    pub runtime: Arc<dyn Runtime>,
+}
+
+impl Automatic {
+    /// Waits until the node knows its cluster, and creates its data directory. Returns `None` if the
+    /// directory has data already. `waits_for` gets the reason for each delay.
+    ///
+    /// # Errors
+    /// The directory does not exist or cannot be written, or the port is not available.
+    pub async fn create(
+        &self,
+        options: FileStorageOptions,
+        fs: Arc<dyn FileSystem>,
+        waits_for: &(dyn Fn(String) + Sync),
+    ) -> Result<Option<FileStorage>, ServeError> {
+        let runtime = Arc::clone(&self.runtime);
+        let Some(dir) = EmptyDir::open(&options, &fs, &runtime).await? else { return Ok(None) };
+        let identity =
+            Identity { cluster: NO_CLUSTER, node: options.node, incarnation: dir.incarnation };
+        let own = Own {
+            id: identity.node,
+            incarnation: identity.incarnation,
+            address: self.address.as_deref(),
+            list: &self.cluster,
+            pinned: options.cluster,
+        };
+        let empty = Arc::new(EmptyNode::new(Empty::of(&own)));
+        let transport = self.ports.listen(identity).await?;
+        transport.set_peers(&[]);
+        transport.start(Arc::clone(&empty) as _, Arc::clone(&empty) as _);
+        let (cluster, configuration) = self.find_cluster(&own, &empty, waits_for).await;
+        transport.shutdown().await;
+        drop(transport);
+        tracing::info!(node = %own.id, %cluster, incarnation = %own.incarnation, "creating the data directory");
+        let options = FileStorageOptions { cluster: Some(cluster), ..options };
+        Ok(Some(dir.create(options, configuration, fs, runtime).await?))
+    }
+
+    /// Returns the cluster of the node, and the configuration with which its log begins.
+    async fn find_cluster(
+        &self,
+        own: &Own<'_>,
+        empty: &EmptyNode,
+        waits_for: &(dyn Fn(String) + Sync),
+    ) -> (ClusterId, Configuration) {
+        let say = |text: String| {
+            empty.set_waits_for(&text);
+            waits_for(text);
+        };
+        say("answers from the listed nodes".to_owned());
+        let mut asker = Asker::new(self, own.id, own.incarnation);
+        // The first configuration that the previous round has suggested.
+        let mut suggested = None;
+        loop {
+            let foundings = empty.foundings();
+            let round = asker.round(suggested.is_some()).await;
+            let found = match (own.decide(&round), suggested.take()) {
+                (Decision::Join(cluster, configuration), _) => Some((cluster, configuration)),
+                // All nodes were empty in two consecutive rounds, with the same incarnations. So
+                // they were all empty at one moment, between the rounds. One round would not prove
+                // this, because its answers come at different times.
+                (Decision::Found(first), Some(before)) if first == before => {
+                    Some((decision::founding_id(&first), first))
+                }
+                (Decision::Found(first), None) => {
+                    suggested = Some(first);
+                    continue;
+                }
+                (Decision::Found(_), Some(_)) => None,
+                (Decision::Wait(text), _) => {
+                    say(text);
+                    None
+                }
+            };
+            if let Some(found) = found.filter(|_| empty.leave(foundings)) {
+                return found;
+            }
+            self.runtime.sleep(ASK_AGAIN).await;
+        }
+    }
+}
+
+impl std::fmt::Debug for Automatic {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Automatic").field("cluster", &self.cluster).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,202 @@
+//! The rules by which an empty node decides from the answers of one round.
+
+use raft_core::{Configuration, Member, NodeId, Role};
+
+use super::round::{Answer, Round};
+use crate::cluster::identity::hash;
+use crate::{Cluster, ClusterId, Incarnation, Status};
+
+/// The node that decides.
+pub(super) struct Own<'a> {
+    pub(super) id: NodeId,
+    pub(super) incarnation: Incarnation,
+    /// See [`super::Automatic::address`].
+    pub(super) address: Option<&'a str>,
+    pub(super) list: &'a Cluster,
+    /// The only cluster that the node may join. With it, the node founds none.
+    pub(super) pinned: Option<ClusterId>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Decision {
+    /// The node belongs to this cluster, and its log begins with this configuration.
+    Join(ClusterId, Configuration),
+    /// All listed nodes are empty, and this node is the founder. This is the first configuration.
+    Found(Configuration),
+    /// The node stays empty. The text follows the words "waits for".
+    Wait(String),
+}
+
+/// Returns the id of the cluster that begins with this configuration. The id is random, because
+/// the incarnations are. It also lets a node recognize the first configuration of its cluster.
+pub(super) fn founding_id(first: &Configuration) -> ClusterId {
+    let members = first.voters().iter().map(|Member { id, incarnation, address }| {
+        format!("{id}={address}/{},", incarnation.unwrap_or_default())
+    });
+    hash(&members.collect::<String>())
+}
+
+impl Own<'_> {
+    pub(super) fn decide(&self, round: &Round) -> Decision {
+        for (cluster, status) in self.running(round) {
+            let member = status.configuration.member(self.id);
+            if member.is_some_and(|member| member.incarnation == Some(self.incarnation)) {
+                // A later configuration may be uncommitted, so no log may begin with it. Without
+                // the first one, the node gets its members from the leader.
+                let first = self.listed(|id| status.configuration.member(id)?.incarnation);
+                let first = first.filter(|first| founding_id(first) == cluster);
+                return Decision::Join(cluster, first.unwrap_or_default());
+            }
+        }
+        if self.running(round).next().is_some() {
+            return match self.leader_with_place(round) {
+                Ok((cluster, _)) => Decision::Join(cluster, Configuration::default()),
+                Err(text) => Decision::Wait(text),
+            };
+        }
+        self.first_configuration(round).map_or_else(Decision::Wait, Decision::Found)
+    }
+
+    /// Returns the leader whose configuration has the id and the address of this node, with its
+    /// cluster. The error says what the node waits for.
+    pub(super) fn leader_with_place<'r>(
+        &self,
+        round: &'r Round,
+    ) -> Result<(ClusterId, &'r Status), String> {
+        let id = self.id;
+        if let Some(address) = self.address_of_rival(round) {
+            return Err(format!(
+                "the end of the other process that runs as node {id} at {address}"
+            ));
+        }
+        let has_place = |(_, status): &(ClusterId, &Status)| {
+            status.configuration.member(id).is_some_and(|own| self.is_at(&own.address, round))
+        };
+        let mut clusters = self.running(round).filter(has_place).map(|(cluster, _)| cluster);
+        let own_cluster = clusters.next();
+        if let Some((one, other)) = own_cluster.zip(clusters.find(|c| Some(*c) != own_cluster)) {
+            return Err(format!(
+                "a choice between the clusters {one} and {other}, which both have node {id} at this address; stop the wrong nodes, or pin the cluster id"
+            ));
+        }
+        let leaders = self.running(round).filter(|(cluster, status)| {
+            status.role == Role::Leader && own_cluster.is_none_or(|own| own == *cluster)
+        });
+        let Some((cluster, leader)) = leaders.max_by_key(|(_, status)| status.term) else {
+            return Err(format!(
+                "a leader; if a majority of the voters has lost its data, recover the cluster from another node ({})",
+                self.describe(round, |_| true)
+            ));
+        };
+        match leader.configuration.member(id) {
+            Some(own) if self.is_at(&own.address, round) => Ok((cluster, leader)),
+            Some(own) => Err(format!(
+                "a change of its address: cluster {cluster} has node {id} at {}; add the node with its new address",
+                own.address
+            )),
+            None => {
+                Err(format!("a place in cluster {cluster}, which has no node {id}; add the node"))
+            }
+        }
+    }
+
+    /// Returns the first configuration if this node may found a cluster. The error says what the
+    /// node waits for.
+    fn first_configuration(&self, round: &Round) -> Result<Configuration, String> {
+        let id = self.id;
+        let all = || self.describe(round, |_| true);
+        if let Some(pinned) = self.pinned {
+            return Err(format!("a node of cluster {pinned} ({})", all()));
+        }
+        let Some(listed) = self.list.address(id) else {
+            return Err(format!("a node with data, since node {id} is not listed ({})", all()));
+        };
+        if self.address_of_rival(round).is_some() || !self.is_at(listed, round) {
+            return Err(format!("its own answer at {listed}, where the list has node {id}"));
+        }
+        // Silence never means empty: the silent node may have the only copy of a cluster's data.
+        let is_ready = |answer: &Answer| match answer {
+            Answer::Empty(empty) => empty.list == self.list.default_id() && empty.pinned.is_none(),
+            Answer::Silent(_) | Answer::Running(..) => false,
+        };
+        let first = self.listed(|member| match &round.get(&member)?.1 {
+            _ if member == id => Some(self.incarnation),
+            answer @ Answer::Empty(empty) if is_ready(answer) => Some(empty.incarnation),
+            Answer::Empty(_) | Answer::Silent(_) | Answer::Running(..) => None,
+        });
+        let first = first.ok_or_else(|| {
+            let missing = self.describe(round, |answer| !is_ready(answer));
+            format!("a node with data, or for all listed nodes to found a cluster ({missing})")
+        })?;
+        // With several founders, the nodes could split between two clusters.
+        match first.voters().first().filter(|founder| founder.id != id) {
+            Some(founder) => Err(format!("node {} to found the cluster", founder.id)),
+            None => Ok(first),
+        }
+    }
+
+    /// Returns the listed nodes as voters, if all their incarnations are known.
+    fn listed(&self, incarnation: impl Fn(NodeId) -> Option<Incarnation>) -> Option<Configuration> {
+        let named = |(id, address)| Some(Member::of_incarnation(id, incarnation(id)?, address));
+        let voters: Option<Vec<_>> = self.list.addresses().map(named).collect();
+        Some(Configuration::of_members(voters?, [], []))
+    }
+
+    /// Returns the other nodes that have data, unless they are outside the pinned cluster.
+    fn running<'r>(&self, round: &'r Round) -> impl Iterator<Item = (ClusterId, &'r Status)> {
+        let (own, pinned) = (self.incarnation, self.pinned);
+        round.values().filter_map(move |(_, answer)| match answer {
+            Answer::Running(cluster, status) if status.incarnation != own => {
+                pinned.is_none_or(|pinned| pinned == *cluster).then_some((*cluster, &**status))
+            }
+            Answer::Running(..) | Answer::Silent(_) | Answer::Empty(_) => None,
+        })
+    }
+
+    /// Returns the listed address of this node, and the incarnation that has answered there.
+    fn at_listed_address<'r>(&self, round: &'r Round) -> Option<(&'r str, Incarnation)> {
+        match round.get(&self.id)? {
+            (address, Answer::Empty(empty)) => Some((address, empty.incarnation)),
+            (address, Answer::Running(_, status)) => Some((address, status.incarnation)),
+            (_, Answer::Silent(_)) => None,
+        }
+    }
+
+    /// Returns the listed address of this node, if another process answers there with its id.
+    fn address_of_rival<'r>(&self, round: &'r Round) -> Option<&'r str> {
+        let (address, incarnation) = self.at_listed_address(round)?;
+        (incarnation != self.incarnation).then_some(address)
+    }
+
+    /// Whether other nodes find this node at `address`. Behind a router, a node may be unable to
+    /// reach itself, so its own setting counts too. An empty address means that the transport finds
+    /// nodes by their id.
+    fn is_at(&self, address: &str, round: &Round) -> bool {
+        address.is_empty()
+            || self.address == Some(address)
+            || self.at_listed_address(round) == Some((address, self.incarnation))
+    }
+
+    /// Describes those answers of the other nodes that `is_wanted` selects.
+    fn describe(&self, round: &Round, is_wanted: impl Fn(&Answer) -> bool) -> String {
+        let others = round.iter().filter(|(id, (_, answer))| **id != self.id && is_wanted(answer));
+        let texts = others.map(|(id, (address, answer))| match answer {
+            Answer::Silent(reason) => format!("node {id} does not answer: {reason}"),
+            Answer::Running(cluster, _) => {
+                format!("node {id} at {address} is in cluster {cluster}")
+            }
+            Answer::Empty(empty) => match empty.pinned {
+                Some(pinned) => format!("node {id} has no data, and joins only cluster {pinned}"),
+                None if empty.list != self.list.default_id() => {
+                    format!("node {id} has no data, and another list of nodes")
+                }
+                None => format!("node {id} has no data"),
+            },
+        });
+        let texts: Vec<_> = texts.collect();
+        if texts.is_empty() { "no other node is listed".to_owned() } else { texts.join("; ") }
+    }
+}
+
+#[cfg(test)]
+mod tests;

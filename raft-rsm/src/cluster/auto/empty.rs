@@ -1,0 +1,141 @@
+//! The answers of a node that has no data yet.
+
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use raft_core::NodeId;
+use serde::{Deserialize, Serialize};
+
+use super::decision::Own;
+use crate::codec::protocol::{self, Failure, Kind};
+use crate::replica::watch::lock;
+use crate::transport::{Inbox, Packet, Reply, Service};
+use crate::versions::FIRST;
+use crate::{ClusterId, Incarnation, Principal};
+
+/// The cluster id in the handshakes with an empty node. Such a node refuses all other handshakes,
+/// so no client and no joining node can mistake it for a member of a cluster.
+pub(super) const NO_CLUSTER: ClusterId = ClusterId(u64::from_be_bytes(*b"no data!"));
+
+/// The body of a request of the kind [`Kind::IsEmpty`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct Question {
+    /// Whether the asking node founds a cluster if all nodes are still empty.
+    pub(super) founds: bool,
+}
+
+/// The answer of an empty node to a [`Question`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Empty {
+    /// The incarnation that its data directory will have.
+    pub(super) incarnation: Incarnation,
+    /// The hash of its list of nodes.
+    pub(super) list: ClusterId,
+    /// The only cluster that it may join.
+    pub(super) pinned: Option<ClusterId>,
+}
+
+impl Empty {
+    pub(super) fn of(own: &Own<'_>) -> Empty {
+        Empty { incarnation: own.incarnation, list: own.list.default_id(), pinned: own.pinned }
+    }
+}
+
+/// Serves the port of an empty node.
+pub(super) struct EmptyNode {
+    state: Mutex<State>,
+}
+
+struct State {
+    /// `None` once the node has chosen its cluster.
+    answer: Option<Empty>,
+    /// How many questions with [`Question::founds`] the node has answered.
+    foundings: u64,
+    waits_for: String,
+}
+
+impl EmptyNode {
+    pub(super) fn new(answer: Empty) -> EmptyNode {
+        let waits_for = "its cluster".to_owned();
+        EmptyNode { state: Mutex::new(State { answer: Some(answer), foundings: 0, waits_for }) }
+    }
+
+    pub(super) fn set_waits_for(&self, text: &str) {
+        text.clone_into(&mut lock(&self.state).waits_for);
+    }
+
+    /// Returns the argument for [`EmptyNode::leave`]. Call this before a round of questions.
+    pub(super) fn foundings(&self) -> u64 {
+        lock(&self.state).foundings
+    }
+
+    /// Stops answering that the node is empty, so that it can create its data directory.
+    ///
+    /// Returns `false` if the node has answered a founder during its own round of questions. It must
+    /// then discard that round. A late answer in it could come from a cluster whose nodes have all
+    /// lost their disks since, and the node would revive that cluster beside the new one.
+    pub(super) fn leave(&self, foundings: u64) -> bool {
+        let mut state = lock(&self.state);
+        state.foundings == foundings && state.answer.take().is_some()
+    }
+
+    fn answer(&self, request: &[u8]) -> Option<Empty> {
+        let (Kind::IsEmpty, body) = protocol::decode_request(request).ok()? else { return None };
+        let question: Question = protocol::read(FIRST, body).ok()?;
+        let mut state = lock(&self.state);
+        state.foundings += u64::from(question.founds);
+        state.answer
+    }
+}
+
+impl Service for EmptyNode {
+    fn call(&self, request: Bytes, reply: Reply) {
+        let answer = self.answer(&request);
+        reply.send(protocol::encode_response(answer.as_ref().ok_or(Failure::Stopped)));
+    }
+
+    fn call_as(&self, _: &Principal, request: Bytes, reply: Reply) -> Result<(), String> {
+        self.call(request, reply);
+        Ok(())
+    }
+
+    fn waits_for(&self) -> Option<String> {
+        Some(lock(&self.state).waits_for.clone())
+    }
+}
+
+impl Inbox for EmptyNode {
+    fn deliver(&self, _: Packet) {}
+
+    fn disconnected(&self, _: NodeId) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EMPTY: Empty = Empty { incarnation: Incarnation(7), list: ClusterId(8), pinned: None };
+
+    fn ask(node: &EmptyNode, founds: bool) -> Option<Empty> {
+        node.answer(&protocol::encode_request(Kind::IsEmpty, Some(&Question { founds })).unwrap())
+    }
+
+    #[test]
+    fn answer_to_the_founder_discards_the_own_round() {
+        let node = EmptyNode::new(EMPTY);
+        let before = node.foundings();
+        assert_eq!(ask(&node, true), Some(EMPTY));
+        assert!(!node.leave(before));
+        assert_eq!(ask(&node, true), Some(EMPTY), "the node is still empty");
+        assert!(node.leave(node.foundings()));
+    }
+
+    #[test]
+    fn node_that_has_chosen_a_cluster_is_not_empty() {
+        let node = EmptyNode::new(EMPTY);
+        let before = node.foundings();
+        assert_eq!(ask(&node, false), Some(EMPTY));
+        assert!(node.leave(before));
+        assert_eq!(ask(&node, true), None);
+    }
+}

@@ -1,0 +1,167 @@
+//! Puts a node in the place of its former incarnation, without an operator.
+//!
+//! The node asks the leader for this change of members. The leader carries it out only while its
+//! configuration has the id and the address of the node, so a removed node stays removed.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::future::select;
+use raft_core::{Configuration, Member};
+
+use super::decision::Own;
+use super::round::{Asker, request};
+use super::{ASK_AGAIN, Automatic};
+use crate::codec::protocol::{Failure, Kind};
+use crate::{Identity, MembershipError, Raft, StateMachine, Status};
+
+/// How often a node checks its place, as long as it has one and hears a leader.
+const LOOK_AGAIN: Duration = Duration::from_secs(1);
+
+impl Automatic {
+    /// Starts a task that gets the node its place in the configuration whenever another incarnation
+    /// has it. The task ends when the node stops.
+    pub fn keep_place<M: StateMachine>(self, raft: Raft<M>, identity: Identity) {
+        let runtime = self.runtime.clone();
+        let task = async move {
+            select(pin!(raft.stopped()), pin!(self.watch_place(&raft, identity))).await;
+        };
+        runtime.spawn("rejoin", Box::pin(task));
+    }
+
+    async fn watch_place<M: StateMachine>(&self, raft: &Raft<M>, identity: Identity) {
+        let own = Own {
+            id: identity.node,
+            incarnation: identity.incarnation,
+            address: self.address.as_deref(),
+            list: &self.cluster,
+            pinned: Some(identity.cluster),
+        };
+        let mut asker = Asker::new(self, own.id, own.incarnation);
+        // The last index of the log when its configuration first gave the node its place.
+        let mut placed_at = None;
+        loop {
+            let status = raft.status();
+            let is_placed = has_place(&status.configuration, &own);
+            placed_at = placed_at.or(Some(status.last.index)).filter(|_| is_placed);
+            let is_committed = placed_at.is_some_and(|index| index <= status.commit);
+            if is_committed {
+                raft.set_waits_for(None);
+            }
+            if !is_placed || status.leader.is_none() {
+                let text = self.ask_for_place(&own, &status, &mut asker).await;
+                // An ordinary election is no reason to wait, and the node may have its place by now.
+                if !has_place(&raft.status().configuration, &own) {
+                    raft.set_waits_for(Some(text));
+                }
+            }
+            self.runtime.sleep(if is_committed { LOOK_AGAIN } else { ASK_AGAIN }).await;
+        }
+    }
+
+    /// Asks the leader for the place of the node, if that is necessary and allowed. Returns what the
+    /// node waits for.
+    async fn ask_for_place(&self, own: &Own<'_>, status: &Status, asker: &mut Asker) -> String {
+        let round = asker.round(false).await;
+        let leader = match own.leader_with_place(&round) {
+            Ok((_, leader)) => leader,
+            Err(text) => return text,
+        };
+        let catches_up = || "the leader to send its log and to admit this node".to_owned();
+        let place = leader.configuration.member(own.id);
+        let Some(place) = place.filter(|place| place.incarnation != Some(own.incarnation)) else {
+            return catches_up();
+        };
+        if !may_follow(&status.configuration, &leader.configuration, own) {
+            return format!(
+                "an operator: node {} leads another cluster with the same id",
+                leader.id
+            );
+        }
+        if let Ok(there) = asker.running.identify(&place.address, self.patience).await
+            && there.incarnation != own.incarnation
+        {
+            return format!("the end of the other process that answers at {}", place.address);
+        }
+        let member = Member { incarnation: Some(own.incarnation), ..place.clone() };
+        let asked = request::<Configuration>(
+            &*asker.running,
+            leader.id,
+            Kind::Rejoin,
+            &member,
+            self.patience,
+        );
+        match asked.await {
+            Some(Err(Failure::Unreadable { .. })) => {
+                "an operator: the program of the leader is too old to admit this node; add the node"
+                    .to_owned()
+            }
+            Some(Err(Failure::Membership(error @ MembershipError::Invalid { .. }))) => {
+                format!("the leader, which refuses to admit this node: {error}")
+            }
+            Some(Err(Failure::NotAdmitted { problem })) => {
+                format!("the leader, which refuses to admit this node: {problem}")
+            }
+            // The change goes on without its caller, and the next round shows how far it is.
+            Some(_) | None => catches_up(),
+        }
+    }
+}
+
+fn all_members(configuration: &Configuration) -> impl Iterator<Item = &Member> {
+    configuration.voters().iter().chain(configuration.outgoing()).chain(configuration.learners())
+}
+
+/// Whether the configuration names this incarnation of the node, and no other one.
+fn has_place(configuration: &Configuration, own: &Own<'_>) -> bool {
+    let mut places = all_members(configuration).filter(|member| member.id == own.id);
+    configuration.contains(own.id) && places.all(|place| place.incarnation == Some(own.incarnation))
+}
+
+/// Whether a node with the configuration `ours` may ask a leader with `theirs` for a place. Two
+/// manual foundings can have the same cluster id, and a member of one must not bring its log into
+/// the other. They have no incarnation in common.
+fn may_follow(ours: &Configuration, theirs: &Configuration, own: &Own<'_>) -> bool {
+    let named = |configuration| all_members(configuration).filter_map(|member| member.incarnation);
+    let is_member = named(ours).any(|incarnation| incarnation == own.incarnation);
+    !is_member || named(ours).any(|one| named(theirs).any(|other| one == other))
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Incarnation, NodeId};
+
+    use super::*;
+
+    fn voters(incarnations: [u64; 3]) -> Configuration {
+        let member = |(id, own)| Member::of_incarnation(NodeId(id), Incarnation(own), "");
+        Configuration::of_members((1..).zip(incarnations).map(member), [], [])
+    }
+
+    fn with_node_2(check: impl FnOnce(&Own<'_>)) {
+        let list = "2=h:2".parse().unwrap();
+        let (id, incarnation) = (NodeId(2), Incarnation(20));
+        check(&Own { id, incarnation, address: None, list: &list, pinned: None });
+    }
+
+    #[test]
+    fn node_has_no_place_while_it_replaces_a_voter() {
+        let learner = Member::of_incarnation(NodeId(2), Incarnation(20), "");
+        let staged =
+            Configuration::of_members(voters([10, 21, 30]).voters().to_vec(), [], [learner]);
+        with_node_2(|own| {
+            assert!(has_place(&voters([10, 20, 30]), own));
+            assert!(!has_place(&staged, own));
+            assert!(!has_place(&Configuration::default(), own));
+        });
+    }
+
+    #[test]
+    fn member_asks_no_leader_of_another_founding() {
+        with_node_2(|own| {
+            assert!(!may_follow(&voters([10, 20, 30]), &voters([11, 21, 31]), own));
+            assert!(may_follow(&voters([10, 20, 30]), &voters([10, 21, 31]), own));
+            assert!(may_follow(&Configuration::default(), &voters([11, 21, 31]), own));
+        });
+    }
+}

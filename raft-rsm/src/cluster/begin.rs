@@ -1,0 +1,178 @@
+//! Opens or creates the data directory of a node whose caller knows whether it has run before.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::{Configuration, NodeId};
+
+use crate::cluster::join::{cluster_of_majority, known_already};
+use crate::cluster::repair;
+use crate::storage::fs::FileSystem;
+use crate::storage::{FileStorage, FileStorageOptions, IDENTITY, StorageError, is_unused};
+use crate::transport::{BindError, Connector};
+use crate::{Cluster, Incarnation, JoinError, Runtime, StartError, cluster_to_join};
+
+/// How long a joining node waits for the other nodes to answer with the id of their cluster. If the
+/// first name server does not answer, many systems ask the second one after five seconds.
+const CLUSTER_ID_WAIT: Duration = Duration::from_secs(10);
+
+/// The pause before a joining node asks the other nodes again.
+const ASK_AGAIN: Duration = Duration::from_millis(100);
+
+/// How long a node of a new cluster waits for the other nodes to say whether they know it from an
+/// earlier start. The time is short, because most of the other nodes do not run yet and cannot
+/// answer.
+const RAN_BEFORE_WAIT: Duration = Duration::from_secs(1);
+
+/// Whether a node has run before. Its directory does not show this: after the loss of a disk, it
+/// is as empty as at the first start. But the node may have voted before the loss, and a second vote
+/// in the same term could elect two leaders (Raft dissertation, §11.7.2).
+///
+/// [`crate::ServeOptions::auto`] needs no `Begin`, because it asks the other nodes.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Begin {
+    /// The first start of a node in a new cluster. The data directory must be empty or absent.
+    ///
+    /// The node asks the other nodes whether they know it from an earlier start. If none of them
+    /// answers, the node trusts the caller that this is its first start.
+    Anew,
+    /// A restart. The data directory must hold the data of the node, which includes the id of its
+    /// cluster.
+    Again,
+    /// The first start of a node in a cluster that runs, or the start of a node that has lost its
+    /// disk. The data directory must be empty or absent. The node gets a new incarnation.
+    ///
+    /// The node waits until a leader contacts it, and neither votes nor starts elections until
+    /// then. A change of membership that names the new incarnation adds the node: see
+    /// [`crate::MembershipChange::AddVoter`].
+    Join,
+}
+
+impl Begin {
+    /// Opens or creates the data directory of the node `options.node`.
+    ///
+    /// A new cluster starts with the members in `cluster`. A joining node needs the id of the
+    /// cluster. If `options.cluster` is `None`, the joining node asks the nodes in `cluster` for
+    /// the id through `connector`, for up to ten seconds.
+    ///
+    /// [`Begin::Again`] verifies the log and the snapshot. If they are damaged, the node asks the
+    /// nodes of `connector`, for up to ten seconds, whether a voter has its entries. If so, it
+    /// removes the damaged data, and gets the entries from the leader once it runs
+    /// ([`crate::Status::lost`]). This usually causes an election. Without such a voter, the start
+    /// fails with [`StorageError::Damaged`], and the directory is unchanged. The start also fails if
+    /// a majority of the nodes in `cluster` answers for another cluster than that of the directory.
+    ///
+    /// # Errors
+    /// For [`Begin::Anew`] and [`Begin::Join`], an unfinished data directory may remain. A second
+    /// call with the same arguments accepts this directory and starts over. Files that existed
+    /// before the first call are never changed.
+    pub async fn storage(
+        self,
+        cluster: &Cluster,
+        mut options: FileStorageOptions,
+        connector: &dyn Connector,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<FileStorage, ServeError> {
+        if self != Begin::Again {
+            FileStorage::check_new(&options, &fs, &*runtime).await?;
+        } else if options.cluster.is_none()
+            && FileStorage::cluster_of(&options, &fs, &*runtime)
+                .await
+                .is_some_and(|id| id != cluster.default_id())
+        {
+            // Either the members have changed since the first start, or this is the wrong directory.
+            options.cluster =
+                cluster_of_majority(connector, cluster, options.node, RAN_BEFORE_WAIT).await;
+        }
+        let (members, id) = match (self, options.cluster) {
+            (Begin::Again, _) => return Ok(repair::open(options, connector, fs, runtime).await?),
+            (Begin::Anew, told) => {
+                let (id, own) = (told.unwrap_or(cluster.default_id()), options.node);
+                let known = known_already(connector, cluster, id, own, RAN_BEFORE_WAIT).await;
+                if let Some((by, incarnation)) = known {
+                    return Err(ServeError::RanBefore { id: own, incarnation, by });
+                }
+                (cluster.configuration(), id)
+            }
+            (Begin::Join, Some(told)) => (Configuration::default(), told),
+            (Begin::Join, None) => {
+                let ends_at = runtime.now().saturating_add(CLUSTER_ID_WAIT);
+                let joined = loop {
+                    let left = ends_at.saturating_sub(runtime.now());
+                    match cluster_to_join(connector, cluster, options.node, left).await {
+                        // The other nodes may be about to start.
+                        Err(JoinError::NoAnswer { .. }) if left > ASK_AGAIN => {
+                            runtime.sleep(ASK_AGAIN).await;
+                        }
+                        joined => break joined?,
+                    }
+                };
+                (Configuration::default(), joined)
+            }
+        };
+        let options = FileStorageOptions { cluster: Some(id), ..options };
+        Ok(FileStorage::create(options, members, fs, runtime).await?)
+    }
+
+    /// If the data directory needs another variant of [`Begin`], replaces the error by one that
+    /// names this variant.
+    pub(super) fn explain(self, error: ServeError) -> ServeError {
+        let ServeError::Storage(StorageError::Refused { path, .. }) = &error else { return error };
+        let problem = match self {
+            Begin::Anew | Begin::Join if path.join(IDENTITY).exists() => {
+                "it is a data directory already, because the node has run before; restart the node \
+                 with this data (`Begin::Again`)"
+            }
+            Begin::Again if is_unused(path) => {
+                "there is no data of a node here; for the first start of a node in a new cluster, \
+                 create it (`Begin::Anew`); a node that is new in a running cluster, or has lost \
+                 its data, must join (`Begin::Join`)"
+            }
+            Begin::Anew | Begin::Again | Begin::Join => return error,
+        };
+        let (path, problem) = (path.clone(), problem.to_owned());
+        ServeError::Storage(StorageError::Refused { path, problem })
+    }
+}
+
+/// The reason why a replica could not start. After this error, no part of the replica is running.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ServeError {
+    /// The list of members has no address for this node, so the node cannot listen.
+    #[error("node {id} has no address to listen on: it is not in the cluster {cluster}")]
+    NotAMember {
+        /// The node.
+        id: NodeId,
+        /// The list of members.
+        cluster: Cluster,
+    },
+    /// The node was started with [`Begin::Anew`], but another node knows it from an earlier start.
+    /// Either the node has lost its disk, or the path of its data directory is wrong. Start a node
+    /// that has lost its disk with [`Begin::Join`]. The failed start has not created a data
+    /// directory.
+    #[error(
+        "node {id} has run before: node {by} knows it as incarnation {incarnation}, whose data is not in this directory; if its disk was lost, it must join the cluster again (`Begin::Join`)"
+    )]
+    RanBefore {
+        /// The node.
+        id: NodeId,
+        /// The incarnation that the other node knows.
+        incarnation: Incarnation,
+        /// The other node.
+        by: NodeId,
+    },
+    /// The id of the cluster to join is not known.
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    /// The data directory cannot be used.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The node cannot listen on its address.
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    /// The replica cannot start with its options, or from the contents of its data directory.
+    #[error(transparent)]
+    Start(#[from] StartError),
+}

@@ -1,0 +1,103 @@
+//! The directory of a node that starts automatically and has no data yet.
+//!
+//! The first configuration of a cluster names the incarnation that each node has announced. If a
+//! node drew a new one after each crash, two crashes during the founding would leave the cluster
+//! without a majority. So the node stores its incarnation in a hidden file before it announces it.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_core::{Configuration, Incarnation};
+
+use super::data_dir::{refuse_foreign, take_lock};
+use super::fs::{FileSystem, Lock};
+use super::{FileStorage, FileStorageOptions, StorageError};
+use crate::runtime::{Runtime, blocking};
+
+/// The hidden file. It holds the incarnation twice, so that an incomplete write is recognized.
+const INCARNATION: &str = ".incarnation";
+
+/// A locked directory without data.
+pub(crate) struct EmptyDir {
+    pub(crate) incarnation: Incarnation,
+    lock: Box<dyn Lock>,
+}
+
+impl EmptyDir {
+    /// Opens a directory, which must exist. Returns `None` if it holds data.
+    pub(crate) async fn open(
+        options: &FileStorageOptions,
+        fs: &Arc<dyn FileSystem>,
+        runtime: &Arc<dyn Runtime>,
+    ) -> Result<Option<EmptyDir>, StorageError> {
+        let (dir, fs, drawn) = (options.dir.clone(), Arc::clone(fs), Incarnation(runtime.random()));
+        let work = move || {
+            match refuse_foreign(&*fs, &dir) {
+                Ok(()) => {}
+                Err(StorageError::Refused { .. }) => return forget(&*fs, &dir).map(|()| None),
+                Err(StorageError::Io { source, .. })
+                    if source.kind() == io::ErrorKind::NotFound =>
+                {
+                    let problem = "the directory does not exist; check the path, or create it. An \
+                        automatic start creates none, so that a mistyped path cannot replace a node";
+                    return Err(StorageError::refused(&dir, problem.to_owned()));
+                }
+                Err(error) => return Err(error),
+            }
+            let lock = take_lock(&*fs, &dir)?;
+            let path = dir.join(INCARNATION);
+            let incarnation = keep(&*fs, &path, drawn).map_err(StorageError::io("write", &path))?;
+            fs.sync_dir(&dir).map_err(StorageError::io("sync", &dir))?;
+            Ok(Some(EmptyDir { incarnation, lock }))
+        };
+        blocking(&**runtime, "open storage", work).await.map_err(|_| StorageError::Stopped)?
+    }
+
+    /// Creates the data directory with the stored incarnation: see [`FileStorage::create`].
+    pub(crate) async fn create(
+        self,
+        options: FileStorageOptions,
+        configuration: Configuration,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<FileStorage, StorageError> {
+        drop(self.lock);
+        let (dir, files) = (options.dir.clone(), Arc::clone(&fs));
+        let (incarnation, beside) = (Some(self.incarnation), Arc::clone(&runtime));
+        let storage =
+            FileStorage::create_as(options, incarnation, configuration, fs, beside).await?;
+        let forgotten = blocking(&*runtime, "open storage", move || forget(&*files, &dir)).await;
+        forgotten.map_err(|_| StorageError::Stopped)?.map(|()| storage)
+    }
+}
+
+/// Returns the incarnation in the file, which is `drawn` unless the file had one. The file is synced.
+fn keep(fs: &dyn FileSystem, path: &Path, drawn: Incarnation) -> io::Result<Incarnation> {
+    let file = match fs.open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create(path)?,
+        opened => opened?,
+    };
+    let text_of = |incarnation: Incarnation| format!("{incarnation} {incarnation}\n");
+    let mut text = text_of(drawn).into_bytes();
+    let len = file.read_at(&mut text, 0)?;
+    let digits = text.get(..16).and_then(|digits| str::from_utf8(digits).ok());
+    let stored = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(Incarnation);
+    let stored = stored.filter(|stored| text.get(..len) == Some(text_of(*stored).as_bytes()));
+    // The text is written again, because the sync of an earlier process may have failed.
+    let incarnation = stored.unwrap_or(drawn);
+    file.write_at(text_of(incarnation).as_bytes(), 0)?;
+    file.sync().map(|()| incarnation)
+}
+
+/// Removes the hidden file from a directory with data. `rm -r DIR/*` would leave this file, and the
+/// node would return with its old incarnation but without its votes.
+fn forget(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
+    if !names.iter().any(|name| name == INCARNATION) {
+        return Ok(());
+    }
+    let path = dir.join(INCARNATION);
+    fs.remove(&path).map_err(StorageError::io("remove", &path))?;
+    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
+}
