@@ -19,10 +19,10 @@ use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
 
 const USAGE: &str = "wrong arguments; usage:
-  node --id ID --cluster LIST --data DIR --health HOST:PORT [--init]
+  node --id ID --cluster LIST --data DIR --health HOST:PORT [--auto | --init]
   add NUMBER --cluster LIST
   get --cluster LIST
-LIST is ID=HOST:PORT,ID=HOST:PORT,... and --init is for the first start of a node";
+LIST is ID=HOST:PORT,ID=HOST:PORT,... Use --auto at every start, or --init at the first one";
 
 /// The state machine. Each replica applies the same commands in the same order.
 struct Counter(u64);
@@ -85,16 +85,16 @@ async fn node(cluster: &Cluster, mut args: Vec<String>) -> Result<(), Box<dyn Er
     let id = NodeId(flag(&mut args, "--id")?);
     let data: PathBuf = flag(&mut args, "--data")?;
     let health: String = flag(&mut args, "--health")?;
-    let begin = match args.as_slice() {
-        [] => Begin::Again,
-        [init] if init == "--init" => Begin::Anew,
+    let options = match args.as_slice() {
+        [auto] if auto == "--auto" => ServeOptions::auto(cluster, id, data),
+        [init] if init == "--init" => ServeOptions::new(cluster, id, data, Begin::Anew),
+        [] => ServeOptions::new(cluster, id, data, Begin::Again),
         _ => return Err(USAGE.into()),
     };
     let mut terminate = signal(SignalKind::terminate())?;
     let probes = TcpListener::bind(&health).await;
     let probes = probes.map_err(|error| format!("cannot listen on --health {health}: {error}"))?;
-    let options = ServeOptions::new(cluster, id, data, begin).tokio(Handle::current());
-    let raft = options.serve(Counter(0)).await?;
+    let raft = options.tokio(Handle::current()).serve(Counter(0)).await?;
     println!("ready: node {id}, health probe at http://{}", probes.local_addr()?);
     tokio::select! {
         reason = raft.stopped() => return Err(reason.into()),
