@@ -5,6 +5,7 @@
 
 use crate::log;
 use crate::node::RoleState;
+use crate::notice;
 use crate::{
     AppendOutcome, Effects, Entries, Entry, EntryId, LogIndex, Message, Node, NodeId, Payload, Term,
 };
@@ -45,18 +46,31 @@ impl Node {
         // if this node has lost its disk since then, its log may differ from the leader's. So the
         // node commits only entries that are known to match the leader's log.
         self.commit_to(commit.min(self.follower.verified));
-        if let Some(round) = round
-            && self.may_answer_rounds()
-        {
+        if let Some(round) = round {
+            self.answer_round(from, commit, round);
+        }
+    }
+
+    fn answer_round(&mut self, leader: NodeId, commit: LogIndex, round: u64) {
+        if notice::may_be_for(round, self.incarnation) {
+            self.follower.counted = self.follower.counted.max(commit);
+        }
+        let lacks_entries = self.notice_own_loss(self.log.last().index);
+        if self.abstains() {
+            self.abstain_in_round(leader, round);
+        }
+        if self.withholds_answers() {
+            return;
+        }
+        if self.may_answer_rounds() {
             let received = self.follower.verified;
-            let answer = self.envelope(from, Message::HeartbeatResponse { round, received });
+            let answer = self.envelope(leader, Message::HeartbeatResponse { round, received });
             self.answers.push(answer);
         }
-        self.follower.counted = self.follower.counted.max(commit);
-        if self.notice_own_loss(self.log.last().index) {
+        if lacks_entries {
             let outcome =
                 AppendOutcome::Rejected { previous: self.follower.counted, hint: self.log.last() };
-            let answer = self.envelope(from, Message::AppendResponse(outcome));
+            let answer = self.envelope(leader, Message::AppendResponse(outcome));
             self.answers.push(answer);
         }
     }
@@ -81,7 +95,7 @@ impl Node {
         }
         let matched = self.follower.verified.min(self.disk.durable());
         let owed = self.follower.owed.is_some_and(|owed| owed <= matched);
-        if !owed && matched <= self.follower.claimed {
+        if (!owed && matched <= self.follower.claimed) || self.withholds_answers() {
             return;
         }
         self.follower.claimed = matched;

@@ -208,11 +208,8 @@ impl Node {
         if let Some(snapshot) = reset {
             self.snapshot_installed(snapshot);
         }
-        if self.lost().is_none() {
-            self.has_forgotten = false;
-            if self.disk.durable() == self.log.last().index {
-                self.last_before_damage = EntryId::ZERO;
-            }
+        if self.lost().is_none() && self.disk.durable() == self.log.last().index {
+            self.last_before_damage = EntryId::ZERO;
         }
         self.log.evict(self.disk.durable(), self.options.limits.tail_bytes_max);
         match self.role {

@@ -23,6 +23,8 @@ pub(crate) struct Votes {
     /// pre-votes too. The node does so only once for each voter. Otherwise two nodes that refuse
     /// each other's requests would send them without a pause.
     rivals: Vec<NodeId>,
+    /// The voters that are forgetful, and give no answer: see `loss.rs`.
+    abstaining: Vec<NodeId>,
     /// When the node started to ask for votes.
     pub(crate) since: Duration,
     /// Whether the leader told this node to campaign (diss. §3.10).
@@ -45,8 +47,8 @@ impl Votes {
     /// sends the first requests. The node repeats them after `interval`.
     fn new(now: Duration, interval: Duration) -> Votes {
         let ask_again_at = now.saturating_add(interval);
-        let (answers, rivals) = (Vec::new(), Vec::new());
-        Votes { answers, rivals, since: now, transfer: false, ask: true, ask_again_at }
+        let (answers, rivals, abstaining) = (Vec::new(), Vec::new(), Vec::new());
+        Votes { answers, rivals, abstaining, since: now, transfer: false, ask: true, ask_again_at }
     }
 
     /// Records an answer. A grant replaces a refusal. A refusal never replaces a grant, because the
@@ -70,12 +72,29 @@ impl Votes {
         answer.map(|answer| answer.granted)
     }
 
+    /// Returns the state of the election. Without a quorum, it is also won if only a minority of
+    /// the voters abstains, and all others have granted their votes. Each quorum contains one of
+    /// these, so no other node can win.
+    fn tally(&self, configuration: &Configuration) -> Tally {
+        let abstains = |voter: &Member| self.abstaining.contains(&voter.id);
+        let is_unanimous = |voters: &[Member]| {
+            voters.iter().all(|voter| abstains(voter) || self.of(voter) == Some(true))
+                && voters.iter().filter(|voter| abstains(voter)).count() <= voters.len() / 2
+        };
+        let sets = [configuration.voters(), configuration.outgoing()];
+        match !self.abstaining.is_empty() && sets.into_iter().all(is_unanimous) {
+            true => Tally::Won,
+            false => configuration.tally(|voter| self.of(voter)),
+        }
+    }
+
     /// Sorts the answers. Their order has no effect, so the model checker should treat states that
     /// differ only in this order as equal.
     #[cfg(feature = "model")]
     pub(crate) fn canonicalize(&mut self) {
         self.answers.sort_by_key(|answer| answer.from.id);
         self.rivals.sort();
+        self.abstaining.sort();
     }
 
     /// Asks node `id` again, since that node may now grant the request that it refused before. On
@@ -107,7 +126,7 @@ impl Node {
 
     /// Whether there is a next term, and the log has all entries that this node has acknowledged.
     fn can_campaign(&self) -> bool {
-        self.term.next() < Term(u64::MAX) && self.lost().is_none()
+        self.term.next() < Term(u64::MAX) && self.lost().is_none() && !self.abstains()
     }
 
     /// Whether a log that ends with `last` is at least as up-to-date as this node's log (§5.4.1).
@@ -246,9 +265,22 @@ impl Node {
         }
     }
 
+    /// Records that a voter abstains from this node's election or pre-vote.
+    pub(crate) fn count_abstention(&mut self, from: Speaker) {
+        let counts = self.vote_counts(from);
+        if let RoleState::PreCandidate(votes) | RoleState::Candidate(votes) = &mut self.role
+            && counts
+            && !votes.abstaining.contains(&from.id)
+        {
+            votes.abstaining.push(from.id);
+            self.count_votes();
+            self.count_pre_votes();
+        }
+    }
+
     fn count_pre_votes(&mut self) {
         let RoleState::PreCandidate(votes) = &self.role else { return };
-        match self.configuration().tally(|voter| votes.of(voter)) {
+        match votes.tally(self.configuration()) {
             Tally::Won => self.campaign(false),
             Tally::Lost => self.role = RoleState::Follower,
             Tally::Open => {}
@@ -257,7 +289,7 @@ impl Node {
 
     fn count_votes(&mut self) {
         let RoleState::Candidate(votes) = &self.role else { return };
-        match self.configuration().tally(|voter| votes.of(voter)) {
+        match votes.tally(self.configuration()) {
             // The candidate waits until its own vote is durable, even if the votes of the other
             // nodes are already a majority. Otherwise it could crash, forget this term, and win it
             // a second time.
@@ -297,6 +329,9 @@ impl Node {
     /// restart its election timer.
     #[cold]
     pub(crate) fn receive_pre_vote(&mut self, from: NodeId, campaign: Term, last: EntryId) {
+        if self.abstains() && campaign > self.term && self.is_up_to_date(last) {
+            return self.declare_abstention(from);
+        }
         let own = (self.log.last(), self.options.id);
         let mut granted = campaign > self.term
             && self.is_up_to_date(last)
@@ -385,6 +420,9 @@ impl Node {
     /// since the candidate may know a newer configuration.
     #[cold]
     pub(crate) fn receive_request_vote(&mut self, from: Speaker, last: EntryId) {
+        if self.abstains() && self.is_up_to_date(last) {
+            return self.declare_abstention(from.id);
+        }
         let asked = Vote { candidate: from.id, incarnation: from.incarnation };
         let free = match self.vote {
             Some(vote) => vote == asked,
@@ -424,9 +462,6 @@ impl Node {
     /// forgotten nothing, and the cluster needs its vote if the new incarnation never becomes a
     /// voter.
     fn has_joined(&self) -> bool {
-        if self.may_vote_twice() {
-            return false;
-        }
         if self.lost().is_some() && !self.configurations.is_known() {
             // The configuration that admitted this node may be among the lost entries. The vote is
             // sent without `is_meant`, so it counts only if the candidate's configuration names

@@ -11,6 +11,7 @@ use crate::log::Log;
 use crate::loss::Trust;
 use crate::membership::Change;
 use crate::node::RoleState;
+use crate::notice;
 use crate::progress::{Answered, PeerFetch, Progress, ProgressState};
 use crate::reads::{LeaderReads, LeaseHeld};
 use crate::transfer::Transfer;
@@ -145,7 +146,7 @@ impl Node {
         let first = self.log.push(self.term, Payload::Empty).index;
         let members = self.configurations.latest().members();
         let peers = members.into_iter().filter(|member| member.id != id);
-        let round = self.first_numbers.next() >> 1;
+        let round = notice::first_round(&mut self.first_numbers);
         self.role = RoleState::Leader(Leader {
             peers: peers.map(|member| Progress::new(member, first, round, now)).collect(),
             first,
@@ -178,7 +179,10 @@ impl Node {
         leader.heartbeat_now = true;
         leader.peers.retain(|peer| peer.leaving.is_none_or(|leaving| leaving.until > now));
         self.readmit();
-        if self.options.check_quorum && self.quorum_heard_at().saturating_add(timeout) <= now {
+        if self.options.check_quorum
+            && self.quorum_heard_at().saturating_add(timeout) <= now
+            && !self.can_readmit_since(now.saturating_sub(timeout))
+        {
             // No quorum has responded for an election timeout, so the other nodes may have elected
             // a new leader (diss. §6.2).
             self.stop_leading();
@@ -259,11 +263,8 @@ impl Node {
                 // believes this only after a heartbeat round has shown that the peer has restarted.
                 let lacks_acknowledged = hint.index < peer.matched;
                 if lacks_acknowledged && peer.trust == Trust::Restarted {
-                    self.exclude(from.id);
+                    self.exclude(from.id, None);
                 } else if current && !lacks_acknowledged {
-                    peer.probe(next_after_rejection(&self.log, hint));
-                } else if current && matches!(peer.trust, Trust::Readmitted(_)) {
-                    peer.matched = LogIndex::ZERO;
                     peer.probe(next_after_rejection(&self.log, hint));
                 } else if current {
                     // The peer gets no entries that it can take. To limit these useless messages,
@@ -294,7 +295,11 @@ impl Node {
             return;
         }
         peer.heard_at = now;
-        peer.answered = peer.answered.max(Some(round));
+        // A peer that shows less than it has acknowledged may also have forgotten a later term. So
+        // its response confirms no read and no lease.
+        if received >= peer.matched {
+            peer.answered = peer.answered.max(Some(round));
+        }
         peer.heartbeat_answered(round, received);
     }
 
@@ -346,7 +351,8 @@ impl Node {
         for peer in &mut leader.peers {
             if heartbeat {
                 peer.at_heartbeat.get_or_insert((round, peer.matched, peer.next));
-                sender.heartbeat(peer, Some(round));
+                let incarnation = peer.incarnation.unwrap_or_default();
+                sender.heartbeat(peer, Some(notice::round_for(round, incarnation)));
             }
             if !peer.has_been_sent(sender.log.last().index) {
                 sender.entries(peer);
@@ -461,8 +467,11 @@ impl Sender<'_> {
         let mut sent = false;
         while peer.may_send(self.limits) {
             if peer.next <= start || peer.fetch.is_compacted() {
-                peer.await_snapshot();
-                self.effects.snapshots.push(SendSnapshot { to: peer.id });
+                // With a snapshot, a forgetful peer of an earlier release would vote again.
+                if !peer.is_excluded() {
+                    peer.await_snapshot();
+                    self.effects.snapshots.push(SendSnapshot { to: peer.id });
+                }
                 return;
             }
             let Some((entries, bytes)) = self.next_entries(peer) else { break };

@@ -127,6 +127,7 @@ mod message;
 #[cfg(feature = "model")]
 mod model;
 mod node;
+mod notice;
 mod options;
 mod progress;
 mod quorum;

@@ -7,10 +7,42 @@
 //! The leader then treats the node like one with a new disk: it admits the node again only after
 //! the other voters have committed a new entry. Each majority contains one of these voters. So the
 //! forgotten votes have elected no leader, and can no longer elect one (§5.4.1).
+//!
+//! 1. The node learns of its loss from a heartbeat or a [`Notice`]. From then on it *abstains*: it
+//!    sends no vote, acknowledgement or heartbeat response, but [`Notice::Abstains`].
+//! 2. Each leader that gets this notice *excludes* the node, and appends an empty entry.
+//! 3. When the entry is committed, the leader sends [`Notice::Readmitted`]. Nothing else ends the
+//!    abstention: a snapshot or late entries refill the log, but do not bring back the votes.
+//! 4. The node votes like a node under repair, for candidates that have the empty entry.
+//!
+//! Sometimes no majority exists without the node, for example among two voters. Then *all* other
+//! voters take the place of a majority, for the entry and for elections. Each majority contains one
+//! of them too. The leader or candidate decides this, because the node's own configuration is old.
 
+use core::time::Duration;
+
+use crate::configuration::Speaker;
+use crate::leader::Leader;
 use crate::node::RoleState;
+use crate::notice::{self, LossId, Notice};
 use crate::progress::Progress;
 use crate::{Entry, EntryId, LogIndex, Node, NodeId, Payload};
+
+/// A node's knowledge of whether it has forgotten entries since its process started.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "model", derive(Hash))]
+pub(crate) enum Memory {
+    Intact,
+    /// The node has forgotten entries, and waits for its readmission.
+    Abstains {
+        loss: LossId,
+        /// Under a leader of an earlier release: the end of the log when the node had its entries
+        /// again.
+        caught_up_at: Option<LogIndex>,
+    },
+    /// This entry has readmitted the node.
+    Readmitted(EntryId),
+}
 
 /// A leader's knowledge of whether a peer still has the entries that it has acknowledged.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -19,8 +51,8 @@ pub(crate) enum Trust {
     Intact,
     /// The peer has restarted, and has not confirmed its match index since.
     Restarted,
-    /// The peer has forgotten entries. It does not count for any quorum, and does not get the
-    /// entries again, until the entry at this index is committed.
+    /// The peer has forgotten entries. It does not count for any quorum until the entry at this
+    /// index is committed.
     Excluded(LogIndex),
     /// The peer counts again, but does not have the entry at this index yet.
     Readmitted(LogIndex),
@@ -29,6 +61,18 @@ pub(crate) enum Trust {
 impl Progress {
     pub(crate) fn is_excluded(&self) -> bool {
         matches!(self.trust, Trust::Excluded(_))
+    }
+
+    /// Lets an excluded peer count again, and starts to search for the end of its log.
+    fn readmit(&mut self, entry: LogIndex) {
+        if self.matched >= entry {
+            self.trust = Trust::Intact;
+            return;
+        }
+        (self.trust, self.matched) = (Trust::Readmitted(entry), LogIndex::ZERO);
+        if !self.awaits_snapshot() {
+            self.probe(entry);
+        }
     }
 
     /// Records that the peer's log matches the leader's up to `index`.
@@ -70,7 +114,7 @@ impl Node {
     /// and a follower returns only itself.
     ///
     /// The node does not vote or count until the other voters have committed a new entry without it.
-    /// The leader then sends the entries again.
+    /// The leader then readmits the node, and sends the entries again.
     pub fn forgetful(&self) -> impl Iterator<Item = NodeId> {
         let peers = match &self.role {
             RoleState::Leader(leader) => &leader.peers[..],
@@ -79,58 +123,187 @@ impl Node {
         let peers = peers
             .iter()
             .filter(|peer| matches!(peer.trust, Trust::Excluded(_) | Trust::Readmitted(_)));
-        peers.map(|peer| peer.id).chain(self.has_forgotten.then_some(self.options.id))
+        let is_forgetful = match self.memory {
+            Memory::Intact => false,
+            Memory::Abstains { .. } => true,
+            Memory::Readmitted(entry) => self.log.last() < entry,
+        };
+        peers.map(|peer| peer.id).chain(is_forgetful.then_some(self.options.id))
+    }
+
+    /// Whether this node is forgetful and has not been readmitted.
+    pub(crate) fn abstains(&self) -> bool {
+        matches!(self.memory, Memory::Abstains { .. })
+    }
+
+    /// Whether this node abstains, and its leader may be one that readmits it by a notice.
+    pub(crate) fn withholds_answers(&self) -> bool {
+        self.abstains() && !self.follower.has_old_leader
     }
 
     /// Checks whether this follower has forgotten entries, given that its log matches the leader's at
     /// most up to `matching`.
     pub(crate) fn notice_own_loss(&mut self, matching: LogIndex) -> bool {
-        let counted = self.follower.counted;
-        // A node with a new disk also gets the heartbeats for its earlier incarnation. A node under
-        // repair may have lost the configuration that names it.
+        self.follower.counted > matching && self.lacks_counted_entries()
+    }
+
+    #[cold]
+    fn lacks_counted_entries(&mut self) -> bool {
+        // A leader of an earlier release does not say for which incarnation a heartbeat is meant. A
+        // node under repair may have lost the configuration that names it.
         let is_own = |member| self.configurations.is_own(member);
-        let has_forgotten = counted > matching
-            && (self.lost().is_some() || self.configuration().every_incarnation().any(is_own));
+        let is_meant =
+            self.lost().is_some() || self.configuration().every_incarnation().any(is_own);
+        let counted = EntryId::new(self.term, self.follower.counted);
+        let has_forgotten = is_meant && self.abstain_because_of(counted);
         if has_forgotten {
-            self.has_forgotten = true;
-            self.last_before_damage = self.last_before_damage.max(EntryId::new(self.term, counted));
+            self.last_before_damage = self.last_before_damage.max(counted);
         }
         has_forgotten
     }
 
-    /// Whether this node must not vote, because it may have forgotten a vote. Among two voters, a
-    /// second vote does no harm: each leader also needs the vote of the other one.
-    pub(crate) fn may_vote_twice(&self) -> bool {
-        let configuration = self.configuration();
-        self.has_forgotten && (configuration.voters().len() > 2 || configuration.is_joint())
+    /// Starts to abstain because of a message about `entry`. Returns `false` if the message is older
+    /// than this node's readmission.
+    fn abstain_because_of(&mut self, entry: EntryId) -> bool {
+        match self.memory {
+            Memory::Readmitted(readmitted) if entry <= readmitted => return false,
+            Memory::Intact | Memory::Readmitted(_) => {
+                let loss = LossId::draw(&mut self.first_numbers);
+                self.memory = Memory::Abstains { loss, caught_up_at: None };
+            }
+            Memory::Abstains { .. } => {}
+        }
+        true
     }
 
-    /// Excludes a peer that has forgotten entries, and appends the entry that readmits it.
-    pub(crate) fn exclude(&mut self, id: NodeId) {
+    /// Tells a leader or a candidate that this node abstains, if it does.
+    pub(crate) fn declare_abstention(&mut self, to: NodeId) {
+        if let Memory::Abstains { loss, .. } = self.memory {
+            self.notify(to, Notice::Abstains(loss));
+        }
+    }
+
+    /// Handles a heartbeat round at a node that abstains.
+    ///
+    /// A leader of an earlier release sends no notices, and would never readmit the node. So the
+    /// node answers such a leader. It votes again when it has its entries, and all entries that it
+    /// had at that moment are committed.
+    #[cold]
+    pub(crate) fn abstain_in_round(&mut self, leader: NodeId, round: u64) {
+        self.follower.has_old_leader = !notice::is_understood_in(round);
+        if !self.follower.has_old_leader {
+            return self.declare_abstention(leader);
+        }
+        let (last, has_entries) = (self.log.last(), self.lost().is_none());
+        if let Memory::Abstains { caught_up_at, .. } = &mut self.memory
+            && has_entries
+            && self.commit >= last.index.min(*caught_up_at.get_or_insert(last.index))
+        {
+            self.memory = Memory::Readmitted(last);
+        }
+    }
+
+    /// Handles a notice of the current term.
+    #[cold]
+    pub(crate) fn receive_notice(&mut self, from: Speaker, notice: Notice) {
+        match notice {
+            Notice::Abstains(loss) => match self.role {
+                RoleState::Leader(_) => self.answer_abstention(from, loss),
+                RoleState::PreCandidate(_) | RoleState::Candidate(_) => self.count_abstention(from),
+                RoleState::Follower => {}
+            },
+            Notice::Excluded(_, entry) => {
+                if self.hear_leader(from.id)
+                    && self.abstain_because_of(EntryId::new(self.term, entry))
+                {
+                    self.declare_abstention(from.id);
+                }
+            }
+            Notice::Readmitted(readmitted, entry) => {
+                if matches!(self.memory, Memory::Abstains { loss, .. } if loss == readmitted) {
+                    let entry = EntryId::new(self.term, entry);
+                    self.memory = Memory::Readmitted(entry);
+                    self.last_before_damage = self.last_before_damage.max(entry);
+                }
+            }
+        }
+    }
+
+    /// Excludes a peer that reports a new loss. Repeats the readmission after a known one.
+    fn answer_abstention(&mut self, from: Speaker, loss: LossId) {
+        let peer = self.leader_state().and_then(|leader| leader.progress_mut(from.id));
+        let peer = peer.filter(|peer| peer.incarnation.is_none_or(|own| own == from.incarnation));
+        let Some(peer) = peer else { return };
+        match peer.loss {
+            Some((known, _)) if known == loss && peer.is_excluded() => {}
+            Some((known, entry)) if known == loss => {
+                self.notify(from.id, Notice::Readmitted(loss, entry));
+            }
+            // An entry from before this loss proves nothing: the node may have voted since.
+            Some(_) | None => self.exclude(from.id, Some(loss)),
+        }
+    }
+
+    /// Excludes a peer that has forgotten entries, and appends the entry that readmits it. `loss` is
+    /// `None` if the peer has not reported the loss itself.
+    pub(crate) fn exclude(&mut self, id: NodeId, loss: Option<LossId>) {
         let RoleState::Leader(leader) = &mut self.role else { return };
         let entry = self.log.push(self.term, Payload::Empty).index;
         leader.uncommitted.push(Entry::OVERHEAD_BYTES);
-        if let Some(peer) = leader.progress_mut(id) {
-            peer.trust = Trust::Excluded(entry);
+        let Some(peer) = leader.progress_mut(id) else { return };
+        peer.trust = Trust::Excluded(entry);
+        peer.loss = loss.map(|loss| (loss, entry));
+        if let (None, Some(incarnation)) = (loss, peer.incarnation) {
+            self.notify(id, Notice::Excluded(incarnation, entry));
         }
     }
 
     /// Readmits the excluded peers whose entries are committed. If too few voters remain for a
-    /// commit, it is enough that all of them have the entry.
+    /// commit, it is enough that all of them have the entry. Reminds the other excluded peers, which
+    /// may have restarted.
     pub(crate) fn readmit(&mut self) {
-        let RoleState::Leader(leader) = &mut self.role else { return };
-        let configuration = self.configurations.latest();
-        let remaining = leader
-            .peers
-            .iter()
-            .filter(|peer| !peer.is_excluded() && configuration.is_voter(peer.id));
-        let held_by_all = remaining.map(|peer| peer.matched).fold(self.log.last().index, Ord::min);
-        for peer in &mut leader.peers {
-            if let Trust::Excluded(entry) = peer.trust
-                && entry <= self.commit.max(held_by_all)
-            {
-                peer.trust = Trust::Readmitted(entry);
+        let RoleState::Leader(leader) = &self.role else { return };
+        if !leader.peers.iter().any(Progress::is_excluded) {
+            return;
+        }
+        let remaining = self.remaining_voters(leader).map(|peer| peer.matched);
+        let held = self.commit.max(remaining.fold(self.disk.durable(), Ord::min));
+        let now = self.now();
+        for place in 0..leader.peers.len() {
+            let Some(leader) = self.leader_state() else { return };
+            let peer = &mut leader.peers[place];
+            let (id, Trust::Excluded(entry)) = (peer.id, peer.trust) else { continue };
+            if entry > held {
+                if let Some(incarnation) = peer.incarnation {
+                    self.notify(id, Notice::Excluded(incarnation, entry));
+                }
+                continue;
+            }
+            peer.readmit(entry);
+            // The peer has withheld its responses so far. CheckQuorum must give it time to respond.
+            peer.heard_at = now;
+            if let Some((loss, _)) = peer.loss {
+                self.notify(id, Notice::Readmitted(loss, entry));
             }
         }
+    }
+
+    /// Whether a voter is excluded, and all other voters have responded after `time`. The leader can
+    /// then readmit the voter even without a quorum, so it must not step down.
+    pub(crate) fn can_readmit_since(&self, time: Duration) -> bool {
+        let RoleState::Leader(leader) = &self.role else { return false };
+        let votes = |peer: &Progress| self.configuration().is_voter(peer.id);
+        leader.peers.iter().any(|peer| peer.is_excluded() && votes(peer))
+            && self.remaining_voters(leader).all(|peer| peer.heard_at > time)
+    }
+
+    fn remaining_voters<'a>(&'a self, leader: &'a Leader) -> impl Iterator<Item = &'a Progress> {
+        let configuration = self.configuration();
+        leader.peers.iter().filter(|peer| !peer.is_excluded() && configuration.is_voter(peer.id))
+    }
+
+    fn notify(&mut self, to: NodeId, notice: Notice) {
+        let envelope = self.envelope(to, notice.into_message());
+        self.answers.push(envelope);
     }
 }

@@ -99,6 +99,9 @@ pub enum Message {
     ReadIndex {
         /// Identifies the read. A node numbers its reads, and begins at a random number after each
         /// start. So a late response to a read from before a restart cannot confirm a new read.
+        ///
+        /// Numbers from 5 × 2^61 on belong to no read. With them, this message and its response
+        /// readmit a node that has [forgotten entries](crate::Node::forgetful).
         context: u64,
     },
     /// The answer to a [`Message::ReadIndex`].

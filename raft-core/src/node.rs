@@ -14,6 +14,7 @@ use crate::disk::Disk;
 use crate::election::Votes;
 use crate::leader::Leader;
 use crate::log::Log;
+use crate::loss::Memory;
 use crate::random::Random;
 use crate::reads::FollowerReads;
 use crate::{
@@ -73,8 +74,8 @@ pub struct Node {
     /// The last entry that the log had before it was damaged, or [`EntryId::ZERO`]: see
     /// [`Node::set_lost`].
     pub(crate) last_before_damage: EntryId,
-    /// Whether this node has learned of `last_before_damage` from a leader: see `loss.rs`.
-    pub(crate) has_forgotten: bool,
+    /// Whether this node runs on an old copy of its disk: see `loss.rs`.
+    pub(crate) memory: Memory,
     pub(crate) commit: LogIndex,
     /// The last entry that the newest durable snapshot covers.
     pub(crate) snapshot: EntryId,
@@ -110,10 +111,6 @@ pub struct Node {
 /// The node's role in the current term, with the state that the role needs.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "each node has only one, and a new leader needs no allocation"
-)]
 pub(crate) enum RoleState {
     Follower,
     PreCandidate(Votes),
@@ -130,7 +127,7 @@ pub(crate) struct Follower {
     pub(crate) verified: LogIndex,
     /// The greatest index that this node has acknowledged to the current leader.
     pub(crate) claimed: LogIndex,
-    /// The greatest commit index in a heartbeat of the current leader. It covers only entries that
+    /// The greatest commit index in a heartbeat round of the current leader. It covers only entries that
     /// this node has acknowledged, perhaps before a restart.
     pub(crate) counted: LogIndex,
     /// The follower must send an acknowledgement once all entries up to this index are durable,
@@ -139,6 +136,9 @@ pub(crate) struct Follower {
     /// Whether this node has granted a vote in the current term and not sent it yet. The node sends
     /// the vote once the vote is durable.
     pub(crate) vote_owed: bool,
+    /// Whether the leader runs a release that sends no notices (`notice.rs`). Only a node that
+    /// abstains finds this out.
+    pub(crate) has_old_leader: bool,
 }
 
 impl Node {
@@ -167,7 +167,7 @@ impl Node {
             vote: hard_state.vote,
             log: Log::new(terms),
             last_before_damage: EntryId::ZERO,
-            has_forgotten: false,
+            memory: Memory::Intact,
             commit: hard_state.commit.max(snapshot_id.index),
             snapshot: snapshot_id,
             disk: Disk::new(hard_state, last.index),

@@ -4,6 +4,7 @@ use alloc::collections::VecDeque;
 use core::time::Duration;
 
 use crate::loss::Trust;
+use crate::notice::LossId;
 use crate::{Entries, FetchId, Incarnation, Limits, LogIndex, Member, NodeId};
 
 /// A leader's view of one peer (paper, Fig. 2: `nextIndex` and `matchIndex`).
@@ -29,6 +30,8 @@ pub(crate) struct Progress {
     /// The match index: up to here the peer's log is durable and matches the leader's.
     pub(crate) matched: LogIndex,
     pub(crate) trust: Trust,
+    /// The latest loss that the peer has reported, and the index of the entry that readmits it.
+    pub(crate) loss: Option<(LossId, LogIndex)>,
     /// The index of the next entry to send.
     pub(crate) next: LogIndex,
     pub(crate) state: ProgressState,
@@ -133,6 +136,7 @@ impl Progress {
             leaving: None,
             matched: LogIndex::ZERO,
             trust: Trust::Intact,
+            loss: None,
             next,
             state: ProgressState::Probe { sent: None },
             inflight: VecDeque::new(),
@@ -348,7 +352,7 @@ impl Progress {
     pub(crate) fn heartbeat_answered(&mut self, round: u64, received: LogIndex) {
         let left = self.at_heartbeat.take_if(|(at, _, _)| *at <= round);
         let forgot = left.is_some_and(|(_, matched, _)| received < matched);
-        if forgot && self.trust == Trust::Intact {
+        if forgot && !self.is_excluded() {
             self.trust = Trust::Restarted;
         }
         if forgot && self.state != ProgressState::Snapshot {

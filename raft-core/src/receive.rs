@@ -2,6 +2,7 @@
 //! method for the message.
 
 use crate::configuration::Speaker;
+use crate::notice::{self, Notice};
 use crate::{
     AppendOutcome, EntryId, Envelope, Incarnation, LogIndex, Message, Node, ReadOutcome, Role, Term,
 };
@@ -66,12 +67,18 @@ impl Node {
             Message::AppendResponse(outcome) => self.receive_append_response(speaker, outcome),
             Message::Heartbeat { commit, round } => self.receive_heartbeat(from, commit, round),
             Message::HeartbeatResponse { round, received } => {
-                self.receive_heartbeat_response(speaker, round, received);
+                self.receive_heartbeat_response(speaker, notice::plain_round(round), received);
             }
             Message::TimeoutNow => self.receive_timeout_now(from),
-            Message::ReadIndex { context } => self.receive_read_index(from, context),
+            Message::ReadIndex { context } => match Notice::in_request(context) {
+                Some(notice) => self.receive_notice(speaker, notice),
+                None => self.receive_read_index(from, context),
+            },
             Message::ReadIndexResponse { context, outcome } => {
-                self.receive_read_index_response(from, context, outcome);
+                match Notice::in_response(context, outcome, self.incarnation) {
+                    Some(notice) => self.receive_notice(speaker, notice),
+                    None => self.receive_read_index_response(from, context, outcome),
+                }
             }
         }
     }

@@ -36,8 +36,8 @@ impl Node {
     /// `None`. Returns the id of the target.
     ///
     /// During the transfer ([`Node::transferring`]) this node refuses proposals. If no other node
-    /// has become leader after an election timeout, this node stays the leader and accepts
-    /// proposals again.
+    /// has become leader after an election timeout, or if the target loses its vote, this node stays
+    /// the leader and accepts proposals again.
     ///
     /// # Errors
     /// Returns an error if no transfer was started.
@@ -105,17 +105,23 @@ impl Node {
     /// Tells the target to campaign once its log contains all entries of this leader's log. Among
     /// these is the configuration that made the target a voter. Without that configuration, the
     /// target would ignore the message.
+    ///
+    /// Ends the transfer if the target has lost its vote: a change of membership has removed,
+    /// demoted or replaced it, or it has forgotten entries.
     #[cold]
     pub(crate) fn drain_transfer(&mut self, effects: &mut Effects) {
         let last = self.log.last().index;
-        let Some(leader) = self.leader_state() else { return };
-        let Some(transfer) = leader.transfer.as_mut().filter(|transfer| !transfer.is_told) else {
-            return;
-        };
-        let to = transfer.to;
-        if leader.peers.iter().any(|peer| peer.id == to && peer.matched == last) {
-            transfer.is_told = true;
-            self.tell_to_campaign(to, effects);
+        let RoleState::Leader(leader) = &mut self.role else { return };
+        let Some(transfer) = &mut leader.transfer else { return };
+        let (to, voters) = (transfer.to, self.configurations.latest().voters());
+        let target = leader.peers.iter().find(|peer| peer.id == to);
+        match target.filter(|peer| voters.iter().any(|voter| peer.speaks_for(voter))) {
+            None => leader.transfer = None,
+            Some(peer) if peer.matched == last && !transfer.is_told => {
+                transfer.is_told = true;
+                self.tell_to_campaign(to, effects);
+            }
+            Some(_) => {}
         }
     }
 

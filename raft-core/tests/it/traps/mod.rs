@@ -7,6 +7,7 @@ mod elections;
 mod incarnations;
 mod lost_entries;
 mod membership;
+mod readmission;
 mod reads;
 mod replication;
 mod slow_disk;

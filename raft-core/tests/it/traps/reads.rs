@@ -122,10 +122,10 @@ fn refusal_of_an_old_heartbeat_confirms_no_read_after_restart() {
     leader.acknowledge(&[2, 3]);
     let asked = read(&mut leader);
     leader.tick(100);
-    leader.receive(2, Message::HeartbeatResponse { round: former, received: LogIndex(0) });
+    leader.receive(2, Message::HeartbeatResponse { round: former, received: LogIndex(2) });
     assert_eq!((leader.node.term(), leader.reads.as_slice()), (Term(2), &[][..]));
     let round = leader.last_round(2).unwrap();
-    leader.receive(2, Message::HeartbeatResponse { round, received: LogIndex(0) });
+    leader.receive(2, Message::HeartbeatResponse { round, received: LogIndex(2) });
     assert_eq!(leader.reads.pop().map(|read| read.id), Some(asked));
 }
 

@@ -1,0 +1,104 @@
+//! The messages that readmit a forgetful node (`loss.rs`).
+//!
+//! [`Message`] cannot get new variants, because earlier releases could not decode them. So a notice
+//! travels as a message about a read, with a context that no read has: the ids of reads start below
+//! 2^63. A node of an earlier release ignores the responses, and takes the request for a read.
+
+use crate::random::Random;
+use crate::{Incarnation, LogIndex, Message, ReadOutcome};
+
+/// The three highest bits of a context give the kind of a notice.
+const KIND: u64 = 0b111 << 61;
+const ABSTAINS: u64 = 0b101 << 61;
+const READMITTED: u64 = 0b110 << 61;
+const EXCLUDED: u64 = 0b111 << 61;
+
+/// This bit is set in the heartbeat rounds of a leader that understands notices. The rounds of
+/// earlier releases start below it.
+const ROUND_WITH_NOTICES: u64 = 1 << 63;
+
+/// In a heartbeat of such a leader, these bits of the round are a hash of the receiver's
+/// incarnation. Another incarnation may get the heartbeat, and must not conclude that it has
+/// forgotten entries.
+const RECEIVER: u64 = 0xffff << 47;
+
+/// Returns the number of a new leader's first heartbeat round.
+pub(crate) fn first_round(random: &mut Random) -> u64 {
+    ROUND_WITH_NOTICES | random.next() >> 18
+}
+
+/// Returns the number that a heartbeat of `round` to this incarnation contains.
+pub(crate) fn round_for(round: u64, Incarnation(bits): Incarnation) -> u64 {
+    round | (bits ^ bits >> 16 ^ bits >> 32 ^ bits >> 48) << 47 & RECEIVER
+}
+
+/// Reverses [`round_for`].
+pub(crate) fn plain_round(round: u64) -> u64 {
+    round & !RECEIVER
+}
+
+/// Whether the leader that has sent this round understands notices.
+pub(crate) fn is_understood_in(round: u64) -> bool {
+    round & ROUND_WITH_NOTICES != 0
+}
+
+/// Whether a heartbeat with this round may be meant for `incarnation`.
+pub(crate) fn may_be_for(round: u64, incarnation: Incarnation) -> bool {
+    !is_understood_in(round) || round == round_for(plain_round(round), incarnation)
+}
+
+/// A random number that identifies one loss of a node. With it, a late notice about an earlier loss
+/// readmits no node.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct LossId(u64);
+
+impl LossId {
+    pub(crate) fn draw(random: &mut Random) -> LossId {
+        LossId(random.next() & !KIND)
+    }
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Notice {
+    /// To a leader or a candidate: the sender is forgetful, and has not been readmitted.
+    Abstains(LossId),
+    /// From the leader: this incarnation of the receiver is forgetful, and this entry is to readmit
+    /// it.
+    Excluded(Incarnation, LogIndex),
+    /// From the leader: this entry has readmitted the receiver after this loss.
+    Readmitted(LossId, LogIndex),
+}
+
+impl Notice {
+    /// Returns the notice that a [`Message::ReadIndex`] contains, if any.
+    pub(crate) fn in_request(context: u64) -> Option<Notice> {
+        (context & KIND == ABSTAINS).then_some(Notice::Abstains(LossId(context & !KIND)))
+    }
+
+    /// Returns the notice that a [`Message::ReadIndexResponse`] contains for the incarnation `own`,
+    /// if any.
+    pub(crate) fn in_response(
+        context: u64,
+        outcome: ReadOutcome,
+        own: Incarnation,
+    ) -> Option<Notice> {
+        let ReadOutcome::Confirmed(entry) = outcome else { return None };
+        match context & KIND {
+            READMITTED => Some(Notice::Readmitted(LossId(context & !KIND), entry)),
+            EXCLUDED if context == EXCLUDED | own.0 => Some(Notice::Excluded(own, entry)),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn into_message(self) -> Message {
+        let response = |context, entry| Message::ReadIndexResponse {
+            context,
+            outcome: ReadOutcome::Confirmed(entry),
+        };
+        match self {
+            Notice::Abstains(LossId(loss)) => Message::ReadIndex { context: ABSTAINS | loss },
+            Notice::Excluded(incarnation, entry) => response(EXCLUDED | incarnation.0, entry),
+            Notice::Readmitted(LossId(loss), entry) => response(READMITTED | loss, entry),
+        }
+    }
+}
