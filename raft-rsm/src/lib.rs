@@ -173,7 +173,7 @@ pub use state_machine::{Admission, Authorization, Context, SnapshotView, StateMa
 pub use status::{Divergence, Refused, Remembered, Status, StatusChanges, TableStatus, TlsStatus};
 pub use storage::Storage;
 pub use transport::Transport;
-pub use versions::Since;
+pub use versions::{Since, decode_row, encode_row};
 
 /// Runs the code examples of the workspace's README as tests.
 #[cfg(doctest)]

@@ -5,9 +5,13 @@
 //! machine. This module tells [`Since`] the version in which a value is written or read. The
 //! version is kept in a variable of the thread, because `serde` passes no context to the functions
 //! that serialize a field.
+//!
+//! The version applies in one direction only. While a machine writes an image, it may read rows of
+//! its own state. While it reads an image, it may write such rows. These rows have all fields.
 
 use std::cell::Cell;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The version of a machine that declares none, and of all data without a version.
@@ -19,14 +23,16 @@ pub(crate) const UNKNOWN: u32 = 0;
 
 #[derive(Copy, Clone)]
 struct Form {
-    /// The version in which values are written and read.
-    version: u32,
+    /// The version in which values are written.
+    written: u32,
+    /// The version in which values are read.
+    read: u32,
     /// The greatest version of a field that was left out although it had a value.
     needed: u32,
 }
 
 /// The form outside of this crate: all fields are present.
-const COMPLETE: Form = Form { version: u32::MAX, needed: 0 };
+const COMPLETE: Form = Form { written: u32::MAX, read: u32::MAX, needed: 0 };
 
 thread_local! {
     static FORM: Cell<Form> = const { Cell::new(COMPLETE) };
@@ -49,14 +55,16 @@ impl<T: Copy + 'static> Drop for Restore<T> {
 /// Also returns the lowest version that has all fields with a value. If it is greater than
 /// `version`, the result lacks such a field.
 pub(crate) fn write_in<T>(version: u32, write: impl FnOnce() -> T) -> (T, u32) {
-    let _restore = Restore(&FORM, FORM.replace(Form { version, needed: FIRST }));
+    let form = Form { written: version, needed: FIRST, ..COMPLETE };
+    let _restore = Restore(&FORM, FORM.replace(form));
     let written = write();
     (written, FORM.get().needed)
 }
 
 /// Calls `read`, which deserializes values that were written in the form of `version`.
 pub(crate) fn read_in<T>(version: u32, read: impl FnOnce() -> T) -> T {
-    write_in(version, read).0
+    let _restore = Restore(&FORM, FORM.replace(Form { read: version, ..COMPLETE }));
+    read()
 }
 
 /// Calls `write` in the lowest version that has all fields with a value. Returns this version, too.
@@ -69,6 +77,44 @@ pub(crate) fn write_in_lowest<T>(mut write: impl FnMut(u32) -> T) -> (T, u32) {
         }
         version = needed;
     }
+}
+
+/// Serializes a value that a state machine keeps as bytes, such as a row of its database. The row
+/// begins with the lowest version that has all fields with a value ([`Since`]).
+///
+/// So [`decode_row`] reads the row in every later program, and in every method of the machine. An
+/// earlier program reads it as long as the newer fields have their default values. All programs
+/// write the same bytes for such a value, so an image can contain the rows as they are.
+///
+/// ```
+/// # use serde::{Deserialize, Serialize};
+/// #[derive(Serialize, Deserialize)]
+/// struct Account {
+///     #[serde(with = "raft_rsm::Since::<2>")]
+///     flags: u8,
+///     balance: u64,
+/// }
+///
+/// let row = raft_rsm::encode_row(&Account { flags: 0, balance: 7 })?;
+/// assert_eq!(row, [1, 7]); // version 1, which has only the balance
+/// assert_eq!(raft_rsm::decode_row::<Account>(&row)?.balance, 7);
+/// # Ok::<(), postcard::Error>(())
+/// ```
+///
+/// # Errors
+/// The `Serialize` implementation of the value has failed.
+pub fn encode_row<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, postcard::Error> {
+    write_in_lowest(|version| postcard::to_allocvec(&(version, value))).0
+}
+
+/// Deserializes a row from [`encode_row`]. Fields of later versions get their default values.
+///
+/// # Errors
+/// The row does not contain exactly one `T`.
+pub fn decode_row<T: DeserializeOwned>(row: &[u8]) -> Result<T, postcard::Error> {
+    let (version, body) = postcard::take_from_bytes(row)?;
+    let (value, rest) = read_in(version, || postcard::take_from_bytes(body))?;
+    if rest.is_empty() { Ok(value) } else { Err(postcard::Error::DeserializeBadEncoding) }
 }
 
 /// Calls `work` as if `version` of a state machine were in force: [`crate::Context::version`]
@@ -100,11 +146,12 @@ pub(crate) fn in_force() -> u32 {
 /// versions do not contain the field, and it gets its default value when they are read. Programs of
 /// earlier versions get values without the field.
 ///
-/// The version is known only on the thread on which the node calls
-/// [`crate::StateMachine::snapshot`], [`crate::SnapshotView::write_to`] and
-/// [`crate::StateMachine::restore`], and while these methods run. Everywhere else, the field is
-/// present. So bytes that the state machine itself serializes and keeps in its state always have
-/// all fields of the program that wrote them.
+/// The version of an image applies to values that [`crate::StateMachine::snapshot`] and
+/// [`crate::SnapshotView::write_to`] serialize, and to values that [`crate::StateMachine::restore`]
+/// deserializes, on the thread on which the node calls these methods. Everywhere else, the field is
+/// present. So bytes that `apply` or `restore` serializes and keeps in the state have all fields of
+/// the program that wrote them. Use [`encode_row`] for such bytes if another version of the
+/// program, or `restore`, must read them.
 ///
 /// A command or a query in which the field has another value than the default needs this version.
 /// Nodes refuse such a command until the version is in force: see
@@ -126,7 +173,7 @@ impl<const VERSION: u32> Since<VERSION> {
     {
         let () = Self::IS_LATER;
         let form = FORM.get();
-        if form.version >= VERSION {
+        if form.written >= VERSION {
             return value.serialize(serializer);
         }
         if *value != T::default() {
@@ -145,7 +192,7 @@ impl<const VERSION: u32> Since<VERSION> {
         T: Deserialize<'de> + Default,
         D: Deserializer<'de>,
     {
-        if FORM.get().version >= VERSION { T::deserialize(deserializer) } else { Ok(T::default()) }
+        if FORM.get().read >= VERSION { T::deserialize(deserializer) } else { Ok(T::default()) }
     }
 }
 
@@ -189,6 +236,27 @@ mod tests {
         let (bytes, needed) = write_in(1, || postcard::to_allocvec(&jobs()[2]).unwrap());
         assert_eq!(bytes, postcard::to_allocvec(&("c", 1_u64)).unwrap());
         assert_eq!(needed, 3, "two fields are lost");
+    }
+
+    #[test]
+    fn own_rows_are_complete_beside_an_old_image() {
+        let job = &jobs()[1];
+        let row = postcard::to_allocvec(job).unwrap();
+        assert_eq!(write_in(1, || postcard::from_bytes::<Job>(&row)).0.as_ref(), Ok(job));
+        assert_eq!(read_in(1, || postcard::to_allocvec(job)), Ok(row));
+    }
+
+    #[test]
+    fn encoded_row_is_the_same_in_all_programs_and_methods() {
+        let old = encode_row(&("a", 300_u64)).unwrap();
+        assert_eq!(old, [1, 1, b'a', 0xac, 2]);
+        assert_eq!(encode_row(&jobs()[0]), Ok(old));
+        for job in jobs() {
+            let row = write_in(1, || encode_row(&job)).0.unwrap();
+            assert_eq!(read_in(1, || decode_row(&row)), Ok(job));
+            assert!(decode_row::<Job>(&[&row[..], &[0]].concat()).is_err());
+            assert!(decode_row::<Job>(&row[..row.len() - 1]).is_err());
+        }
     }
 
     #[test]

@@ -7,12 +7,16 @@ use std::time::Duration;
 
 use raft_core::{LogIndex, Term};
 
-use crate::{Context, StateMachine};
+use crate::versions::{FIRST, read_in, while_in_force, write_in};
+use crate::{Context, StateMachine, wire};
 
 /// Checks the rules of [`StateMachine::saved_bookmark`] and [`StateMachine::save_with_bookmark`].
 ///
 /// `open` opens or creates a database at a path within the empty directory `dir`. Each command from
 /// `command(1)` to `command(30)` must change the answer to `query()`, and not back to an earlier one.
+///
+/// If the machine has several versions ([`StateMachine::version`]), the check also sends a snapshot
+/// while each earlier version is in force. The commands then lack their later fields.
 ///
 /// The check restarts a machine by dropping it. It cannot show that a save survives a power failure.
 ///
@@ -30,10 +34,7 @@ pub fn check_database<M: StateMachine>(
     let apply = |machine: &mut M, first: u64, last: u64| {
         for index in first..=last {
             let before = state(machine);
-            let time = Duration::from_millis(index);
-            let context = Context { index: LogIndex(index), term: Term(1), time };
-            machine.advance(&context);
-            machine.apply(&context, command(index));
+            apply_at(machine, index, command(index));
             assert!(
                 state(machine) != before,
                 "a query must see command {index} before it is saved"
@@ -84,4 +85,54 @@ pub fn check_database<M: StateMachine>(
     let saved = save(&mut follower, b"after the snapshot");
     assert!(saved.1 == frozen, "a restore must give exactly the state at the time of the snapshot");
     assert!(found(&restart(follower, "follower")) == saved, "a saved restore must last");
+
+    for version in FIRST..M::version() {
+        let open = |name: &str| open(&dir.join(format!("{name}-in-version-{version}")));
+        check_upgrade(version, open, &command, state);
+    }
 }
+
+/// Sends a snapshot from one database to another while the earlier `version` is in force.
+fn check_upgrade<M: StateMachine>(
+    version: u32,
+    open: impl Fn(&str) -> M,
+    command: impl Fn(u64) -> M::Command,
+    state: impl Fn(&M) -> Vec<u8>,
+) {
+    let mut leader = open("leader");
+    for index in 1..=30 {
+        // An old client sends the command in this form.
+        let command = wire::received_in(version, &command(index)).expect("the command can be sent");
+        if M::since(&command) <= version {
+            while_in_force(version, || apply_at(&mut leader, index, command));
+        }
+    }
+    leader.save_with_bookmark(b"leader").expect("the state can be saved");
+    let saved = state(&leader);
+    let during = format!("while version {version} is in force");
+    let advice = format!("{during}; write and read the rows with `encode_row` and `decode_row`");
+    let mut image = Vec::new();
+    let (written, needs) = write_in(version, || leader.snapshot().write_to(&mut image));
+    assert!(written.is_ok(), "the view must be written {advice}: {written:?}");
+    assert!(needs <= version, "a field of version {needs} must have its default value {during}");
+
+    let mut follower = open("follower");
+    let restored = read_in(version, || follower.restore(&mut &image[..]));
+    assert!(restored.is_ok(), "the image must be restored {advice}: {restored:?}");
+    follower.save_with_bookmark(b"follower").expect("the state can be saved");
+    assert!(state(&follower) == saved, "a restore must give the state of the snapshot {advice}");
+    drop((leader, follower));
+    for name in ["leader", "follower"] {
+        assert!(state(&open(name)) == saved, "a snapshot must leave the rows readable {advice}");
+    }
+}
+
+fn apply_at<M: StateMachine>(machine: &mut M, index: u64, command: M::Command) {
+    let time = Duration::from_millis(index);
+    let context = Context { index: LogIndex(index), term: Term(1), time };
+    machine.advance(&context);
+    machine.apply(&context, command);
+}
+
+#[cfg(test)]
+mod tests;
