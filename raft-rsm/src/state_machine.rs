@@ -172,8 +172,9 @@ pub trait StateMachine: Send + 'static {
     ///
     /// The node calls this method instead of taking a snapshot
     /// ([`crate::Options::snapshot_log_bytes`]), and then compacts its log. It takes a snapshot only
-    /// for a follower or for [`crate::Raft::snapshot`], and always directly after a save. So a read
-    /// transaction of the database can serve as the [`SnapshotView`].
+    /// for a follower, for [`crate::Raft::snapshot`], or during the upgrade that brings the database.
+    /// It always does so directly after a save, so a read transaction of the database can serve as
+    /// the [`SnapshotView`]. Further saves may happen while the node writes the view.
     ///
     /// # Errors
     /// The database has failed. The node stops. The default implementation always fails.

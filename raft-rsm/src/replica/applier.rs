@@ -191,7 +191,10 @@ impl Applier {
                 Work::Answer(group) => rest = self.answer(group),
                 Work::AnswerLate => self.answer_late(),
                 Work::Snapshot { after } => self.snapshot(after)?,
-                Work::Save => self.save_with_stub()?,
+                Work::Stub => self.save_with_stub()?,
+                // The database is ahead of these entries, so it has no changes.
+                Work::Save if self.applied.index > self.handed_out => {}
+                Work::Save => self.save()?,
             }
             if let Some(rest) = rest {
                 queued.push_front(rest);

@@ -44,7 +44,7 @@ use self::meter::Meter;
 use self::operations::Operations;
 use self::room::Room;
 use self::routes::Routes;
-use self::snapshots::Snapshots;
+use self::snapshots::{Database, Snapshots};
 use self::versions::MemberVersions;
 use crate::error::{StopReason, Uncertain};
 use crate::metrics::Metrics;
@@ -192,6 +192,9 @@ impl Driver {
         let work = Arc::new(WorkQueue::default());
         let handed_out = Arc::new(Mutex::new(Waiters::new()));
         let queries = Arc::new(Mutex::new(Queries::new()));
+        let is_new = node.last().index == LogIndex::ZERO && node.lost().is_none();
+        let database =
+            bookmark.as_ref().map(|_| Database::new(&options, machine.version(), is_new));
         let mut applier = Applier::new(
             machine,
             own_version,
@@ -206,7 +209,7 @@ impl Driver {
                 tasks: tasks.clone(),
             },
         );
-        let snapshots = Snapshots::new(&options, snapshot, bookmark.is_some());
+        let snapshots = Snapshots::new(&options, snapshot, database);
         if let Some(bookmark) = bookmark {
             applier.continue_from(bookmark);
         }

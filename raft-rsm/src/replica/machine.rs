@@ -112,6 +112,7 @@ pub(crate) fn check_decodable<C: DeserializeOwned + 'static>(
 /// A [`StateMachine`] of any type. Each method does the same as the method of [`StateMachine`] with
 /// the same name.
 pub(crate) trait Machine: Any + Send {
+    fn version(&self) -> u32;
     fn advance(&mut self, context: &Context);
     fn due(&self) -> Option<Duration>;
     /// Shows the response to `record`, and returns it if the command may have a caller.
@@ -144,6 +145,10 @@ pub(crate) trait Machine: Any + Send {
 }
 
 impl<M: StateMachine> Machine for M {
+    fn version(&self) -> u32 {
+        <M as StateMachine>::version()
+    }
+
     fn advance(&mut self, context: &Context) {
         StateMachine::advance(self, context);
     }

@@ -27,6 +27,8 @@ pub(crate) enum Work {
     /// Take a snapshot, if the state contains entries after this index.
     Snapshot { after: LogIndex },
     /// Save the state in the machine's own database, and store a stub as the snapshot.
+    Stub,
+    /// Save the state in the machine's own database, and leave the snapshot as it is.
     Save,
 }
 
@@ -35,7 +37,7 @@ pub(crate) enum Work {
 /// The length of the queue is bounded, for these reasons. The core hands out only a limited number
 /// of entries that are not applied yet. A received snapshot replaces all entries in the queue.
 /// Between two batches of entries there is at most one group of queries, and there is at most one
-/// [`Work::AnswerLate`].
+/// [`Work::AnswerLate`]. Each [`Work::Save`] follows a batch of entries.
 #[derive(Default)]
 pub(crate) struct WorkQueue {
     inner: Mutex<Inner>,
@@ -68,8 +70,8 @@ impl WorkQueue {
             return;
         }
         inner.work.retain(|work| match work {
-            Work::Restore(_) | Work::Apply(_) => false,
-            Work::Answer(_) | Work::AnswerLate | Work::Snapshot { .. } | Work::Save => true,
+            Work::Restore(_) | Work::Apply(_) | Work::Save => false,
+            Work::Answer(_) | Work::AnswerLate | Work::Snapshot { .. } | Work::Stub => true,
         });
         // Queries stay in the queue. They must see at least the entries that were removed, so the
         // restore goes in front of them.
@@ -96,6 +98,7 @@ impl WorkQueue {
                 | Work::Apply(_)
                 | Work::AnswerLate
                 | Work::Snapshot { .. }
+                | Work::Stub
                 | Work::Save,
             )
             | None => {
@@ -133,7 +136,7 @@ impl WorkQueue {
         let entries = |work: &Work| match work {
             Work::Apply(applies) => Some(applies.entries.len()),
             Work::Answer(_) | Work::AnswerLate => Some(0),
-            Work::Restore(_) | Work::Snapshot { .. } | Work::Save => None,
+            Work::Restore(_) | Work::Snapshot { .. } | Work::Stub | Work::Save => None,
         };
         Some((idle.take_if(|_| !work.is_empty())?, work.iter().map(entries).sum()))
     }
@@ -188,7 +191,7 @@ mod tests {
             Work::Apply(applies) => format!("apply {}", applies.entries.len()),
             Work::Answer(group) => format!("answer {group}"),
             Work::AnswerLate => "answer late".to_owned(),
-            Work::Snapshot { .. } | Work::Save => "snapshot".to_owned(),
+            Work::Snapshot { .. } | Work::Stub | Work::Save => "snapshot".to_owned(),
         };
         lock(&queue.inner).work.iter().map(name).collect()
     }

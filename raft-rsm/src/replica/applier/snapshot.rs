@@ -9,7 +9,7 @@ use raft_core::{LogIndex, SnapshotMeta};
 
 use super::bookmark::read_state;
 use super::{Applier, report_panic};
-use crate::codec::image::{Counting, ImageHeader, STUB};
+use crate::codec::image::{Counting, ImageHeader, STUB, STUB_BYTES};
 use crate::error::{StopReason, with_causes};
 use crate::replica::intake::Completion;
 use crate::replica::sessions::FrozenSessions;
@@ -18,6 +18,10 @@ use crate::{SnapshotView, Storage, versions};
 
 /// The size of the buffer for reading and writing the image of a snapshot.
 const IMAGE_BUFFER_BYTES: usize = 64 * 1024;
+
+/// The snapshot of a machine with a database leaves this part of the free space unused. The database
+/// may be on the same disk, and the node stops if a save does not fit.
+const ROOM_LEFT_PART: u64 = 8;
 
 impl Applier {
     /// Restores the state from the newest stored snapshot. If the state already contains all
@@ -51,6 +55,10 @@ impl Applier {
             versions::read_in(header.version, restore).map_err(unreadable)?;
             self.set_state(meta, header, sessions);
             self.save()?;
+        } else if self.has_database
+            && self.shared.storage.open_snapshot()?.is_some_and(|old| old.len_bytes() == STUB_BYTES)
+        {
+            image_bytes = STUB_BYTES;
         }
         self.due = self.machine.due();
         let (time, due, fill) = (self.time, self.due, self.sessions.fill());
@@ -69,9 +77,9 @@ impl Applier {
         self.save()?;
         let ((meta, header), sessions) = (self.position(), self.sessions.freeze());
         let (view, needs) = versions::write_in(header.version, || self.machine.snapshot());
-        self.store(move |storage| {
+        self.store(self.has_database, move |storage, room_bytes| {
             check_fields(needs, header)?;
-            write_snapshot(storage, meta, header, sessions, &*view)
+            write_snapshot(storage, room_bytes, meta, header, sessions, &*view)
         });
         Ok(())
     }
@@ -81,8 +89,8 @@ impl Applier {
         if !self.skips_snapshot(LogIndex::ZERO) {
             self.save()?;
             let (meta, _) = self.position();
-            self.store(|storage| {
-                write_image(storage, meta, |image| image.write_all(&STUB).map(Ok))
+            self.store(false, |storage, _| {
+                write_image(storage, None, meta, |image| image.write_all(&STUB).map(Ok))
             });
         }
         Ok(())
@@ -98,20 +106,23 @@ impl Applier {
         skips
     }
 
-    /// Starts a task that runs `write`, and passes its result to the driver.
+    /// Starts a task that runs `write`, and passes its result to the driver. With `measures_room`,
+    /// `write` gets the free space on the disk, in bytes.
     fn store(
         &self,
-        write: impl FnOnce(&dyn Storage) -> Result<Completion, StopReason> + Send + 'static,
+        measures_room: bool,
+        write: impl FnOnce(&dyn Storage, Option<u64>) -> Result<Completion, StopReason> + Send + 'static,
     ) {
         let storage = Arc::clone(&self.shared.storage);
         let intake = Arc::clone(&self.shared.intake);
         let runtime = Arc::clone(&self.shared.runtime);
         let task = async move {
+            let room_bytes = if measures_room { storage.room_bytes().await } else { None };
             let told = Arc::clone(&intake);
             let work = move || {
-                catch_unwind(AssertUnwindSafe(|| write(&*storage))).unwrap_or_else(|panic| {
-                    report_panic(&told, " while it wrote a snapshot", panic)
-                })
+                catch_unwind(AssertUnwindSafe(|| write(&*storage, room_bytes))).unwrap_or_else(
+                    |panic| report_panic(&told, " while it wrote a snapshot", panic),
+                )
             };
             intake.complete(match blocking(&*runtime, "snapshot", work).await {
                 Ok(written) => written.unwrap_or_else(Completion::Stop),
@@ -122,15 +133,17 @@ impl Applier {
     }
 }
 
-/// Writes a snapshot to storage, and returns once it is durable.
+/// Writes a snapshot to storage, and returns once it is durable. The image may use most of
+/// `room_bytes`, or the whole disk if that is `None`.
 pub(super) fn write_snapshot(
     storage: &dyn Storage,
+    room_bytes: Option<u64>,
     meta: SnapshotMeta,
     header: ImageHeader,
     sessions: FrozenSessions,
     view: &dyn SnapshotView,
 ) -> Result<Completion, StopReason> {
-    write_image(storage, meta, |image| {
+    write_image(storage, room_bytes, meta, |image| {
         header.write_to(image)?;
         sessions.write_to(image)?;
         // The frozen copy shares its parts with the session table. While the copy exists, the first
@@ -143,12 +156,17 @@ pub(super) fn write_snapshot(
 
 fn write_image(
     storage: &dyn Storage,
+    room_bytes: Option<u64>,
     meta: SnapshotMeta,
     content: impl FnOnce(&mut dyn Write) -> io::Result<Result<(), StopReason>>,
 ) -> Result<Completion, StopReason> {
     let last = meta.last;
     let failed = |error: &dyn std::error::Error, is_full: bool, written_bytes| match is_full {
-        true => Ok(Completion::SnapshotLacksRoom { written_bytes }),
+        true => {
+            // Another attempt needs more room than this one had.
+            let written_bytes = room_bytes.map_or(written_bytes, |room| room.saturating_add(1));
+            Ok(Completion::SnapshotLacksRoom { written_bytes })
+        }
         false => Err(StopReason::Storage {
             problem: format!("cannot write the snapshot up to {last}: {}", with_causes(error)),
         }),
@@ -157,10 +175,11 @@ fn write_image(
         Ok(writer) => writer,
         Err(error) => return failed(&error, error.is_full(), 0),
     };
-    let mut image =
-        BufWriter::with_capacity(IMAGE_BUFFER_BYTES, Counting { inner, bytes: 0, is_full: false });
+    let bytes_max = room_bytes.map_or(u64::MAX, |room| room - room / ROOM_LEFT_PART);
+    let counting = Counting { inner, bytes: 0, bytes_max, is_full: false };
+    let mut image = BufWriter::with_capacity(IMAGE_BUFFER_BYTES, counting);
     let written = content(&mut image).and_then(|checked| image.flush().map(|()| checked));
-    let (Counting { inner, bytes: image_bytes, is_full }, _) = image.into_parts();
+    let (Counting { inner, bytes: image_bytes, is_full, .. }, _) = image.into_parts();
     match written {
         Ok(checked) => checked?,
         Err(error) => return failed(&error, is_full, image_bytes),

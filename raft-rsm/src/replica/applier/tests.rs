@@ -169,7 +169,7 @@ fn store(applier: &Applier, last: u64, value: u8, time: Duration) {
     let view = move |image: &mut dyn Write| image.write_all(&[value]);
     let header = ImageHeader { version: 0, skipped: 0, time, checksum: None };
     let sessions = Sessions::default().freeze();
-    write_snapshot(&*applier.shared.storage, meta, header, sessions, &view).expect("stored");
+    write_snapshot(&*applier.shared.storage, None, meta, header, sessions, &view).expect("stored");
 }
 
 fn marks(applier: &Applier) -> Vec<Mark> {
@@ -503,7 +503,7 @@ fn sessions_are_restored_with_a_snapshot() {
     let header = ImageHeader { version: 0, skipped: 0, time: seconds(1), checksum: None };
     let sessions = first.sessions.freeze();
     let view = |image: &mut dyn Write| image.write_all(&[7]);
-    write_snapshot(&*second.shared.storage, meta, header, sessions, &view).expect("stored");
+    write_snapshot(&*second.shared.storage, None, meta, header, sessions, &view).expect("stored");
     carry_out(&mut second, [restore(2)]);
     assert_eq!(outcome(&mut second, 3, 9, in_session(session, 0, 7), Proposer::Command), Ok(7));
     assert!(machine(&second).times.is_empty());

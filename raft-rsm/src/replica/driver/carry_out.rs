@@ -96,6 +96,7 @@ impl Driver {
         if let Some(last) = applies.entries.last() {
             self.queued_up_to = last.id.index;
         }
+        self.snapshots.handed_out(&applies.entries);
         self.work.push(Work::Apply(applies));
     }
 

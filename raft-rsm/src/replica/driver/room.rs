@@ -145,6 +145,8 @@ impl Driver {
     pub(super) fn heard_response(&mut self, from: NodeId) {
         if self.node.configuration().contains(from) {
             self.room.heard_at.insert(from, self.now);
+            let until = self.now.saturating_add(self.options.core.election_timeout);
+            self.snapshots.answers_until(from, until);
         }
     }
 

@@ -2,12 +2,14 @@
 //!
 //! - `taking.rs` begins a snapshot of this node's machine: `Driver::begin_snapshot_if_due`.
 //! - `compaction.rs` decides when the log has grown enough for a snapshot.
+//! - `database.rs` decides when a machine with a database saves, and when its snapshot is a stub.
 //! - `transfers.rs` decides which followers get the newest snapshot, and when.
 //! - `refusals.rs` keeps the followers that have refused a snapshot because of its length.
 //! - `sending.rs` is the task that sends a snapshot to one follower.
 //! - `receiving.rs` is the task that receives a snapshot from a leader.
 
 mod compaction;
+mod database;
 mod receiving;
 mod refusals;
 mod sending;
@@ -18,13 +20,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{EntryId, NodeId, SnapshotMeta};
+use raft_core::{Entries, EntryId, NodeId, SnapshotMeta};
 
 use self::compaction::Compaction;
+pub(super) use self::database::Database;
 use self::receiving::{Chunks, Receiving};
 use self::refusals::Refusals;
 use self::sending::Pace;
-use self::transfers::Outgoing;
+use self::transfers::{Outgoing, Waiting};
 use super::Parts;
 use crate::codec::image::STUB_BYTES;
 use crate::error::SnapshotError;
@@ -42,15 +45,13 @@ pub(super) struct Snapshots {
     image_bytes: u64,
     /// When the snapshot in progress was begun, on the runtime's clock.
     building_since: Duration,
-    /// The node begins no snapshot by itself before this time, because the last attempt has
+    /// Whether the snapshot in progress is a stub.
+    builds_stub: bool,
+    /// The node begins no whole snapshot by itself before this time, because the last attempt has
     /// stored nothing.
     paused_until: Duration,
-    /// Whether the machine has a database of its own. The newest snapshot is then usually a stub.
-    has_database: bool,
-    /// When a stub may replace the newest snapshot.
-    kept_until: Duration,
-    /// A snapshot that a caller has requested stays until this time, however long the log grows.
-    promised_until: Duration,
+    /// Set if the machine has a database of its own. The newest snapshot is then usually a stub.
+    database: Option<Database>,
     /// The size at which the last snapshot has filled the disk, in bytes. 0 if it has fitted.
     unfit_bytes: u64,
     /// From this time on, the node tries a snapshot that seems too large: the state may have shrunk.
@@ -64,7 +65,7 @@ pub(super) struct Snapshots {
     /// The transfer in progress to each follower.
     outgoing: BTreeMap<NodeId, Outgoing>,
     /// Followers that need a snapshot and wait for their turn.
-    waiting: VecDeque<NodeId>,
+    waiting: VecDeque<Waiting>,
     /// Followers that have refused a snapshot because of its length.
     refusals: Refusals,
     /// When to offer a snapshot again to a follower in `refusals`. `Duration::MAX` if no follower
@@ -80,17 +81,16 @@ impl Snapshots {
     pub(super) fn new(
         options: &Options,
         newest: Option<SnapshotMeta>,
-        has_database: bool,
+        database: Option<Database>,
     ) -> Snapshots {
         Snapshots {
             compaction: Compaction::new(options.snapshot_log_bytes),
             newest,
             image_bytes: 0,
             building_since: Duration::ZERO,
+            builds_stub: false,
             paused_until: Duration::ZERO,
-            has_database,
-            kept_until: Duration::ZERO,
-            promised_until: Duration::ZERO,
+            database,
             unfit_bytes: 0,
             try_at: Duration::ZERO,
             restoring: None,
@@ -132,14 +132,24 @@ impl Snapshots {
         }
     }
 
+    /// Records that the applier gets these entries.
+    pub(super) fn handed_out(&mut self, entries: &Entries) {
+        if let Some(database) = &mut self.database {
+            database.handed_out(entries);
+        }
+    }
+
     /// Records that the applier must restore the state machine from the snapshot up to `last`.
     pub(super) fn restoring(&mut self, last: EntryId, now: Duration) {
         let since = self.restoring.map_or(now, |(_, since)| since);
         self.restoring = Some((last, since));
+        if let Some(database) = &mut self.database {
+            database.saving();
+        }
     }
 
     /// Records that the applier has restored the state machine from the snapshot up to `last`.
-    /// `image_bytes` is 0 if the state contained the snapshot already.
+    /// If the state contained the snapshot already, `image_bytes` is 0 or the size of a stub.
     pub(super) fn restored(
         &mut self,
         node: NodeId,
@@ -148,7 +158,9 @@ impl Snapshots {
         now: Duration,
     ) {
         let Some((wanted, since)) = self.restoring.take() else { return };
-        if image_bytes > 0 {
+        if let (Some(database), STUB_BYTES) = (&mut self.database, image_bytes) {
+            database.found_stub();
+        } else if image_bytes > 0 {
             let took = now.saturating_sub(since);
             tracing::info!(%node, %last, image_bytes, ?took, "restored the state from a snapshot");
         }
@@ -162,7 +174,7 @@ impl Snapshots {
 
     /// Whether the newest snapshot is a stub, or may be one because its size is not known.
     fn lacks_state(&self) -> bool {
-        self.has_database && self.image_bytes <= STUB_BYTES
+        self.database.is_some() && self.image_bytes <= STUB_BYTES
     }
 
     /// Returns the last entry in the newest snapshot.

@@ -24,15 +24,36 @@ impl Outgoing {
     }
 }
 
+/// A follower that needs a snapshot.
+pub(super) struct Waiting {
+    to: NodeId,
+    /// Until this time, the follower counts as alive. Only answers after its request count: the core
+    /// also requests a snapshot for a follower whose connection has just failed.
+    answers_until: Duration,
+}
+
+impl Waiting {
+    pub(super) fn answers(&self, now: Duration) -> bool {
+        now < self.answers_until
+    }
+}
+
 impl Snapshots {
     /// Queues a transfer, which replaces an earlier transfer to the same follower.
     pub(crate) fn queue_transfer(&mut self, to: NodeId) {
-        self.waiting.retain(|waiting| *waiting != to);
+        self.waiting.retain(|waiting| waiting.to != to);
         if let Some(before) = self.outgoing.remove(&to) {
             before.cancel();
         }
         // Each follower is queued once, so the queue is no longer than the cluster.
-        self.waiting.push_back(to);
+        self.waiting.push_back(Waiting { to, answers_until: Duration::ZERO });
+    }
+
+    /// Records the time until which a follower counts as alive.
+    pub(crate) fn answers_until(&mut self, follower: NodeId, until: Duration) {
+        if let Some(waiting) = self.waiting.iter_mut().find(|waiting| waiting.to == follower) {
+            waiting.answers_until = until;
+        }
     }
 
     /// Ends all transfers, because this node does not lead.
@@ -60,6 +81,7 @@ impl Snapshots {
     /// with a higher limit.
     pub(crate) fn disconnected(&mut self, peer: NodeId) {
         self.refusals.forget(peer);
+        self.answers_until(peer, Duration::ZERO);
     }
 }
 
@@ -75,21 +97,23 @@ impl Driver {
         };
         for _ in 0..self.snapshots.waiting.len() {
             let snapshots = &mut self.snapshots;
-            if snapshots.outgoing.len() >= self.options.snapshots_sending_max
-                || snapshots.lacks_state()
-            {
+            if snapshots.outgoing.len() >= self.options.snapshots_sending_max {
                 break;
             }
-            let Some(to) = snapshots.waiting.pop_front() else { break };
+            let Some(waiting @ Waiting { to, .. }) = snapshots.waiting.pop_front() else { break };
+            // Transfers to a dead follower would keep a stub from replacing the snapshot.
+            let is_silent = snapshots.database.is_some() && !waiting.answers(self.now);
             if !self.node.configuration().contains(to) {
                 // The follower was removed. The core still waits for the result of the transfer,
                 // and needs it in case the follower is added again.
                 let outcome = SnapshotOutcome::Failed;
                 snapshots.refusals.forget(to);
                 self.node.step(Input::SnapshotSent { to, outcome });
+            } else if is_silent || snapshots.lacks_state() {
+                snapshots.waiting.push_back(waiting);
             } else if let Some(until) = snapshots.refusals.holds_back(to, offer, self.now) {
                 snapshots.offer_at = snapshots.offer_at.min(until);
-                snapshots.waiting.push_back(to);
+                snapshots.waiting.push_back(waiting);
             } else {
                 self.begin_transfer(to);
             }
@@ -104,7 +128,7 @@ impl Driver {
             to,
             transfer,
             chunk_bytes: self.options.snapshot_chunk_bytes,
-            has_database: self.snapshots.has_database,
+            has_database: self.snapshots.database.is_some(),
             answers: Arc::clone(&answers),
             pace: Arc::clone(&self.snapshots.pace),
             storage: Arc::clone(&self.parts.storage),
