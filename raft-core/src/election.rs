@@ -126,13 +126,16 @@ impl Node {
 
     /// Whether there is a next term, and the log has all entries that this node has acknowledged.
     fn can_campaign(&self) -> bool {
-        self.term.next() < Term(u64::MAX) && self.lost().is_none() && !self.abstains()
+        self.term.next() < Term(u64::MAX)
+            && self.lost().is_none()
+            && !self.abstains()
+            && self.vote_limits.allow_log(self.log.last())
     }
 
     /// Whether a log that ends with `last` is at least as up-to-date as this node's log (§5.4.1).
     /// Entries that this node's disk has lost count too.
     fn is_up_to_date(&self, last: EntryId) -> bool {
-        last >= self.log.last().max(self.last_before_damage)
+        last >= self.log.last().max(self.last_before_damage) && self.vote_limits.allow_log(last)
     }
 
     /// Whether this node may have to lead for a short time although it is a learner.
@@ -426,7 +429,7 @@ impl Node {
         let asked = Vote { candidate: from.id, incarnation: from.incarnation };
         let free = match self.vote {
             Some(vote) => vote == asked,
-            None => self.leader.is_none(),
+            None => self.leader.is_none() && self.vote_limits.allow_new_vote_in(self.term),
         };
         let granted = free && self.is_up_to_date(last) && self.has_joined();
         if granted {

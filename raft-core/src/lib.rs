@@ -13,6 +13,7 @@
 //! | start a node for the first time | [`Node::new`] with [`Restored::first_start`] |
 //! | restart a node from its disk | [`Node::new`] with [`Restored`] |
 //! | restart a node whose disk has lost entries | [`Node::set_lost`] |
+//! | restart a node whose disk may be an old copy | [`Node::skip_term`], [`Node::set_vote_limit`] |
 //! | drive a node | [`Node::step`] with an [`Input`], then [`Node::drain`] into [`Effects`] |
 //! | start the election timer | the first [`Input::Tick`] starts it; [`Node::next_tick`] returns when the next tick is due |
 //! | append a command to the log | [`Node::propose`] |
@@ -134,6 +135,7 @@ mod quorum;
 mod random;
 mod reads;
 mod receive;
+mod restart;
 mod snapshot;
 mod status;
 mod term_runs;

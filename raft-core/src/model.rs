@@ -125,6 +125,7 @@ impl Hash for Node {
             log,
             last_before_damage,
             memory,
+            vote_limits,
             commit,
             snapshot,
             disk,
@@ -147,6 +148,6 @@ impl Hash for Node {
         (incarnation, configurations, clock, term, vote, log, commit, snapshot).hash(state);
         (disk, applying, role, leader, leader_heard_until, election_deadline).hash(state);
         (election_timeout, follower, answers, next_fetch, reads, reads_done).hash(state);
-        (last_before_damage, memory, change_done, stopped, has_news).hash(state);
+        (last_before_damage, memory, vote_limits, change_done, stopped, has_news).hash(state);
     }
 }

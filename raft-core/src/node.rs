@@ -17,6 +17,7 @@ use crate::log::Log;
 use crate::loss::Memory;
 use crate::random::Random;
 use crate::reads::FollowerReads;
+use crate::restart::VoteLimits;
 use crate::{
     ChangeOutcome, Configuration, Counters, Effects, EntryId, Envelope, HardState, Incarnation,
     Input, LogIndex, Message, NodeId, Options, Payload, ProposeError, Read, RestoreError, Restored,
@@ -76,6 +77,7 @@ pub struct Node {
     pub(crate) last_before_damage: EntryId,
     /// Whether this node runs on an old copy of its disk: see `loss.rs`.
     pub(crate) memory: Memory,
+    pub(crate) vote_limits: VoteLimits,
     pub(crate) commit: LogIndex,
     /// The last entry that the newest durable snapshot covers.
     pub(crate) snapshot: EntryId,
@@ -168,6 +170,7 @@ impl Node {
             log: Log::new(terms),
             last_before_damage: EntryId::ZERO,
             memory: Memory::Intact,
+            vote_limits: VoteLimits::default(),
             commit: hard_state.commit.max(snapshot_id.index),
             snapshot: snapshot_id,
             disk: Disk::new(hard_state, last.index),
@@ -254,6 +257,12 @@ impl Node {
     #[must_use]
     pub fn configuration_is_committed(&self) -> bool {
         self.configurations.latest_index() <= self.commit
+    }
+
+    /// Returns the latest configuration that this node knows to be committed.
+    #[must_use]
+    pub fn committed_configuration(&self) -> &Configuration {
+        self.configurations.at(self.commit)
     }
 
     /// Returns the current term.

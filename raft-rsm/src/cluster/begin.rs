@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raft_core::{Configuration, NodeId};
 
+use crate::cluster::copy::refuse_copy;
 use crate::cluster::join::{cluster_of_majority, known_already};
 use crate::cluster::repair;
 use crate::storage::fs::FileSystem;
@@ -60,7 +61,9 @@ impl Begin {
     /// removes the damaged data, and gets the entries from the leader once it runs
     /// ([`crate::Status::lost`]). This usually causes an election. Without such a voter, the start
     /// fails with [`StorageError::Damaged`], and the directory is unchanged. The start also fails if
-    /// a majority of the nodes in `cluster` answers for another cluster than that of the directory.
+    /// a majority of the nodes in `cluster` answers for another cluster than that of the directory,
+    /// and if the directory is a copy of a node that runs ([`ServeError::Copied`]). For this last
+    /// check, the node must not listen yet.
     ///
     /// # Errors
     /// For [`Begin::Anew`] and [`Begin::Join`], an unfinished data directory may remain. A second
@@ -86,7 +89,11 @@ impl Begin {
                 cluster_of_majority(connector, cluster, options.node, RAN_BEFORE_WAIT).await;
         }
         let (members, id) = match (self, options.cluster) {
-            (Begin::Again, _) => return Ok(repair::open(options, connector, fs, runtime).await?),
+            (Begin::Again, _) => {
+                let storage = repair::open(options, connector, fs, runtime).await?;
+                refuse_copy(&storage, cluster, connector).await?;
+                return Ok(storage);
+            }
             (Begin::Anew, told) => {
                 let (id, own) = (told.unwrap_or(cluster.default_id()), options.node);
                 let known = known_already(connector, cluster, id, own, RAN_BEFORE_WAIT).await;
@@ -162,6 +169,19 @@ pub enum ServeError {
         incarnation: Incarnation,
         /// The other node.
         by: NodeId,
+    },
+    /// The data directory is a copy, and its original runs. The copy would join the cluster of the
+    /// original in its place.
+    #[error(
+        "the data directory of node {id} is a copy: its incarnation {incarnation} already runs at {address}; to move the node, stop it there first; for a separate cluster with this data, restore a backup"
+    )]
+    Copied {
+        /// The node.
+        id: NodeId,
+        /// The incarnation of both directories.
+        incarnation: Incarnation,
+        /// The address at which the original has answered.
+        address: String,
     },
     /// The id of the cluster to join is not known.
     #[error(transparent)]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::{Member, NodeId};
 
+use crate::cluster::copy::report_copy;
 use crate::cluster::membership::MembershipChange;
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::codec::protocol::{
@@ -125,6 +126,7 @@ impl Server {
             Kind::Status => {
                 let version = versions.client.min(STATUS_WITH_VERSIONS);
                 let status = self.status.read(Status::clone).completed_by(&self.port);
+                report_copy(status.id, status.incarnation, body);
                 reply.take().send(protocol::encode_response_in(version, Ok(&status)));
                 return Ok(());
             }

@@ -10,5 +10,6 @@ mod membership;
 mod readmission;
 mod reads;
 mod replication;
+mod restarts;
 mod slow_disk;
 mod snapshots;

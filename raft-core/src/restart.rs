@@ -1,0 +1,59 @@
+//! Limits on the votes of a node whose disk may be an old copy. The driver asks the other nodes how
+//! far they are, and passes the answers to the node.
+
+use crate::node::RoleState;
+use crate::{EntryId, LogIndex, Node, Term};
+
+/// The candidates and terms for which a node may vote.
+#[derive(Copy, Clone, Debug, Default)]
+#[cfg_attr(feature = "model", derive(Hash))]
+pub(crate) struct VoteLimits {
+    last: EntryId,
+    index: LogIndex,
+    /// The node may have forgotten a vote in this term.
+    skipped: Option<Term>,
+}
+
+impl VoteLimits {
+    /// Whether a log that ends with `last` may get a vote.
+    pub(crate) fn allow_log(&self, last: EntryId) -> bool {
+        last >= self.last && last.index >= self.index
+    }
+
+    pub(crate) fn allow_new_vote_in(&self, term: Term) -> bool {
+        self.skipped != Some(term)
+    }
+}
+
+impl Node {
+    /// Lets the node vote only for logs that are at least as up-to-date as `last`, and that reach
+    /// `index`. The node starts no election while its own log is below these limits. Each call
+    /// replaces the limits of the previous one.
+    ///
+    /// A committed entry is always a valid limit, because each future leader has it (§5.4.3).
+    /// Another entry can prevent all elections until the driver lowers the limit.
+    pub fn set_vote_limit(&mut self, last: EntryId, index: LogIndex) {
+        (self.vote_limits.last, self.vote_limits.index) = (last, index);
+        let campaigns = matches!(self.role, RoleState::PreCandidate(_) | RoleState::Candidate(_));
+        if campaigns && !self.vote_limits.allow_log(self.log.last()) {
+            self.role = RoleState::Follower;
+        }
+    }
+
+    /// Tells the node that another node has reached `term`. The node enters this term and grants no
+    /// new vote in it, because it may have forgotten one. An earlier term has no effect.
+    pub fn skip_term(&mut self, term: Term) {
+        if self.stopped || term < self.term || term == Term(u64::MAX) {
+            return;
+        }
+        if term > self.term {
+            let seemed_new = self.term == Term(0);
+            self.enter_term(term);
+            if seemed_new {
+                self.honour_former_leases();
+            }
+            self.has_news = true;
+        }
+        self.vote_limits.skipped = Some(term);
+    }
+}

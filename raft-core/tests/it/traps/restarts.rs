@@ -1,0 +1,46 @@
+//! A node on an old copy of its disk votes a second time, or elects a leader without the entries
+//! that it has forgotten (diss. §11.7.2).
+
+use raft_core::{EntryId, LogIndex, Message, Role, Term};
+
+use crate::harness::*;
+
+fn answer(voter: &mut Replica, term: u64, last: EntryId) -> Vec<Message> {
+    voter.take_sent();
+    voter.receive_in(term, 2, Message::RequestVote { last, transfer: false });
+    voter.persist_all();
+    voter.sent_to(2)
+}
+
+#[test]
+fn node_grants_no_new_vote_in_a_skipped_term() {
+    for term in [2, 5] {
+        let mut voter = Replica::with_log(&[1], 2, 0);
+        voter.node.skip_term(Term(term));
+        voter.node.skip_term(Term(1));
+        assert_eq!(answer(&mut voter, term, id(1, 1)), [DENIED]);
+        assert_eq!(answer(&mut voter, term + 1, id(1, 1)), [GRANTED]);
+    }
+}
+
+#[test]
+fn node_votes_only_for_logs_that_reach_its_limits() {
+    for (last, expected) in [(id(1, 9), DENIED), (id(3, 4), DENIED), (id(2, 5), GRANTED)] {
+        let mut voter = Replica::with_log(&[1], 2, 0);
+        voter.node.set_vote_limit(id(2, 3), LogIndex(5));
+        assert_eq!(answer(&mut voter, 4, last), [expected], "{last}");
+    }
+}
+
+#[test]
+fn node_below_its_vote_limit_does_not_campaign() {
+    let mut node = Replica::with_log(&[1], 2, 0);
+    node.time_out();
+    assert_ne!(node.node.role(), Role::Follower);
+    node.node.set_vote_limit(EntryId::ZERO, LogIndex(2));
+    node.tick(10_000);
+    assert_eq!(node.node.role(), Role::Follower);
+    node.node.set_vote_limit(EntryId::ZERO, LogIndex(1));
+    node.tick(10_000);
+    assert_ne!(node.node.role(), Role::Follower);
+}
