@@ -10,7 +10,7 @@ mod timer;
 mod tokio;
 
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::channel::oneshot;
 use futures::future::BoxFuture;
@@ -45,6 +45,14 @@ pub trait Runtime: Send + Sync + 'static {
     /// wraps another one, and uses its clock, should return the other one's result.
     fn counts_suspension(&self) -> bool {
         false
+    }
+
+    /// Returns the date and time. The default is the clock of the operating system.
+    ///
+    /// A running node never calls this method. Only a [recovery](crate::storage::Recovery) does, to
+    /// choose the indexes of the new cluster.
+    fn wall_time(&self) -> SystemTime {
+        SystemTime::now()
     }
 
     /// Returns a random number. All of its bits are equally random.

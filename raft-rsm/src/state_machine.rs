@@ -89,6 +89,16 @@ pub trait StateMachine: Send + 'static {
         let _ = context;
     }
 
+    /// Tells the machine that a new cluster begins here, from a backup or from one surviving node
+    /// ([`crate::storage::Recovery`]). Clients may have seen changes that the state lacks. Their
+    /// positions, such as those of watches, are below [`Context::index`], and should get an error.
+    ///
+    /// Every node calls this method at the same entry. Nodes with release 0.1.1 or older do not call
+    /// it, so responses must not depend on it while such nodes are members. By default, it does nothing.
+    fn recovered(&mut self, context: &Context) {
+        let _ = context;
+    }
+
     /// Returns the earliest deadline in the state, in log time ([`Context::time`]).
     ///
     /// If no command arrives by then, the leader writes an entry that contains only the time. It
@@ -219,9 +229,9 @@ pub struct Context {
     /// The index of the command's entry. It increases with each entry, so it can serve as a
     /// revision or a fencing token.
     ///
-    /// When a cluster is recovered after the loss of a majority ([`crate::storage::Recovery`]), the
-    /// index skips at least 2^32 numbers, because the lost nodes may have used the next ones. From
-    /// then on, it is greater than the index in [`crate::Status`].
+    /// When a cluster is restored or recovered ([`crate::storage::Recovery`]), the index skips ahead,
+    /// because the lost nodes may have used the next numbers. From then on, it is greater than the
+    /// index in [`crate::Status`].
     pub index: LogIndex,
     /// The term of the entry.
     pub term: Term,

@@ -11,7 +11,8 @@
 //! | `data_dir.rs` | the identity and the lock of the data directory |
 //! | `reserve.rs` | disk space for the log, for the time when the disk is full |
 //! | `survey.rs` | finds the intact part of a data directory |
-//! | `inspection.rs` | [`Inspection`] checks and copies the directory of a running node |
+//! | `inspection.rs` | [`Inspection`] checks the directory of a running node |
+//! | `backup.rs` | copies such a directory, with a list of its files |
 //! | `repair.rs` | removes damaged data that other nodes can replace |
 //! | `recovery.rs` | a new cluster from the data of a surviving node |
 //! | `log_state.rs` | the effect of a [`Write`] on the state of a log |
@@ -19,6 +20,7 @@
 //! | `memory.rs` | [`MemoryStorage`] |
 //! | `redb.rs` | `RedbStorage`, with the feature `redb` |
 
+mod backup;
 mod data_dir;
 mod empty_dir;
 mod file;

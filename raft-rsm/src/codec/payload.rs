@@ -12,6 +12,7 @@
 //! named       = name_bytes:u8 name limits                                       command
 //! version     = version:u32
 //! recovered   = skipped:u64
+//! recovered to = index:u64
 //! limits      = age_max:u64 (nanoseconds) count_max:u64 bytes_max:u64           (all numbers little-endian)
 //! ```
 //!
@@ -50,6 +51,7 @@ const IN_SESSION: u8 = 5;
 const NAMED: u8 = 6;
 const VERSION: u8 = 7;
 const RECOVERED: u8 = 8;
+const RECOVERED_TO: u8 = 9;
 
 /// This bit of the kind says that the payload names the version of its command.
 const HAS_VERSION: u8 = 0x80;
@@ -147,6 +149,11 @@ impl Draft {
         Draft::new(RECOVERED, &skipped.to_le_bytes(), 0)
     }
 
+    /// Like [`Draft::recovered`], for [`Skip::To`]. Release 0.1.1 cannot read this payload.
+    pub(crate) fn recovered_to(index: u64) -> Draft {
+        Draft::new(RECOVERED_TO, &index.to_le_bytes(), 0)
+    }
+
     fn new(kind: u8, fields: &[u8], room: usize) -> Draft {
         let command_at = HEADER_BYTES + fields.len();
         let mut bytes = BytesMut::with_capacity(command_at + room);
@@ -232,8 +239,27 @@ pub(crate) enum Content<'a> {
     },
     /// From this entry on, this version of the state machine is in force.
     Version(u32),
-    /// From this entry on, [`crate::Context::index`] is greater by this number.
-    Recovered(u64),
+    /// From this entry on, [`crate::Context::index`] skips some numbers.
+    Recovered(Skip),
+}
+
+/// How far [`crate::Context::index`] skips ahead when a recovered cluster begins.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Skip {
+    By(u64),
+    /// To this index. If the index is not ahead, 2^32 numbers are skipped instead.
+    To(u64),
+}
+
+impl Skip {
+    /// Returns how many numbers are skipped after `index`.
+    pub(crate) fn count(self, index: u64) -> u64 {
+        match self {
+            Skip::By(count) => count,
+            Skip::To(to) if to > index => to - index,
+            Skip::To(_) => 1 << 32,
+        }
+    }
 }
 
 /// Why a payload cannot be read. A newer version may have written it, or the types of the state
@@ -294,7 +320,11 @@ impl<'a> Payload<'a> {
             }
             RECOVERED => {
                 let skipped = fields.number()?;
-                fields.end(Content::Recovered(skipped))?
+                fields.end(Content::Recovered(Skip::By(skipped)))?
+            }
+            RECOVERED_TO => {
+                let index = fields.number()?;
+                fields.end(Content::Recovered(Skip::To(index)))?
             }
             kind => return Err(PayloadError::UnknownKind(kind)),
         };
@@ -409,7 +439,8 @@ mod tests {
             (Draft::open(LIMITS), Content::Open(LIMITS)),
             (Draft::close(session), Content::Close(session)),
             (Draft::put_in_force(9), Content::Version(9)),
-            (Draft::recovered(9), Content::Recovered(9)),
+            (Draft::recovered(9), Content::Recovered(Skip::By(9))),
+            (Draft::recovered_to(9), Content::Recovered(Skip::To(9))),
         ] {
             assert_eq!(draft.opens_session(), expected == Content::Open(LIMITS));
             let bytes = draft.stamp(TIME);

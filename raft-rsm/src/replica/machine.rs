@@ -114,6 +114,7 @@ pub(crate) fn check_decodable<C: DeserializeOwned + 'static>(
 pub(crate) trait Machine: Any + Send {
     fn version(&self) -> u32;
     fn advance(&mut self, context: &Context);
+    fn recovered(&mut self, context: &Context);
     fn due(&self) -> Option<Duration>;
     /// Shows the response to `record`, and returns it if the command may have a caller.
     ///
@@ -151,6 +152,10 @@ impl<M: StateMachine> Machine for M {
 
     fn advance(&mut self, context: &Context) {
         StateMachine::advance(self, context);
+    }
+
+    fn recovered(&mut self, context: &Context) {
+        StateMachine::recovered(self, context);
     }
 
     fn due(&self) -> Option<Duration> {

@@ -12,6 +12,7 @@
 //! synced       names the last synced record of the log
 //! reserve      zeroes, which the log replaces if the disk is full
 //! snapshots/
+//! files        in a backup: the lengths and checksums of its files
 //! damaged/     during a repair: the log files as they were before it
 //! ```
 
@@ -28,6 +29,7 @@ use crate::cluster::identity::{ClusterId, Identity, Incarnation};
 pub(super) const LOG: &str = "log";
 pub(super) const SNAPSHOTS: &str = "snapshots";
 pub(super) const MARK: &str = "synced";
+pub(super) const FILE_LIST: &str = "files";
 pub(super) const DAMAGED: &str = "damaged";
 
 /// The file that holds the identity. A directory with this file is the data directory of a node.
@@ -38,6 +40,7 @@ const IDENTITY_TEMPORARY: &str = "identity.tmp";
 const LOCK: &str = "lock";
 const FORMER: &str = "before";
 const UNFINISHED: &str = "recovery unfinished";
+const HAS_FILE_LIST: &str = "backup with a list of files";
 const LOST: &str = "lost";
 const REPAIR_TERM: &str = "repair in term";
 /// The format version of a directory that never went through a disaster recovery (see
@@ -47,10 +50,13 @@ const FORMAT_VERSION_PLAIN: u32 = 1;
 const FORMAT_VERSION_RECOVERED: u32 = 2;
 /// The format version of a directory while it lacks entries (see `repair.rs`). Older programs must
 /// refuse such a directory, because they would vote as if the node never had these entries.
-const FORMAT_VERSION: u32 = 3;
+const FORMAT_VERSION_REPAIR: u32 = 3;
+/// The format version of a backup with a list of files, and of a directory that had another node id
+/// before a recovery.
+const FORMAT_VERSION: u32 = 4;
 /// The maximum number of disaster recoveries of one directory. Each recovery adds a line to the
 /// identity, which must fit into `IDENTITY_BYTES_MAX`.
-const FORMER_MAX: usize = 32;
+pub(super) const FORMER_MAX: usize = 32;
 /// The maximum length of the file `identity`, in bytes.
 const IDENTITY_BYTES_MAX: usize = 4096;
 
@@ -82,10 +88,12 @@ pub(super) struct Owner {
     pub(super) identity: Identity,
     /// The identities that the directory had before its recoveries. Log files from before a
     /// recovery still name them.
-    former: Vec<Identity>,
+    pub(super) former: Vec<Identity>,
     /// Whether a recovery has started and is not complete, or the directory is a backup. A node
     /// cannot start from such a directory.
     pub(super) is_unfinished: bool,
+    /// Whether the directory is a backup that must have the file [`FILE_LIST`].
+    pub(super) has_file_list: bool,
     /// The last entry that the log had before it was damaged, until the log is repaired.
     pub(super) lost: Option<EntryId>,
     /// The term in which the node starts after a repair. It is set until the damaged data is
@@ -95,7 +103,14 @@ pub(super) struct Owner {
 
 impl Owner {
     pub(super) fn of(identity: Identity) -> Owner {
-        Owner { identity, former: Vec::new(), is_unfinished: false, lost: None, repair_term: None }
+        Owner {
+            identity,
+            former: Vec::new(),
+            is_unfinished: false,
+            has_file_list: false,
+            lost: None,
+            repair_term: None,
+        }
     }
 
     /// Whether `identity` is the present or a former identity of the directory.
@@ -273,7 +288,7 @@ pub(super) fn refuse_foreign(fs: &dyn FileSystem, path: &Path) -> Result<(), Sto
     let ours = |name: &String| {
         is_clutter(name)
             || (has(IDENTITY_TEMPORARY)
-                && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS, MARK].contains(&name.as_str()))
+                && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS, MARK, FILE_LIST].contains(&name.as_str()))
     };
     if let Some(foreign) = names.iter().find(|name| !ours(name)) {
         let problem = format!(
@@ -396,10 +411,11 @@ fn name_temporary(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
 
 /// The identity is text, so a person can read to which node the directory belongs.
 fn render(owner: &Owner) -> String {
-    let Owner { identity, former, is_unfinished, lost, repair_term } = owner;
+    let Owner { identity, former, is_unfinished, has_file_list, lost, repair_term } = owner;
     let Identity { cluster, node, incarnation } = identity;
     let version = match lost {
-        Some(_) => FORMAT_VERSION,
+        _ if *has_file_list || former.iter().any(|former| former.node != *node) => FORMAT_VERSION,
+        Some(_) => FORMAT_VERSION_REPAIR,
         None if former.is_empty() => FORMAT_VERSION_PLAIN,
         None => FORMAT_VERSION_RECOVERED,
     };
@@ -408,11 +424,15 @@ fn render(owner: &Owner) -> String {
          node {node}\nincarnation {incarnation}\n"
     );
     // Writing into a string does not fail.
-    for Identity { cluster, node: _, incarnation } in former {
-        let _ = writeln!(text, "{FORMER} {cluster} {incarnation}");
+    for Identity { cluster, node: before, incarnation } in former {
+        let other_id = if before == node { String::new() } else { format!(" {before}") };
+        let _ = writeln!(text, "{FORMER} {cluster} {incarnation}{other_id}");
     }
     if *is_unfinished {
         let _ = writeln!(text, "{UNFINISHED}");
+    }
+    if *has_file_list {
+        let _ = writeln!(text, "{HAS_FILE_LIST}");
     }
     if let Some(EntryId { term, index }) = lost {
         let _ = writeln!(text, "{LOST} {index} {term}");
@@ -447,14 +467,19 @@ pub(super) fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Owner, S
         Ok(Identity { cluster, node, incarnation: Incarnation(hexadecimal(incarnation)?) })
     };
     let former = text.lines().filter_map(|line| line.strip_prefix(FORMER)?.strip_prefix(' '));
-    let former = former.map(|line| {
-        let (cluster, incarnation) = line.split_once(' ').ok_or_else(damaged)?;
-        identity(cluster, incarnation)
+    let former = former.map(|line| match line.split(' ').collect::<Vec<_>>()[..] {
+        [cluster, incarnation] => identity(cluster, incarnation),
+        [cluster, incarnation, node] => {
+            let node = NodeId(node.parse().map_err(|_| damaged())?);
+            Ok(Identity { node, ..identity(cluster, incarnation)? })
+        }
+        _ => Err(damaged()),
     });
     let owner = Owner {
         identity: identity(field("cluster")?, field("incarnation")?)?,
         former: former.collect::<Result<_, StorageError>>()?,
         is_unfinished: text.lines().any(|line| line == UNFINISHED),
+        has_file_list: text.lines().any(|line| line == HAS_FILE_LIST),
         lost: field(LOST).ok().and_then(|line| {
             let (index, term) = line.split_once(' ')?;
             Some(EntryId::new(Term(term.parse().ok()?), LogIndex(index.parse().ok()?)))

@@ -1,27 +1,26 @@
-//! Checks and copies a data directory without its lock, so the node may run meanwhile.
+//! Checks a data directory without its lock, so the node may run meanwhile.
 //!
 //! A running node only appends records, and removes whole files. So the records that were read once
 //! stay as they are. The log is read before the snapshot, so the snapshot reaches at least to the
 //! start of the log.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, fs};
 
-use raft_core::{Entry, EntryId, LogIndex, Restored};
+use raft_core::{Configuration, Entry, EntryId, LogIndex, Restored};
 
-use super::data_dir::{self, DataDir, IDENTITY, LOG, Owner, SNAPSHOTS};
-use super::fs::{FileSystem, ReadOnly, StdFileSystem};
+use super::backup::file_list;
+use super::data_dir::{self, IDENTITY, LOG, Owner, SNAPSHOTS};
+use super::fs::{FileSystem, ReadOnly};
 use super::survey::Survey;
-use super::wal::{LogReader, Mark, MarkFile};
-use super::{SnapshotReader, StorageError, snapshots};
+use super::wal::{LogReader, Mark};
+use super::{StorageError, snapshots};
 use crate::cluster::identity::Identity;
-use crate::codec::image::STUB_BYTES;
+use crate::status::has_member;
 
 /// How often a directory is read at most, if its node changes it each time.
-const ATTEMPTS_MAX: usize = 20;
+pub(super) const ATTEMPTS_MAX: usize = 20;
 
 /// The contents of a data directory. All methods block, and none changes the directory.
 #[non_exhaustive]
@@ -34,13 +33,16 @@ pub struct Inspection {
     pub segments: Vec<DataFile>,
     /// The newest intact snapshot.
     pub snapshot: Option<DataFile>,
-    /// The first damage. A torn record at the end of the log is not damage.
+    /// The first damage. A torn record at the end of the log is not damage, except in a backup.
     pub damage: Option<StorageError>,
     /// The last entry that the log had before it was damaged, if its repair is not complete.
     pub lost: Option<EntryId>,
-    owner: Owner,
+    /// Whether the directory is a backup that lists its files with their lengths and checksums.
+    /// Without such a list, a copy that lacks its end can look intact.
+    pub has_file_list: bool,
+    pub(super) owner: Owner,
     log: LogReader,
-    mark: Option<Mark>,
+    pub(super) mark: Option<Mark>,
 }
 
 /// A file of the log, or a snapshot.
@@ -61,11 +63,15 @@ impl Inspection {
     /// # Errors
     /// `dir` is no data directory, has another format or a damaged identity, or cannot be read.
     pub fn of(dir: &Path) -> Result<Inspection, StorageError> {
+        Inspection::within(&(Arc::new(ReadOnly) as _), dir)
+    }
+
+    pub(super) fn within(fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<Inspection, StorageError> {
         // A record that the node is writing can look like damage, and a file that the node has just
         // removed causes an error. A real problem is the same at the next attempt.
         let mut before = None;
         for _ in 0..ATTEMPTS_MAX {
-            let read = Inspection::read(dir);
+            let read = Inspection::read(fs, dir);
             let problem = read.as_ref().map_or_else(Some, |found| found.damage.as_ref());
             let problem = problem.map(ToString::to_string);
             if problem.is_none() || problem == before {
@@ -76,26 +82,32 @@ impl Inspection {
         Err(changes_too_fast(dir))
     }
 
-    fn read(dir: &Path) -> Result<Inspection, StorageError> {
-        let names = ReadOnly.list(dir).map_err(StorageError::io("open", dir))?;
+    fn read(fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<Inspection, StorageError> {
+        let names = fs.list(dir).map_err(StorageError::io("open", dir))?;
         if !names.iter().any(|name| name == IDENTITY) {
             return Err(StorageError::refused(dir, data_dir::NO_IDENTITY.to_owned()));
         }
-        let owner = data_dir::read_identity(&ReadOnly, &dir.join(IDENTITY))?;
-        let Survey { mut log, snapshot, damage, .. } = Survey::of(&ReadOnly, dir, &owner)?;
+        let owner = data_dir::read_identity(&**fs, &dir.join(IDENTITY))?;
+        let not_whole = file_list::damage(&**fs, dir, &owner)?;
+        let Survey { mut log, snapshot, damage, .. } = match Survey::of(&**fs, dir, &owner) {
+            Ok(survey) => survey,
+            Err(error) => return Err(not_whole.unwrap_or(error)),
+        };
         let file = snapshot.as_ref().map(|meta| {
             let path = dir.join(SNAPSHOTS).join(snapshots::name(meta.last));
-            let bytes = fs::metadata(&path).map_err(StorageError::io("read", &path))?.len();
+            let bytes = fs.open(&path).and_then(|file| file.len_bytes());
+            let bytes = bytes.map_err(StorageError::io("read", &path))?;
             Ok::<_, StorageError>(DataFile { path, bytes, last: meta.last })
         });
         Ok(Inspection {
             identity: owner.identity,
-            log: LogReader::new(Arc::new(ReadOnly), dir.join(LOG), owner.clone(), &mut log),
+            log: LogReader::new(Arc::clone(fs), dir.join(LOG), owner.clone(), &mut log),
             mark: log.last_mark(),
             state: log.state.map(|state| state.restored(owner.identity.incarnation, snapshot)),
             segments: log.files,
             snapshot: file.transpose()?,
-            damage,
+            damage: not_whole.or(damage),
+            has_file_list: owner.has_file_list,
             lost: owner.lost,
             owner,
         })
@@ -114,79 +126,34 @@ impl Inspection {
         self.log.read(first, last, bytes_max)
     }
 
-    /// Copies the data directory `dir` to `to`, which must be empty or absent, and returns the
-    /// contents of the copy. The node may be running. The copy is durable, and has all entries that
-    /// were durable at the node when this call began.
-    ///
-    /// A node cannot start from the copy, because the copy lacks the node's later votes and entries.
-    /// [`super::Recovery`] starts a new cluster from it.
-    ///
-    /// # Errors
-    /// Those of [`Inspection::of`]. The call also fails if `dir` is damaged or under repair, or if
-    /// `to` cannot be written. A second call replaces an unfinished copy.
-    pub fn back_up(dir: &Path, to: &Path) -> Result<Inspection, StorageError> {
-        if to.join(IDENTITY).exists() {
-            let problem = "it holds the data of a node or a backup already; choose a new directory";
-            return Err(StorageError::refused(to, problem.to_owned()));
-        }
-        for _ in 0..ATTEMPTS_MAX {
-            let source = Inspection::of(dir)?.complete(dir)?;
-            // An open file stays readable if the node removes it.
-            let files = || source.segments.iter().chain(&source.snapshot);
-            let opened: Vec<File> = match files().map(|file| File::open(&file.path)).collect() {
-                Err::<_, io::Error>(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                opened => opened.map_err(StorageError::io("open the files of", dir))?,
-            };
-            if let Some(file) = &source.snapshot
-                && snapshots::read(&ReadOnly, file.path.clone(), file.last)
-                    .is_ok_and(|image| image.len_bytes() == STUB_BYTES)
-            {
-                let problem = "its state is in the state machine's own database; ask the node for a snapshot, and then begin the backup within a minute";
-                return Err(StorageError::refused(dir, problem.to_owned()));
-            }
-            let mut owner = source.owner.clone();
-            owner.is_unfinished = true;
-            DataDir::create(&StdFileSystem, to, owner, |to| {
-                // The mark shows if the end of the copy gets lost.
-                if let Some(mark) = source.mark {
-                    MarkFile::open(
-                        &StdFileSystem,
-                        &to.join(LOG),
-                        source.identity.incarnation,
-                        mark,
-                    )?;
-                }
-                files().zip(opened).try_for_each(|(file, opened)| {
-                    let path = to.join(file.path.strip_prefix(dir).unwrap_or(&file.path));
-                    copy(opened, file.bytes, &path).map_err(StorageError::io("write", &path))
-                })
-            })?;
-            return Inspection::read(to)?.complete(to);
-        }
-        Err(changes_too_fast(dir))
+    /// Returns the last entry that the log or the snapshot holds.
+    #[must_use]
+    pub fn last(&self) -> EntryId {
+        let of_log = self.state.as_ref().map(|state| state.terms.last());
+        of_log.max(self.snapshot.as_ref().map(|file| file.last)).unwrap_or_default()
     }
 
-    /// Fails if the directory lacks entries that it once had.
-    fn complete(mut self, dir: &Path) -> Result<Inspection, StorageError> {
-        if self.lost.is_some() {
-            let problem = "its repair is not complete; use the directory of another node";
-            return Err(StorageError::refused(dir, problem.to_owned()));
-        }
-        self.damage.take().map_or(Ok(self), Err)
+    /// Returns the latest configuration, or `None` if the directory names no members.
+    #[must_use]
+    pub fn configuration(&self) -> Option<&Configuration> {
+        let state = self.state.as_ref()?;
+        let of_log =
+            state.configurations.last().map_or(&state.start.configuration, |(_, last)| last);
+        let received = state.snapshot.iter().filter(|meta| !state.terms.contains(meta.last));
+        let mut known = received.map(|meta| &meta.configuration).chain([of_log]);
+        known.find(|configuration| !configuration.members().is_empty())
+    }
+
+    /// Returns whether the latest configuration names this data directory. Otherwise the node was
+    /// removed, or is not added yet, and its data may be old.
+    #[must_use]
+    pub fn is_member(&self) -> bool {
+        let Identity { node, incarnation, .. } = self.identity;
+        self.configuration().is_some_and(|members| has_member(members, node, incarnation))
     }
 }
 
-/// Copies the first `bytes` of a file to the new file `to`, durably.
-fn copy(from: File, bytes: u64, to: &Path) -> io::Result<()> {
-    let mut file = File::create_new(to)?;
-    if io::copy(&mut from.take(bytes), &mut file)? < bytes {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    file.sync_all()?;
-    to.parent().map_or(Ok(()), |dir| StdFileSystem.sync_dir(dir))
-}
-
-fn changes_too_fast(dir: &Path) -> StorageError {
+pub(super) fn changes_too_fast(dir: &Path) -> StorageError {
     let problem = "its node replaces the files faster than they can be read; try again with less \
                    load, or stop the node";
     StorageError::refused(dir, problem.to_owned())

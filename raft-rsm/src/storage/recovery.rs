@@ -6,24 +6,27 @@
 //! the node is stopped. The new cluster has a new cluster id, so it rejects nodes of the old
 //! cluster that return.
 
+mod skip;
+
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::{
-    Configuration, Entry, EntryId, HardState, LogIndex, Member, Payload, SnapshotMeta, Write,
-    WriteId,
+    Configuration, Entry, EntryId, HardState, LogIndex, Member, NodeId, Payload, SnapshotMeta,
+    Write, WriteId,
 };
 
-use super::data_dir::DataDir;
+use super::backup::file_list;
+use super::data_dir::{DataDir, FORMER_MAX, LOG, Owner};
 use super::file::open_log;
 use super::fs::FileSystem;
 use super::log_state::LogState;
 use super::survey::Survey;
+use super::wal::Replay;
 use super::{FileStorageOptions, StorageError};
 use crate::cluster::identity::{Cluster, ClusterId, Identity, Incarnation};
-use crate::codec::payload::Draft;
 use crate::runtime::{Runtime, blocking};
 
 /// The locked data directory of a surviving node. Dropping this value leaves the data unchanged.
@@ -58,7 +61,7 @@ impl Recovery {
     /// # Errors
     /// - [`StorageError::InUse`] if the node is running.
     /// - [`StorageError::Refused`] if the directory holds no data to start a cluster with.
-    /// - [`StorageError::Damaged`] if a file is damaged.
+    /// - [`StorageError::Damaged`] if a file is damaged, or a backup is not whole.
     pub async fn open(
         dir: impl Into<PathBuf>,
         fs: Arc<dyn FileSystem>,
@@ -92,7 +95,14 @@ impl Recovery {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
-        let survey = Survey::of(fs.as_ref(), &path, &dir.owner)?;
+        // An interrupted recovery looks like a backup without a list, but may lack the mark.
+        let is_backup = dir.owner.has_file_list || dir.owner.former.is_empty();
+        let not_whole = file_list::damage(fs.as_ref(), &path, &dir.owner)?.filter(|_| is_backup);
+        let mut survey = match Survey::of(fs.as_ref(), &path, &dir.owner) {
+            Ok(survey) => survey,
+            Err(error) => return Err(not_whole.unwrap_or(error)),
+        };
+        survey.damage = not_whole.or(survey.damage.take());
         let empty = || LogState::first_start(Configuration::default());
         let state = survey.log.state.clone().unwrap_or_else(empty);
         let mut recovery = Recovery { dir, state, survey, fs, runtime };
@@ -157,8 +167,12 @@ impl Recovery {
 
     /// Starts a new cluster with a random id. This node becomes the only voter, with a new
     /// incarnation (a random number that identifies its data directory). All entries of the node
-    /// count as committed. [`crate::Context::index`] continues at a much greater number, so that
-    /// the state machine does not see an index again that the lost nodes have used.
+    /// count as committed.
+    ///
+    /// [`crate::Context::index`] continues at the number of microseconds since 1970
+    /// ([`Runtime::wall_time`]). So the state machine does not see an index again that the lost
+    /// nodes have used, or a cluster that was restored earlier. If the clock is not set or is behind
+    /// the index, the index skips 2^32 numbers instead.
     ///
     /// The other `members` become learners. Start them with empty data directories, and make them
     /// voters later. Usually, `members` contains only this node.
@@ -171,39 +185,72 @@ impl Recovery {
     /// After any other error, run the recovery again.
     pub async fn begin_cluster(self, members: &Cluster) -> Result<Recovered, StorageError> {
         let node = self.identity().node;
+        self.begin_cluster_as(node, members).await
+    }
+
+    /// Like [`Recovery::begin_cluster`], and gives the directory to the node with the id `node`.
+    ///
+    /// # Errors
+    /// As for [`Recovery::begin_cluster`].
+    pub async fn begin_cluster_as(
+        self,
+        node: NodeId,
+        members: &Cluster,
+    ) -> Result<Recovered, StorageError> {
         if members.address(node).is_none() {
-            let problem = format!(
-                "it is the directory of node {node}, which is not among the members {members}"
-            );
+            let problem = format!("its node {node} is not among the members {members}");
             return Err(StorageError::refused(&self.dir.path, problem));
         }
         let (members, runtime) = (members.clone(), Arc::clone(&self.runtime));
-        blocking(runtime.as_ref(), "recover storage", move || self.begin_blocking(&members))
+        blocking(runtime.as_ref(), "recover storage", move || self.begin_blocking(node, &members))
             .await
             .map_err(|_| StorageError::Stopped)?
     }
 
-    fn begin_blocking(mut self, members: &Cluster) -> Result<Recovered, StorageError> {
+    fn begin_blocking(
+        mut self,
+        node: NodeId,
+        members: &Cluster,
+    ) -> Result<Recovered, StorageError> {
         let (last, commit) = (self.last(), self.commit());
         let identity = Identity {
             cluster: ClusterId(self.runtime.random()),
             incarnation: Incarnation(self.runtime.random()),
-            ..self.identity()
+            node,
         };
-        let write = self.write(identity, members);
+        self.forget_unused_identities();
         // The identity must change before the log. In the other order, a crash between the two
         // steps would leave a node that still belongs to the old cluster, but has an entry that the
         // old cluster never created.
         self.dir.begin_recovery(self.fs.as_ref(), identity)?;
+        file_list::remove(self.fs.as_ref(), &self.dir.path)?;
         self.survey.remove_damage(self.fs.as_ref(), self.runtime.as_ref(), &self.dir)?;
         let options = FileStorageOptions::new(&self.dir.path, None, identity.node);
-        open_log(&self.dir, None, &options, &self.fs, &self.runtime)?.write(&write)?;
+        let log = open_log(&self.dir, None, &options, &self.fs, &self.runtime)?;
+        let snapshot = self.survey.snapshot.as_ref().map(|meta| meta.last);
+        let skipped =
+            skip::so_far(self.fs.as_ref(), &self.dir.path, snapshot, &log.reader, last.index)?;
+        log.write(&self.write(identity, members, skipped))?;
+        drop(log);
         self.dir.finish_recovery(self.fs.as_ref())?;
         Ok(Recovered { identity, last, commit })
     }
 
+    /// If the list of former identities is full, removes those that no file of the log names.
+    fn forget_unused_identities(&mut self) {
+        let owner = self.dir.owner.clone();
+        let is_used = |identity: &Identity| {
+            let former = owner.former.iter().filter(|other| *other != identity).copied().collect();
+            let without = Owner { former, ..owner.clone() };
+            Replay::read(self.fs.as_ref(), &self.dir.path.join(LOG), &without).is_err()
+        };
+        if owner.former.len() >= FORMER_MAX {
+            self.dir.owner.former = owner.former.iter().copied().filter(is_used).collect();
+        }
+    }
+
     /// Returns the write that makes the survivor the only voter.
-    fn write(&self, identity: Identity, members: &Cluster) -> Write {
+    fn write(&self, identity: Identity, members: &Cluster, skipped: Option<u64>) -> Write {
         let last = self.last();
         let term = last.term.max(self.state.hard_state.term).next();
         let id = EntryId::new(term, last.index.next());
@@ -215,12 +262,9 @@ impl Recovery {
             })
             .partition(|member| member.id == identity.node);
         let configuration = Configuration::of_members(voters, [], learners);
-        // The lost nodes may have used the next indexes, for example as session ids, revisions or
-        // fencing tokens. So the state machine does not see them again. The random part is for the
-        // case that two survivors are recovered by mistake.
-        let skipped = (1 << 32) + (self.runtime.random() >> 32);
-        let begin = Draft::recovered(skipped).stamp(Duration::ZERO);
         let second = EntryId::new(term, id.index.next());
+        let begin =
+            skip::payload(second.index, skipped, self.runtime.as_ref()).stamp(Duration::ZERO);
         Write {
             id: WriteId(0),
             reset: self.received().cloned(),

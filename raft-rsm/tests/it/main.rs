@@ -24,6 +24,7 @@ mod runtime_threads;
 #[cfg(feature = "tokio")]
 mod runtime_tokio;
 mod serve_options;
+mod storage_backup;
 mod storage_crash;
 mod storage_damage;
 mod storage_disk;

@@ -117,8 +117,11 @@ impl Applier {
         let (turn, key, command) = match *content {
             Content::Command(command) => return Step::Apply(command, None),
             Content::TimeMark | Content::Version(_) => return Step::Done(Outcome::Nothing),
-            Content::Recovered(skipped) => {
-                self.skipped = self.skipped.saturating_add(skipped);
+            Content::Recovered(skip) => {
+                let count = skip.count(context.index.0);
+                self.skipped = self.skipped.saturating_add(count);
+                let index = LogIndex(context.index.0.saturating_add(count));
+                self.machine.recovered(&Context { index, ..*context });
                 return Step::Done(Outcome::Nothing);
             }
             Content::Open(limits) => {

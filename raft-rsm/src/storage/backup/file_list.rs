@@ -1,0 +1,181 @@
+//! The list of the files of a backup, with their lengths and checksums.
+//!
+//! The log of a node may end with a torn record, so the log alone does not show that its end is
+//! missing. The file `identity` of a backup says that the list exists, so a lost list is noticed too.
+//!
+//! ```text
+//! log/00000000000000000001.log 201844 5f0c11aa
+//! synced 36 0b7e9d20
+//! checksum 8359696f
+//! ```
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::super::StorageError;
+use super::super::data_dir::{FILE_LIST, LOG, MARK, Owner, SNAPSHOTS};
+use super::super::fs::{File, FileSystem};
+use super::super::wal::read_up_to;
+
+const PIECE_BYTES: u64 = 1024 * 1024;
+
+/// The maximum length of a list, in bytes. It suffices for a million files.
+const LIST_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+const ADVICE: &str = "the backup is not whole; copy it again from its origin, or use another one";
+
+/// A line of the list.
+pub(super) struct Listed {
+    /// The path within the backup, with `/` between its parts.
+    name: String,
+    bytes: u64,
+    checksum: u32,
+}
+
+impl Listed {
+    /// Reads the whole file `name` in the backup `dir`.
+    pub(super) fn of(fs: &dyn FileSystem, dir: &Path, name: &Path) -> Result<Listed, StorageError> {
+        let path = dir.join(name);
+        let (file, bytes) = open(fs, &path)?;
+        Listed::read(name, &path, &*file, bytes, |_, _| Ok(()))
+    }
+
+    /// Reads the first `bytes` of the file at `path`, and passes each piece with its offset to `each`.
+    pub(super) fn read(
+        name: &Path,
+        path: &Path,
+        file: &dyn File,
+        bytes: u64,
+        mut each: impl FnMut(&[u8], u64) -> Result<(), StorageError>,
+    ) -> Result<Listed, StorageError> {
+        let (mut hasher, mut piece, mut offset) = (crc32fast::Hasher::new(), Vec::new(), 0);
+        while offset < bytes {
+            piece.resize(usize::try_from(PIECE_BYTES.min(bytes - offset)).unwrap_or(1), 0);
+            let read = read_up_to(file, &mut piece, offset);
+            if read.map_err(StorageError::io("read", path))? < piece.len() {
+                return Err(StorageError::io("read", path)(io::ErrorKind::UnexpectedEof.into()));
+            }
+            hasher.update(&piece);
+            each(&piece, offset)?;
+            offset += piece.len() as u64;
+        }
+        let parts: Vec<_> = name.iter().map(|part| part.to_string_lossy()).collect();
+        Ok(Listed { name: parts.join("/"), bytes, checksum: hasher.finalize() })
+    }
+
+    fn parse(line: &str) -> Option<Listed> {
+        let [name, bytes, checksum] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
+        let is_inside = name.split('/').all(|part| !part.is_empty() && !part.starts_with('.'));
+        let (bytes, checksum) = (bytes.parse().ok()?, u32::from_str_radix(checksum, 16).ok()?);
+        is_inside.then(|| Listed { name: name.to_owned(), bytes, checksum })
+    }
+
+    fn verify(&self, fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+        let (found, path) = (Listed::of(fs, dir, Path::new(&self.name))?, dir.join(&self.name));
+        if found.bytes != self.bytes {
+            let problem = format!("it has {} bytes instead of {}", found.bytes, self.bytes);
+            return Err(StorageError::damaged(&path, found.bytes.min(self.bytes), &problem));
+        }
+        if found.checksum != self.checksum {
+            let problem = format!("its checksum differs from that in the file '{FILE_LIST}'");
+            return Err(StorageError::damaged(&path, 0, &problem));
+        }
+        Ok(())
+    }
+}
+
+fn render(list: &[Listed]) -> String {
+    let line =
+        |Listed { name, bytes, checksum }: &Listed| format!("{name} {bytes} {checksum:08x}\n");
+    let text: String = list.iter().map(line).collect();
+    format!("{text}checksum {:08x}\n", crc32fast::hash(text.as_bytes()))
+}
+
+/// Writes the list into the backup `dir`, durably. It replaces that of an unfinished copy.
+pub(super) fn write(fs: &dyn FileSystem, dir: &Path, list: &[Listed]) -> Result<(), StorageError> {
+    remove(fs, dir)?;
+    let path = dir.join(FILE_LIST);
+    let write = || {
+        let file = fs.create(&path)?;
+        file.write_at(render(list).as_bytes(), 0)?;
+        file.sync()?;
+        fs.sync_dir(dir)
+    };
+    write().map_err(StorageError::io("write", &path))
+}
+
+/// Removes the list from `dir`, if there is one.
+pub(in super::super) fn remove(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    let path = dir.join(FILE_LIST);
+    match fs.remove(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.map_err(StorageError::io("remove", &path)),
+    }
+}
+
+/// Returns the first difference between `dir` and what was written there, if `dir` is a backup.
+pub(in super::super) fn damage(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    owner: &Owner,
+) -> Result<Option<StorageError>, StorageError> {
+    let verified = match (owner.has_file_list, owner.is_unfinished) {
+        (true, _) => verify(fs, dir),
+        // A backup without a list always has the mark, which shows where its log ends.
+        (false, true) => verify_mark(fs, dir),
+        (false, false) => Ok(()),
+    };
+    match verified {
+        Err(damage @ StorageError::Damaged { .. }) => Ok(Some(damage.with_advice(ADVICE))),
+        verified => verified.map(|()| None),
+    }
+}
+
+fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    let list = read(fs, &dir.join(FILE_LIST))?;
+    list.iter().try_for_each(|listed| listed.verify(fs, dir))?;
+    // A node would use a further file, for example the snapshot of another backup.
+    for (folder, suffix) in [(LOG, ".log"), (SNAPSHOTS, ".snapshot")] {
+        let names = fs.list(&dir.join(folder)).unwrap_or_default();
+        let data = names.iter().filter(|name| name.ends_with(suffix) && !name.starts_with('.'));
+        for name in data.map(|name| format!("{folder}/{name}")) {
+            if !list.iter().any(|listed| listed.name == name) {
+                let problem = format!("the file '{FILE_LIST}' does not name it");
+                return Err(StorageError::damaged(&dir.join(name), 0, &problem));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn verify_mark(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    /// The length of the mark in all backups without a list.
+    const MARK_BYTES: u64 = 36;
+    let path = dir.join(MARK);
+    match open(fs, &path)? {
+        (_, MARK_BYTES..) => Ok(()),
+        (_, bytes) => Err(StorageError::damaged(&path, bytes, "its end is missing")),
+    }
+}
+
+fn read(fs: &dyn FileSystem, path: &Path) -> Result<Vec<Listed>, StorageError> {
+    let (file, bytes) = open(fs, path)?;
+    let mut content = vec![0; usize::try_from(bytes.min(LIST_BYTES_MAX)).unwrap_or(0)];
+    read_up_to(&*file, &mut content, 0).map_err(StorageError::io("read", path))?;
+    let list: Vec<_> = String::from_utf8_lossy(&content).lines().map_while(Listed::parse).collect();
+    match render(&list).as_bytes() == content {
+        true => Ok(list),
+        false => Err(StorageError::damaged(path, 0, "it does not hold a valid list of files")),
+    }
+}
+
+/// Returns a file that the backup must have, and its length in bytes.
+fn open(fs: &dyn FileSystem, path: &Path) -> Result<(Arc<dyn File>, u64), StorageError> {
+    match fs.open(path).and_then(|file| file.len_bytes().map(|bytes| (file, bytes))) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(StorageError::damaged(path, 0, "the file is missing"))
+        }
+        opened => opened.map_err(StorageError::io("open", path)),
+    }
+}

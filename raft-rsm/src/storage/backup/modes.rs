@@ -1,0 +1,114 @@
+//! Keeps a backup as private as its source.
+//!
+//! A backup may get another group than its source, so the rights of a group are not copied. Either
+//! all users can read the source, or only the owner can read the backup.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use super::super::data_dir::{LOG, SNAPSHOTS};
+use super::super::fs::{File, FileSystem, Lock, StdFileSystem};
+
+/// The file system of the operating system, which limits the modes of new files and directories.
+#[derive(Debug)]
+pub(super) struct NoMoreOpen {
+    /// The greatest mode of a directory. Files get the same without the right to execute.
+    mode: u32,
+    /// The directory of the backup.
+    to: PathBuf,
+}
+
+impl NoMoreOpen {
+    /// Prepares a copy of the data directory `source`. The path `to` must be absolute, without links.
+    pub(super) fn than(source: &Path, to: &Path) -> io::Result<NoMoreOpen> {
+        let source = source.canonicalize()?;
+        // A closed directory above both protects both.
+        let mut above = source.ancestors().skip(1).take_while(|above| !to.starts_with(above));
+        let is_public = above.all(|above| allows(above, 0o011))
+            && allows(&source, 0o055)
+            && [LOG, SNAPSHOTS].iter().all(|folder| is_public(&source.join(folder)));
+        Ok(NoMoreOpen { mode: if is_public { 0o755 } else { 0o700 }, to: to.to_owned() })
+    }
+
+    /// Creates the file with its final mode, so that no other user can open it in between.
+    fn create_file(&self, path: &Path) -> io::Result<()> {
+        let mut options = fs::OpenOptions::new();
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, self.mode & 0o666);
+        options.write(true).create_new(true).open(path).map(drop)
+    }
+}
+
+/// Whether all users can read the directory and its files.
+fn is_public(dir: &Path) -> bool {
+    let mut files = fs::read_dir(dir).into_iter().flatten().flatten();
+    allows(dir, 0o055) && files.all(|file| allows(&file.path(), 0o044))
+}
+
+/// Whether the mode of a file has all of `bits`. A file that does not exist hides nothing.
+fn allows(path: &Path, bits: u32) -> bool {
+    match fs::metadata(path) {
+        Ok(metadata) => mode(&metadata) & bits == bits,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
+}
+
+#[cfg(unix)]
+fn mode(metadata: &fs::Metadata) -> u32 {
+    std::os::unix::fs::MetadataExt::mode(metadata)
+}
+
+#[cfg(not(unix))]
+fn mode(_: &fs::Metadata) -> u32 {
+    0o777
+}
+
+impl FileSystem for NoMoreOpen {
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        self.create_file(path)?;
+        StdFileSystem.open(path)
+    }
+
+    fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        let mut builder = fs::DirBuilder::new();
+        #[cfg(unix)]
+        std::os::unix::fs::DirBuilderExt::mode(&mut builder, self.mode);
+        builder.recursive(false).create(dir)
+    }
+
+    /// The lock is the first file of a backup. The directory is known to be unused by then, so its
+    /// mode may change.
+    fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+        #[cfg(unix)]
+        if let Ok(found) = fs::metadata(&self.to) {
+            let mode = mode(&found) & (self.mode | 0o7000);
+            // This fails if the directory belongs to another user. The modes of its contents suffice.
+            let _ =
+                fs::set_permissions(&self.to, std::os::unix::fs::PermissionsExt::from_mode(mode));
+        }
+        // The file may exist. The next call reports any other problem.
+        let _ = self.create_file(path);
+        StdFileSystem.lock(path)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
+        StdFileSystem.open(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        StdFileSystem.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        StdFileSystem.remove(path)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        StdFileSystem.list(dir)
+    }
+
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        StdFileSystem.sync_dir(dir)
+    }
+}

@@ -1,0 +1,76 @@
+//! Decides where [`crate::Context::index`] continues in a recovered cluster.
+//!
+//! The lost nodes may have used the next indexes, for example as session ids, revisions or fencing
+//! tokens. So may a cluster that was restored earlier, from this backup or from a later one. The data
+//! knows nothing of these clusters, but the wall clock does: each recovered cluster continues at the
+//! number of microseconds since 1970, and uses fewer than a million indexes a second on average.
+
+use std::ops::Range;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use raft_core::{EntryId, LogIndex, Payload};
+
+use super::super::data_dir::SNAPSHOTS;
+use super::super::fs::FileSystem;
+use super::super::wal::LogReader;
+use super::super::{StorageError, snapshots};
+use crate::codec::image::ImageHeader;
+use crate::codec::payload::{self, Content, Draft, Skip};
+use crate::runtime::Runtime;
+
+/// The times that a clock can show if it is set, in microseconds: from 2005 to 2255. Up to the end,
+/// an index is exact as a floating-point number, and so in every reader of JSON.
+const PLAUSIBLE_MICROS: Range<u64> = 1 << 50..1 << 53;
+
+const READ_BYTES_MAX: usize = 1024 * 1024;
+
+/// Returns the payload of the entry `at`, with which the new cluster begins. `skipped` is the result
+/// of [`so_far`].
+pub(super) fn payload(at: LogIndex, skipped: Option<u64>, runtime: &dyn Runtime) -> Draft {
+    let since_1970 = runtime.wall_time().duration_since(UNIX_EPOCH).ok();
+    let micros = since_1970.and_then(|time| u64::try_from(time.as_micros()).ok());
+    let to = micros.filter(|micros| PLAUSIBLE_MICROS.contains(micros)).unwrap_or(0);
+    let index = at.0.saturating_add(skipped.unwrap_or(0));
+    if to <= index {
+        tracing::warn!(
+            "the clock of this machine is not set, or is behind that of an earlier recovery; indexes \
+             may repeat those of another cluster that was restored from the same data"
+        );
+    }
+    match skipped {
+        // Older programs can read only this form.
+        Some(_) => Draft::recovered(Skip::To(to).count(index)),
+        None => Draft::recovered_to(to),
+    }
+}
+
+/// Returns how many indexes earlier recoveries have skipped up to the entry `last`. Returns `None` if
+/// only the state machine's own database has this number.
+pub(super) fn so_far(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    snapshot: Option<EntryId>,
+    log: &LogReader,
+    last: LogIndex,
+) -> Result<Option<u64>, StorageError> {
+    let (mut skipped, mut next) = (0, LogIndex::ZERO.next());
+    if let Some(id) = snapshot {
+        let mut image = snapshots::read(fs, dir.join(SNAPSHOTS).join(snapshots::name(id)), id)?;
+        let Ok(header) = ImageHeader::read_from(&mut image) else { return Ok(None) };
+        (skipped, next) = (header.skipped, id.index.next());
+    }
+    while let Some(entries) = log.read(next, last, READ_BYTES_MAX)? {
+        for entry in entries {
+            next = entry.id.index.next();
+            if let Payload::Command(bytes) = &entry.payload
+                && let Ok(decoded) = payload::Payload::decode(bytes)
+                && let Content::Recovered(skip) = decoded.content
+            {
+                let index = entry.id.index.0.saturating_add(skipped);
+                skipped = skipped.saturating_add(skip.count(index));
+            }
+        }
+    }
+    Ok(Some(skipped))
+}
