@@ -1,5 +1,7 @@
 //! The errors of all requests to a node, one type for each request.
 
+use alloc::vec::Vec;
+
 use crate::{Configuration, EntryId, Incarnation, LogIndex, NodeId};
 
 /// Why a node cannot start from the content of its disk.
@@ -165,6 +167,15 @@ pub enum ChangeFailed {
     #[error("this node lost leadership before the change of membership was complete")]
     LostLead {
         /// The latest configuration that this node knows, committed or not.
+        configuration: Configuration,
+    },
+    /// The voters that answer would be no majority of the old voters, or of the new ones
+    /// ([`crate::Node::change_membership_checked`]). The members have not changed.
+    #[error("the voters that answer would be no majority")]
+    NoMajority {
+        /// The voters that did not answer, sorted.
+        silent: Vec<NodeId>,
+        /// The configuration in force, committed or not.
         configuration: Configuration,
     },
 }

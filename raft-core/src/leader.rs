@@ -2,6 +2,7 @@
 //!
 //! `Node::advance_commit` commits entries. `Node::drain_leader` sends heartbeats and entries.
 
+use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -39,7 +40,7 @@ pub(crate) struct Leader {
     pub(crate) uncommitted: Uncommitted,
     pub(crate) reads: LeaderReads,
     pub(crate) lease: LeaseHeld,
-    pub(crate) change: Option<Change>,
+    pub(crate) change: Option<Box<Change>>,
     pub(crate) transfer: Option<Transfer>,
 }
 

@@ -11,10 +11,16 @@
 //!
 //! If a new leader finds a joint configuration in its log, it completes the change. So a change
 //! does not stop half-way when the leader fails.
+//!
+//! `check.rs` refuses a change that would leave no majority that answers.
 
+mod check;
+
+use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use self::check::Check;
 use crate::configuration::Speaker;
 use crate::leader::Leader;
 use crate::node::RoleState;
@@ -39,6 +45,9 @@ const LEAVING_TIMEOUTS: u32 = 4;
 pub(crate) struct Change {
     target: Configuration,
     phase: Phase,
+    check: Check,
+    /// The nodes that this change has added as learners, and that were no members before.
+    added: Vec<NodeId>,
 }
 
 #[derive(Clone, Debug)]
@@ -110,6 +119,9 @@ impl Node {
     /// the leader first waits for a response of this voter. The response shows whether the voter
     /// has that incarnation already, or is to be replaced by it.
     ///
+    /// The leader does not check that the voters of `target` run. If a majority of them is down, the
+    /// cluster stops until they return. [`Node::change_membership_checked`] refuses such a change.
+    ///
     /// # Errors
     /// Returns an error if the change was not started. It has no effect later either.
     pub fn change_membership(&mut self, target: &Configuration) -> Result<(), ChangeError> {
@@ -141,7 +153,8 @@ impl Node {
             return Err(ChangeError::Invalid(problem));
         }
         if let Some(leader) = self.leader_state() {
-            leader.change = Some(Change { target, phase: Phase::Waiting });
+            let (check, added) = (Check::default(), Vec::new());
+            leader.change = Some(Box::new(Change { target, phase: Phase::Waiting, check, added }));
         }
         self.has_news = true;
         Ok(())
@@ -186,7 +199,18 @@ impl Node {
         let Some(mut change) = leader.change.take() else { return };
         match self.next_phase(&mut change) {
             Step::Stay => {}
+            Step::StartRound => {
+                if let Some(leader) = self.leader_state() {
+                    leader.heartbeat_now = true;
+                }
+            }
             Step::Append(configuration) => self.append_configuration(configuration),
+            Step::NoMajority(silent) => {
+                self.take_back(&change);
+                let configuration = self.configuration().clone();
+                self.change_done = Some(Err(ChangeFailed::NoMajority { silent, configuration }));
+                return;
+            }
             Step::End(outcome) => {
                 self.change_done = Some(outcome);
                 return;
@@ -251,7 +275,7 @@ impl Node {
         if configuration.learners().is_empty() || configuration.is_joint() {
             return None;
         }
-        if leader.change.as_ref().is_some_and(Change::is_catching_up) {
+        if leader.change.as_deref().is_some_and(Change::is_catching_up) {
             return None;
         }
         configuration.without_learning_voters()
@@ -273,9 +297,17 @@ impl Node {
                     return if now < deadline { Step::Stay } else { Step::NotHeard(id) };
                 }
                 let joining = joining(configuration, &change.target);
+                // The leader ignores a replaced voter as soon as its successor is a learner. So the
+                // check comes before this step too.
+                if let Some(step) = self.check_majority(&mut change.check, &change.target, &joining)
+                {
+                    return step;
+                }
                 if joining.is_empty() {
                     return self.enter(change);
                 }
+                let ids = joining.iter().map(|member| member.id);
+                change.added = ids.filter(|id| !configuration.contains(*id)).collect();
                 let staged = with_learners(configuration, &joining);
                 let until = self.log.last().index;
                 let rounds = joining.iter().map(|member| {
@@ -293,13 +325,19 @@ impl Node {
                 let mut waits = false;
                 for round in rounds {
                     let goes_on = round.is_done || self.catches_up(round);
-                    let is_ready = round.is_done && self.holds_configuration(round.id);
+                    let is_ready = round.is_done
+                        && self.holds_configuration(round.id)
+                        && !change.check.is_held;
                     if !goes_on || (is_late && !is_ready) {
                         return Step::NotCaughtUp(round.id);
                     }
                     waits |= !is_ready;
                 }
-                if waits { Step::Stay } else { self.enter(change) }
+                if waits {
+                    return Step::Stay;
+                }
+                let step = self.check_majority(&mut change.check, &change.target, &[]);
+                step.unwrap_or_else(|| self.enter(change))
             }
         }
     }
@@ -424,7 +462,11 @@ impl Node {
 /// The next step of a change of membership.
 enum Step {
     Stay,
+    /// Starts a heartbeat round, which shows the voters that answer.
+    StartRound,
     Append(Configuration),
+    /// These voters do not answer, and the others are no majority.
+    NoMajority(Vec<NodeId>),
     /// This voter did not respond in time, so the leader does not know its incarnation.
     NotHeard(NodeId),
     /// This new voter did not catch up in time.

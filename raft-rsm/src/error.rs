@@ -206,7 +206,9 @@ pub enum MembershipError {
         /// The configuration in force.
         configuration: Configuration,
     },
-    /// *Definitely not*, and a retry fails again: the requested configuration is not possible.
+    /// *Definitely not*: the requested configuration is not possible, would leave no majority that
+    /// answers, or adds a voter whose program is too old. A retry fails again until the reason is
+    /// gone.
     #[error("{problem}")]
     Invalid {
         /// The reason.
@@ -266,6 +268,16 @@ impl From<raft_core::ChangeFailed> for MembershipError {
             }
             raft_core::ChangeFailed::NotHeard { id, configuration } => {
                 MembershipError::NotHeard { id, configuration }
+            }
+            raft_core::ChangeFailed::NoMajority { silent, .. } => {
+                let silent: Vec<String> = silent.iter().map(|id| format!("node {id}")).collect();
+                let silent = silent.join(", ");
+                let problem = format!(
+                    "the change would leave no majority of voters that answer: the leader gets no \
+                     answer from {silent}; check the id in the request, and first start or remove \
+                     {silent}"
+                );
+                MembershipError::Invalid { problem }
             }
             raft_core::ChangeFailed::LostLead { .. } | _ => {
                 MembershipError::Maybe(Uncertain::LostLead)

@@ -20,6 +20,7 @@ mod inquiry;
 mod large;
 mod log_clock;
 mod meter;
+mod new_voters;
 mod operations;
 mod room;
 mod routes;
@@ -304,6 +305,7 @@ impl Driver {
         self.watch_room();
         self.take_requests();
         self.settle_inquiry();
+        self.check_new_voters();
         self.mark_time_if_due();
         self.watch_machine();
         let queued_before = self.queued_up_to;

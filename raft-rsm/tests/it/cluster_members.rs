@@ -27,6 +27,7 @@ on_both_runtimes! {
     silent_node_is_not_reported_as_added
     wiped_node_does_not_count_before_it_rejoins
     invalid_membership_changes_are_refused
+    removal_that_leaves_no_answering_majority_is_refused
 }
 
 type On = Arc<dyn Runtime>;
@@ -422,4 +423,16 @@ fn invalid_membership_changes_are_refused(runtime: On) {
     cluster.block_on(stopped.shutdown());
     let error = cluster.block_on(stopped.change_membership(leaves())).unwrap_err();
     assert_eq!(error, MembershipError::Stopped);
+}
+
+fn removal_that_leaves_no_answering_majority_is_refused(runtime: On) {
+    let mut cluster = of_named_incarnations(runtime);
+    let [live, dead] = cluster.others(cluster.leader())[..] else { panic!("three nodes") };
+    let _disk = cluster.crash(dead);
+    let error = change(&cluster, MembershipChange::Remove(live)).unwrap_err();
+    let MembershipError::Invalid { problem } = error else { panic!("{error}") };
+    assert!(problem.contains(&format!("no answer from node {dead};")), "{problem}");
+    propose(&cluster, 1);
+    let left = change(&cluster, MembershipChange::Remove(dead)).expect("removed");
+    assert!(left.is_voter(live) && !left.contains(dead));
 }

@@ -3,6 +3,7 @@
 
 mod answers;
 mod changes;
+mod checked_changes;
 mod driver;
 mod effects;
 mod failover;

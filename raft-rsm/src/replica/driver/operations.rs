@@ -1,5 +1,5 @@
 //! The operations that an operator can request: membership changes, leadership transfers, and the
-//! shutdown of the node.
+//! shutdown of the node. `new_voters.rs` checks the programs of new voters.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use raft_core::{ChangeFailed, Configuration, NodeId, Role};
 
 use super::Driver;
 use super::inquiry::Inquiry;
+use super::new_voters::NewVoters;
 use crate::cluster::membership::MembershipChange;
 use crate::error::{MembershipError, StopReason, TransferError, Uncertain};
 use crate::replica::responder::{ChangeCaller, TransferCaller};
@@ -19,6 +20,8 @@ pub(super) struct Operations {
     pub(super) inquiry: Option<Inquiry>,
     /// The caller of the membership change, and its deadline.
     change: Option<(ChangeCaller, Duration)>,
+    /// The check of the voters that the membership change adds, until the change ends.
+    pub(super) new_voters: Option<NewVoters>,
     transfer: Option<Transfer>,
     /// The latest time at which the node stops. Set only while a leader that shuts down transfers
     /// its leadership.
@@ -45,7 +48,13 @@ impl Transfer {
 
 impl Operations {
     pub(super) fn new() -> Operations {
-        Operations { inquiry: None, change: None, transfer: None, leaving_until: None }
+        Operations {
+            inquiry: None,
+            change: None,
+            new_voters: None,
+            transfer: None,
+            leaving_until: None,
+        }
     }
 
     /// Returns the time of the next deadline, or `Duration::MAX` without one.
@@ -53,7 +62,8 @@ impl Operations {
         let inquiry = self.inquiry.as_ref().map(Inquiry::until);
         let change = self.change.as_ref().map(|(_, deadline)| *deadline);
         let transfer = self.transfer.as_ref().map(|transfer| transfer.deadline);
-        let all = [inquiry, change, transfer, self.leaving_until];
+        let new_voters = self.new_voters.as_ref().and_then(NewVoters::next_deadline);
+        let all = [inquiry, change, new_voters, transfer, self.leaving_until];
         all.into_iter().flatten().min().unwrap_or(Duration::MAX)
     }
 
@@ -80,14 +90,23 @@ impl Driver {
         deadline: Duration,
     ) {
         let target = change.target(self.node.configuration());
-        match self.node.change_membership(&target) {
-            Ok(()) => self.operations.change = Some((caller, deadline)),
+        match self.node.change_membership_checked(&target) {
+            Ok(()) => {
+                self.node.hold_change(true);
+                self.operations.new_voters = Some(NewVoters::default());
+                self.operations.change = Some((caller, deadline));
+            }
             Err(error) => caller.answer(Err(error.into())),
         }
     }
 
     /// Reports the result of a membership change to its caller.
     pub(super) fn membership_changed(&mut self, outcome: Result<Configuration, ChangeFailed>) {
+        self.end_change(outcome.map_err(MembershipError::from));
+    }
+
+    pub(super) fn end_change(&mut self, outcome: Result<Configuration, MembershipError>) {
+        self.operations.new_voters = None;
         match &outcome {
             Ok(configuration) => tracing::info!(
                 node = %self.node.id(), members = ?configuration, "the membership has changed"
@@ -97,7 +116,7 @@ impl Driver {
             }
         }
         if let Some((caller, _)) = self.operations.change.take() {
-            caller.answer(outcome.map_err(MembershipError::from));
+            caller.answer(outcome);
         }
     }
 
@@ -184,8 +203,16 @@ impl Driver {
                 || leader.is_some_and(|leader| leader != id)
                 || transfer.deadline <= now
         });
-        if let Some(ended) = ended {
-            ended.answer(leader.filter(|leader| *leader != id));
+        let votes = |to| {
+            self.node.configuration().voters().iter().any(|voter| voter.id == to)
+                && self.node.forgetful().all(|forgetful| forgetful != to)
+        };
+        match ended {
+            Some(ended) if leads && !votes(ended.to) => {
+                ended.caller.answer(Err(TransferError::NoCandidate));
+            }
+            Some(ended) => ended.answer(leader.filter(|leader| *leader != id)),
+            None => {}
         }
         let Some(until) = self.operations.leaving_until else { return Ok(()) };
         let handed_over = !leads && self.waiters.len() + lock(&self.handed_out).len() == 0;

@@ -96,11 +96,14 @@ impl Driver {
     /// Handles a packet about versions. Returns `false` if the packet contains a real checksum.
     pub(super) fn take_version(&mut self, packet: &Checksum) -> bool {
         let Checksum { from, to: _, index, checksum: version } = *packet;
-        if index == QUESTION && self.versions.own > 0 {
+        if index == QUESTION {
             self.tell_version(from, ANSWER);
         }
         if index == ANSWER && self.node.configuration().contains(from) {
             self.versions.told.insert(from, (version, true));
+            if let Some(new_voters) = &mut self.operations.new_voters {
+                new_voters.hear(from, version, self.now);
+            }
         }
         index == QUESTION || index == ANSWER
     }
@@ -112,6 +115,10 @@ impl Driver {
             tracing::info!(%node, version, "a version of the state machine is in force");
         }
         self.versions.in_force = version;
+    }
+
+    pub(super) fn ask_for_version(&self, member: NodeId) {
+        self.tell_version(member, QUESTION);
     }
 
     fn tell_version(&self, to: NodeId, index: LogIndex) {
@@ -162,7 +169,7 @@ impl Driver {
             self.versions.ask_at = now.saturating_add(ASK_AGAIN);
             // A member that has not answered the previous question may be down.
             self.versions.told.retain(|_, (_, is_latest)| std::mem::take(is_latest));
-            others.into_iter().for_each(|id| self.tell_version(id, QUESTION));
+            others.into_iter().for_each(|id| self.ask_for_version(id));
         }
     }
 }

@@ -1,0 +1,151 @@
+//! Checks before the voters change. Afterwards it is too late: a configuration is in force as soon
+//! as it is in the log, and only a majority of its voters can commit the next one.
+
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use super::{Change, Phase, Step};
+use crate::node::RoleState;
+use crate::quorum::Tally;
+use crate::{ChangeError, Configuration, Incarnation, Member, Node, NodeId};
+
+/// The number of election timeouts in which a voter must answer. A voter that has just restarted
+/// needs two round trips.
+const ANSWER_TIMEOUTS: u32 = 2;
+
+/// The state of the checks of one change.
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "model", derive(Hash))]
+pub(super) struct Check {
+    needs_majority: bool,
+    /// The heartbeat round that the voters must answer, and the deadline for their answers.
+    asked: Option<(u64, Duration)>,
+    /// See [`Node::hold_change`].
+    pub(super) is_held: bool,
+}
+
+impl Node {
+    /// Like [`Node::change_membership`], but refuses a change that would leave no majority that
+    /// answers.
+    ///
+    /// Just before the voters change, the leader starts a heartbeat round. A majority of the old
+    /// voters and a majority of the new voters must answer within two election timeouts. Replaced
+    /// incarnations and [forgetful](Node::forgetful) nodes do not count. Otherwise the change ends
+    /// with [`crate::ChangeFailed::NoMajority`].
+    ///
+    /// # Errors
+    /// Returns an error if the change was not started. It has no effect later either.
+    pub fn change_membership_checked(&mut self, target: &Configuration) -> Result<(), ChangeError> {
+        self.change_membership(target)?;
+        if let Some(change) = self.change_mut() {
+            change.check.needs_majority = true;
+        }
+        Ok(())
+    }
+
+    /// Returns the learners that are catching up to become voters in this leader's change of
+    /// membership.
+    pub fn joining_voters(&self) -> impl Iterator<Item = NodeId> {
+        let change = match &self.role {
+            RoleState::Leader(leader) => leader.change.as_ref(),
+            RoleState::Follower | RoleState::PreCandidate(_) | RoleState::Candidate(_) => None,
+        };
+        let rounds = change.map_or(&[][..], |change| match &change.phase {
+            Phase::CatchingUp(rounds, _) => rounds,
+            Phase::Waiting | Phase::Hearing(_) | Phase::Appended => &[],
+        });
+        rounds.iter().map(|round| round.id)
+    }
+
+    /// Sets whether the [joining voters](Node::joining_voters) of the current change stay learners,
+    /// although they have caught up. The driver can check them meanwhile. A change that is held until
+    /// [`crate::Options::catch_up_max`] ends with [`crate::ChangeFailed::NotCaughtUp`].
+    pub fn hold_change(&mut self, is_held: bool) {
+        if let Some(change) = self.change_mut()
+            && change.check.is_held != is_held
+        {
+            (change.check.is_held, change.check.asked) = (is_held, None);
+            self.has_news = true;
+        }
+    }
+
+    /// Ends the current change of membership, and removes the learners that it has added.
+    /// [`crate::Effects::change`] gets no outcome of this change.
+    ///
+    /// Returns `false`, and does nothing, if there is no change, if the new voters are in the log
+    /// already, or if the leader has told a successor to campaign.
+    pub fn cancel_change(&mut self) -> bool {
+        let leader = self.leader_state().filter(|leader| !leader.has_told_successor());
+        let is_open = |change: &mut Box<Change>| !matches!(change.phase, Phase::Appended);
+        let Some(change) = leader.and_then(|leader| leader.change.take_if(is_open)) else {
+            return false;
+        };
+        self.take_back(&change);
+        self.has_news = true;
+        true
+    }
+
+    fn change_mut(&mut self) -> Option<&mut Change> {
+        self.leader_state()?.change.as_deref_mut()
+    }
+
+    /// Removes the learners that a refused change has added. The voters stay the same, so the
+    /// configuration in force need not be committed.
+    pub(super) fn take_back(&mut self, change: &Change) {
+        let current = self.configuration();
+        let next = current.without_learning_voters().unwrap_or_else(|| current.clone());
+        let next = change.added.iter().fold(next, |next, id| next.without_member(*id));
+        if next != *current {
+            self.append_configuration(next);
+        }
+    }
+
+    /// Returns `None` if the change to `target` may go on, because majorities of the old and the new
+    /// voters have just answered. The voters in `presumed` count without an answer.
+    pub(super) fn check_majority(
+        &self,
+        check: &mut Check,
+        target: &Configuration,
+        presumed: &[&Member],
+    ) -> Option<Step> {
+        let RoleState::Leader(leader) = &self.role else { return Some(Step::Stay) };
+        if !check.needs_majority || self.configuration().has_voters_of(target) {
+            return None;
+        }
+        if let Some((round, deadline)) = check.asked {
+            let answers = |voter: &Member| {
+                let peer = leader.progress(voter.id).filter(|peer| peer.speaks_for(voter));
+                self.configurations.is_own(voter)
+                    || presumed.contains(&voter)
+                    || peer.is_some_and(|peer| peer.answered >= Some(round))
+            };
+            let joint = self.configuration().towards(target);
+            let has_majority = joint.tally(|voter| Some(answers(voter))) == Tally::Won;
+            match (has_majority, self.now() < deadline) {
+                (true, true) => {
+                    check.asked = None;
+                    return None;
+                }
+                (false, true) => return Some(Step::Stay),
+                (false, false) => return Some(Step::NoMajority(silent(&joint, answers))),
+                // The answers may be old, for example because this process was paused.
+                (true, false) => {}
+            }
+        }
+        let within = self.options.election_timeout.saturating_mul(ANSWER_TIMEOUTS);
+        check.asked = Some((leader.round.wrapping_add(1), self.now().saturating_add(within)));
+        Some(Step::StartRound)
+    }
+}
+
+/// Returns the voters of `joint` that do not answer, apart from replaced incarnations.
+fn silent(joint: &Configuration, answers: impl Fn(&Member) -> bool) -> Vec<NodeId> {
+    let outgoing = joint.outgoing().iter();
+    let outgoing = outgoing.filter(|voter| voter.incarnation != Some(Incarnation::NOBODY));
+    let silent = joint.voters().iter().chain(outgoing).filter(|voter| !answers(voter));
+    let mut ids: Vec<NodeId> = silent.map(|voter| voter.id).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    ids
+}
