@@ -1,5 +1,6 @@
 //! The command line: parses the arguments and runs the commands.
 
+mod backup;
 mod bench;
 #[cfg_attr(not(feature = "cloud"), path = "cli/no_bucket.rs")]
 mod bucket;
@@ -107,7 +108,7 @@ enum Action {
     /// Check a data directory, and print its files or its entries
     Inspect(inspect::InspectArgs),
     /// Copy the data of a node, which may be running
-    Backup(inspect::BackupArgs),
+    Backup(backup::BackupArgs),
     /// Start a new cluster from a backup
     Restore(recover::RestoreArgs),
 }
@@ -313,7 +314,7 @@ async fn act(action: Action) -> Result<(), Failure> {
         Action::Snapshot(args) => members::snapshot(args).await,
         Action::Recover(args) => recover::recover(args).await,
         Action::Inspect(args) => inspect::inspect(&args),
-        Action::Backup(args) => inspect::backup(&args).await,
+        Action::Backup(args) => backup::backup(&args).await,
         Action::Restore(args) => recover::restore(args).await,
     }
 }

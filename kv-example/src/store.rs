@@ -34,7 +34,7 @@ use self::history::{At, Happened, History};
 use self::leases::{Lease, Leases, TooMany};
 use self::limits::Limits;
 use self::recent::HiddenChanges;
-pub(crate) use self::repeats::Repeats;
+pub(crate) use self::repeats::{RECOVERY_SKIPS, Repeats};
 
 /// The maximum size of the keys and values on one page of a scan, in bytes. It makes the page fit
 /// into a message. A page has at least one entry, even if this entry is larger.
@@ -305,7 +305,21 @@ impl Store {
     /// Begins to record what version 2 of the state machine adds, once it is in force.
     fn begin_version(&mut self, context: &Context) {
         if self.state.hidden.is_none() && context.version() >= VERSION {
-            self.state.hidden = Some(HiddenChanges::from(self.state.revision.next()));
+            self.state.hidden = Some(HiddenChanges::from(self.revision().next()));
+        }
+    }
+
+    /// Returns the revision of the latest change, or that of a later recovery.
+    fn revision(&self) -> Revision {
+        self.state.revision.max(self.history.begins_after())
+    }
+
+    /// Ends all watches from before a recovery at revision `at`. No response to a command depends on
+    /// this, so older programs, which do not do it, give the same responses.
+    fn forget_changes_until(&mut self, at: Revision) {
+        self.history = History::since(at);
+        if let Some(hidden) = &mut self.state.hidden {
+            *hidden = HiddenChanges::from(at.next());
         }
     }
 
@@ -321,7 +335,7 @@ impl Store {
             Some(after) if after >= prefix => Bound::Excluded(after),
             Some(_) | None => Bound::Included(prefix),
         };
-        let mut page = Page { revision: self.state.revision, ..Page::default() };
+        let mut page = Page { revision: self.revision(), ..Page::default() };
         let mut bytes = 0;
         for (key, versioned) in self.state.map.range::<_, str>((first, Bound::Unbounded)) {
             if !key.starts_with(prefix) {
@@ -399,12 +413,20 @@ impl StateMachine for Store {
 
     fn advance(&mut self, context: &Context) {
         let at = Revision(context.index.0);
+        // A snapshot of version 1, or one of an older program, does not show a recovery.
+        if at.0.saturating_sub(self.history.span().1.0) >= RECOVERY_SKIPS {
+            self.forget_changes_until(Revision(at.0 - 1));
+        }
         self.begin_version(context);
         self.state.time = context.time;
         self.history.passed(at);
         while let Some(lease) = self.state.leases.take_ended(context.time) {
             self.ended(at, &lease);
         }
+    }
+
+    fn recovered(&mut self, context: &Context) {
+        self.forget_changes_until(Revision(context.index.0));
     }
 
     fn due(&self) -> Option<Duration> {

@@ -7,7 +7,7 @@ use raft_rsm::raft_core::NodeId;
 use raft_rsm::{Client, ClientError};
 
 use super::wrong_kind;
-use crate::store::{Answer, Changes, Cursor, Event, Query, Revision, Store};
+use crate::store::{Answer, Changes, Cursor, Event, Query, RECOVERY_SKIPS, Revision, Store};
 
 /// How long a node waits for an event before it answers that there is none. The first wait after an
 /// event is `WAIT_MIN`. Each answer without an event doubles the next wait, up to `WAIT_MAX`. After
@@ -55,6 +55,9 @@ pub enum WatchError {
     /// No node that answered remembers the next events of the watch. Nodes that were unreachable
     /// for several seconds may remember them. To continue, read the keys, and start a new watch at
     /// the revision after that of the read.
+    ///
+    /// A position from before a restore or a recovery always gives this error, because changes that
+    /// the watch has returned may be undone.
     #[error("the history before revision {oldest} is forgotten")]
     Compacted {
         /// At least one node remembers all events from this revision on.
@@ -127,6 +130,10 @@ impl Watch {
                 Changes::Events { events, next } => break (events, next),
                 Changes::Compacted { oldest } => oldest,
             };
+            // No node has events from before a recovery, so the watch does not wait for lost nodes.
+            if oldest.0.saturating_sub(self.next.revision.0) >= RECOVERY_SKIPS {
+                return Err(WatchError::Compacted { oldest });
+            }
             match self.ask_the_others(&query, oldest).await? {
                 Some(told) => break told,
                 None => self.pause().await?,

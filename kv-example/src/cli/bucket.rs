@@ -1,7 +1,7 @@
 //! Copies a backup between a directory and an object store.
 
 use std::error::Error;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::TryStreamExt;
@@ -26,6 +26,8 @@ pub(super) struct Bucket {
     url: String,
     store: Arc<dyn ObjectStore>,
     prefix: Key,
+    /// The directory, if the URL begins with `file://`.
+    local: Option<PathBuf>,
 }
 
 impl Bucket {
@@ -38,7 +40,9 @@ impl Bucket {
             });
         let open = || Ok(object_store::parse_url_opts(&url::Url::parse(url)?, settings)?);
         let (store, prefix) = open().map_err(failed(url))?;
-        Ok(Bucket { url: url.to_owned(), store: store.into(), prefix })
+        let parsed = url::Url::parse(url).ok().filter(|url| url.scheme() == "file");
+        let local = parsed.and_then(|url| url.to_file_path().ok());
+        Ok(Bucket { url: url.to_owned(), store: store.into(), prefix, local })
     }
 
     pub(super) async fn upload(&self, dir: &Path) -> Result<(), Failure> {
@@ -62,6 +66,11 @@ impl Bucket {
                     format!("it holds {} already; choose a new place", object.location).into()
                 );
             }
+        }
+        if let Some(local) = &self.local {
+            // The store creates files that all users can read. `dir` is private.
+            fs::create_dir_all(local).await?;
+            fs::set_permissions(local, fs::metadata(dir).await?.permissions()).await?;
         }
         let mut files = Vec::new();
         for folder in FOLDERS {

@@ -1,7 +1,7 @@
-//! The commands `inspect` and `backup` read a data directory, also while its node runs.
+//! The command `inspect` reads a data directory, also while its node runs.
 
 use std::ops::RangeInclusive;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,9 +9,7 @@ use clap::Args;
 use raft_rsm::raft_core::{Configuration, Entry, EntryId, LogIndex, Payload, Restored};
 use raft_rsm::storage::{DataFile, Inspection};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
-use super::bucket::Bucket;
 use super::view::in_words;
 use crate::failure::Failure;
 use crate::output::{self, print_line};
@@ -25,7 +23,7 @@ const SHOWN_BYTES_MAX: usize = 100;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The command verifies the checksums of the log and of the snapshot, and changes nothing. The node may be running. If a file \
+The command verifies the checksums of the log and of the snapshot, and compares a backup with its list of files. It changes nothing. The node may be running. If a file \
 is damaged, the command prints the intact part, and ends with exit code 2.
 
 Examples:
@@ -40,30 +38,6 @@ pub(super) struct InspectArgs {
     #[arg(long, value_name = "FIRST..LAST", value_parser = indexes)]
     entries: Option<RangeInclusive<u64>>,
     /// Print a JSON object; with --entries, one for each entry
-    #[arg(long)]
-    json: bool,
-}
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Run this command on the machine of the node. The backup has all entries that were on the node's disk when the command \
-began, so choose the leader, or a node that `kv-example status` shows at the leader's commit index. \
-`kv-example restore` starts a new cluster from the backup.
-
-An object store needs a program that was built with --features cloud, and credentials in the usual variables (AWS_*, \
-GOOGLE_*, AZURE_*). The backup passes through the directory TMPDIR, which must have room for it.
-
-Examples:
-  kv-example backup --data /var/lib/kv --to /backups/monday
-  kv-example backup --data /var/lib/kv --to s3://backups/kv/monday")]
-pub(super) struct BackupArgs {
-    /// The data directory of the node
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
-    /// The place for the backup, which must be empty or absent
-    #[arg(long, value_name = "DIR|URL")]
-    to: PathBuf,
-    /// Describe the backup as a JSON object, like `inspect`
     #[arg(long)]
     json: bool,
 }
@@ -87,25 +61,6 @@ pub(super) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
     found.damage.map_or(printed, |damage| Err(Failure::caused(damage)))
 }
 
-pub(super) async fn backup(BackupArgs { data, to, json }: &BackupArgs) -> Result<(), Failure> {
-    let Some((bucket, staged)) = bucket_at(to)? else {
-        return print_summary(&Inspection::back_up(data, to).map_err(Failure::caused)?, *json);
-    };
-    let mut copy = Inspection::back_up(data, staged.path()).map_err(Failure::caused)?;
-    bucket.upload(staged.path()).await?;
-    for file in copy.segments.iter_mut().chain(&mut copy.snapshot) {
-        file.path = to.join(file.path.strip_prefix(&staged).unwrap_or(&file.path));
-    }
-    print_summary(&copy, *json)
-}
-
-/// If `place` is a URL, returns its object store, and a directory through which the backup passes.
-pub(super) fn bucket_at(place: &Path) -> Result<Option<(Bucket, TempDir)>, Failure> {
-    let Some(url) = place.to_str().filter(|place| place.contains("://")) else { return Ok(None) };
-    let staged = tempfile::tempdir().map_err(Failure::caused)?;
-    Bucket::open(url).map(|bucket| Some((bucket, staged)))
-}
-
 fn print_summary(found: &Inspection, json: bool) -> Result<(), Failure> {
     print_line(&if json { summary_json(found).to_string() } else { summary_text(found) })
 }
@@ -121,7 +76,7 @@ fn log_range(state: &Restored) -> String {
     }
 }
 
-fn summary_text(found: &Inspection) -> String {
+pub(super) fn summary_text(found: &Inspection) -> String {
     let raft_rsm::Identity { cluster, node, incarnation } = found.identity;
     let mut lines =
         vec![format!("node     {node} of cluster {cluster}, incarnation {incarnation}")];
@@ -139,6 +94,9 @@ fn summary_text(found: &Inspection) -> String {
     if let Some(EntryId { term, index }) = found.lost {
         lines.push(format!("repair   waits for entry {index} of term {term}"));
     }
+    if found.has_file_list {
+        lines.push("backup   with a list of its files".to_owned());
+    }
     lines.push(format!("check    {}\n", if found.damage.is_some() { "damaged" } else { "intact" }));
     let row = |DataFile { path, bytes, last, .. }: &DataFile| {
         [
@@ -155,7 +113,7 @@ fn summary_text(found: &Inspection) -> String {
     lines.join("\n")
 }
 
-fn summary_json(found: &Inspection) -> Value {
+pub(super) fn summary_json(found: &Inspection) -> Value {
     let file = |DataFile { path, bytes, last, .. }: &DataFile| json!({ "path": path.to_string_lossy(), "bytes": bytes, "last": log_end_json(*last) });
     json!({
         "cluster": found.identity.cluster.to_string(),
@@ -171,6 +129,7 @@ fn summary_json(found: &Inspection) -> Value {
         "segments": found.segments.iter().map(file).collect::<Vec<_>>(),
         "snapshot": found.snapshot.as_ref().map(file),
         "lost": found.lost.map(log_end_json),
+        "has_file_list": found.has_file_list,
         "damage": found.damage.as_ref().map(ToString::to_string),
     })
 }

@@ -12,7 +12,7 @@ use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovered, Recovery, StorageError};
 
-use super::inspect::bucket_at;
+use super::backup::bucket_at;
 use super::view::in_words;
 use crate::failure::Failure;
 use crate::output::print_line;
@@ -63,8 +63,9 @@ pub(super) struct RecoverArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The node whose data is in the backup becomes the only voter of a new cluster. The backup is not changed. Stop all nodes of \
-the old cluster first. Afterwards, start further nodes with empty directories and --join, and add them. If this \
+The command verifies the backup, and creates the data directory of one node, which may have any id. This node is the only \
+voter of a new cluster. The backup is not changed. Stop all nodes of the old cluster first, and run this command on one \
+machine only. Afterwards, start further nodes with empty directories and --join, and add them. If this \
 command is interrupted, empty the new data directory and run it again.
 
 Example:
@@ -77,26 +78,63 @@ pub(super) struct RestoreArgs {
     /// The new data directory, which must be empty or absent
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
-    /// The node of the backup and its new address, ID=HOST:PORT. Any other node in this list becomes
-    /// a learner
+    /// The new node and its address, ID=HOST:PORT. Any other node in this list becomes a learner
     #[arg(long, value_name = "CLUSTER")]
     members: Cluster,
+    /// The id of the new node [default: the only node in --members, or else the node of the backup]
+    #[arg(long, value_name = "ID")]
+    id: Option<u64>,
     /// Print the same JSON object as `recover`
     #[arg(long)]
     json: bool,
 }
 
 pub(super) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
-    let RestoreArgs { from, data, members, json } = args;
+    let RestoreArgs { from, data, members, id, json } = args;
     let bucket = bucket_at(&from)?;
     let dir = match &bucket {
         Some((bucket, staged)) => bucket.download(staged.path()).await.map(|()| staged.path())?,
         None => &from,
     };
-    check_member(&from, Inspection::of(dir).map_err(Failure::caused)?.identity.node, &members)?;
+    let mut backup = Inspection::of(dir).map_err(Failure::caused)?;
+    if let Some(damage) = backup.damage.take() {
+        return Err(Failure::caused(damage));
+    }
+    let node = new_node(id, backup.identity.node, &members)?;
     Inspection::back_up(dir, &data).map_err(Failure::caused)?;
-    let recovered = open(&data, false).await?.begin_cluster(&members).await;
-    print(&recovered.map_err(Failure::caused)?, json)
+    let recovered = open(&data, false).await?.begin_cluster_as(node, &members).await;
+    let recovered = recovered.map_err(Failure::caused)?;
+    if !backup.has_file_list {
+        tell(&format!(
+            "note: {} is a plain copy or an older backup, without a list of its files; check that its log is \
+             expected to end with entry {}",
+            from.display(),
+            recovered.last.index
+        ));
+    }
+    if !backup.is_member() {
+        let old = backup.identity.node;
+        tell(&format!(
+            "warning: node {old} was not a member when it was copied, so its data may be outdated"
+        ));
+    }
+    print(&recovered, json)
+}
+
+/// Returns the id of the node that gets the restored directory.
+fn new_node(id: Option<u64>, of_backup: NodeId, members: &Cluster) -> Result<NodeId, Failure> {
+    let listed: Vec<_> = members.addresses().map(|(id, _)| id).collect();
+    let node = match (id, &listed[..]) {
+        (Some(id), _) => NodeId(id),
+        (None, [only]) => *only,
+        (None, _) => of_backup,
+    };
+    if listed.contains(&node) {
+        return Ok(node);
+    }
+    Err(Failure::environment(format!(
+        "node {node} is not among --members {members}; choose one of them with --id"
+    )))
 }
 
 async fn open(data: &Path, accept_loss: bool) -> Result<Recovery, Failure> {

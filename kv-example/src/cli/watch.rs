@@ -24,7 +24,7 @@ Each line has the revision, `put` or `delete`, the key, its version (the last on
 separated by tabs. Unprintable characters are escaped, as in \\n or \\xff. Every change is printed exactly once, even if \
 nodes fail. To continue later, set --from to the last revision plus one. The command runs until it is stopped, or until it \
 has printed --count changes. If no node answers within --timeout, it prints a note on stderr and keeps trying. The exit code \
-is 1 if the nodes no longer remember the changes since --from. In this case, read the keys, and watch without --from.")]
+is 1 if the nodes no longer remember the changes since --from, or if the cluster was restored or recovered since. In this case, read the keys, and watch without --from.")]
 pub(super) struct WatchArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -61,7 +61,11 @@ pub(super) async fn watch(args: WatchArgs) -> Result<(), Failure> {
                 continue;
             }
             Err(WatchError::Client(error)) => return Err(cannot(error)),
-            Err(error @ WatchError::Compacted { .. }) => return Err(Failure::refused(error)),
+            Err(error @ WatchError::Compacted { .. }) => {
+                return Err(Failure::refused(format!(
+                    "{error}, or a restore has undone it; read the keys again, and watch without --from"
+                )));
+            }
         };
         says_that_it_waits = true;
         left -= 1;

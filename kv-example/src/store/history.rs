@@ -6,6 +6,9 @@
 //!
 //! From before the snapshot, a node remembers only which keys changed. That is enough for a watch
 //! whose keys did not change: it continues, although its position is older than the snapshot.
+//!
+//! A recovery or a restore may have undone changes that a watch has seen, and no event tells of this.
+//! So the history begins anew there.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -80,11 +83,18 @@ impl History {
         revision: Revision,
         (oldest, recent): (Revision, Vec<(Revision, Arc<str>)>),
     ) -> History {
+        // After a recovery, the history begins later than the last change.
+        let revision = revision.max(Revision(oldest.0.saturating_sub(1)));
         let mut history = History { oldest, ..History::since(revision) };
         for (revision, key) in recent {
             history.remember(At { revision, time: Duration::ZERO }, key, Happened::Forgotten);
         }
         history
+    }
+
+    /// Returns the revision after which a watch can begin, even if no key has changed since.
+    pub(super) fn begins_after(&self) -> Revision {
+        Revision(self.oldest.0.saturating_sub(1))
     }
 
     /// Records that the node has applied all entries up to `revision`.

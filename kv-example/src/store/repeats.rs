@@ -11,8 +11,8 @@ use imbl::OrdMap;
 
 use super::command::{Revision, Versioned};
 
-/// A recovered cluster skips at least this many revisions.
-const RECOVERY_SKIPS: u64 = 1 << 32;
+/// The first recovery of a cluster skips at least this many revisions.
+pub(crate) const RECOVERY_SKIPS: u64 = 1 << 32;
 
 /// The number of deleted keys that the store remembers. All nodes must have the same limit.
 const DELETIONS_MAX: usize = 1_000_000;

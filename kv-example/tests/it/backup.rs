@@ -1,10 +1,12 @@
 //! Tests of the commands `inspect`, `backup` and `restore`.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::process::{Cluster, run};
+use crate::process::{Cluster, PROGRAM, Ran, eventually, run};
 
 #[test]
 fn backups_under_load_have_all_earlier_writes() {
@@ -28,7 +30,7 @@ fn backups_under_load_have_all_earlier_writes() {
             .fails(2, &["a backup"]);
         let restore =
             |members| run(&["restore", "--from", backup, "--data", &data, "--members", members]);
-        restore("2=localhost:1").fails(2, &["not among --members"]);
+        restore("2=localhost:1,3=localhost:2").fails(2, &["not among --members", "--id"]);
         restore(&members).ok();
         cluster.restart(1);
         assert_eq!(cluster.run(&["get", "key"]).ok().text().trim_end(), backup);
@@ -98,4 +100,84 @@ fn backup_to_url_is_restored_or_names_the_feature() {
     restore().ok();
     cluster.restart(1);
     assert_eq!(cluster.run(&["scan", ""]).ok().text().lines().count(), 2);
+}
+
+/// Makes a backup of a node, and returns its warnings.
+fn warnings(cluster: &Cluster, id: usize) -> String {
+    let to = tempfile::tempdir_in(cluster.dir()).unwrap();
+    let (data, to) = (cluster.data(id), to.path().to_str().unwrap());
+    let args =
+        ["backup", "--data", data.to_str().unwrap(), "--to", to, "--timeout", "30", "--json"];
+    let ran = run(&args).ok();
+    let summary: Value = serde_json::from_str(ran.text()).unwrap();
+    assert_eq!(
+        summary["warnings"].as_array().unwrap().len(),
+        ran.stderr.lines().count(),
+        "{ran:?}"
+    );
+    ran.stderr
+}
+
+#[test]
+fn backup_warns_of_outdated_removed_or_lone_node() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.run(&["put", "key", "first"]).ok();
+    for id in 1..=3 {
+        eventually("a current backup", || warnings(&cluster, id).is_empty().then_some(()));
+    }
+    cluster.kill(3);
+    cluster.run(&["put", "key", "second"]).ok();
+    eventually("a warning", || warnings(&cluster, 3).contains("is outdated").then_some(()));
+    cluster.run(&["remove", "--id", "3"]).ok();
+    eventually("a warning", || warnings(&cluster, 3).contains("not a member").then_some(()));
+    (1..=2).for_each(|id| cluster.kill(id));
+    assert!(warnings(&cluster, 1).contains("no leader of its cluster answers"));
+}
+
+#[test]
+fn restore_ends_watches_and_takes_any_id() {
+    let mut cluster = Cluster::start(1, &[]);
+    cluster.run(&["put", "key", "kept"]).ok();
+    let path = |name: &str| cluster.dir().join(name).display().to_string();
+    let (backup, members) = (path("backup"), cluster.members.clone());
+    let data = |id| cluster.data(id).display().to_string();
+    let (old, new, renamed) = (data(1), data(7), members.replacen("1=", "7=", 1));
+    run(&["backup", "--data", &old, "--to", &backup]).ok();
+    cluster.run(&["put", "key", "undone"]).ok();
+    let mut watcher = Command::new(PROGRAM)
+        .args(["watch", "--cluster", &members, "--from", "1", "--timeout", "1"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(watcher.stdout.take().unwrap()).lines();
+    assert!(lines.nth(1).unwrap().unwrap().ends_with("undone"));
+
+    cluster.lose(1);
+    run(&["restore", "--from", &backup, "--data", &old, "--members", &members]).ok();
+    cluster.restart(1);
+    eventually("the watch ends", || watcher.try_wait().unwrap());
+    let ran = Ran::from(watcher.wait_with_output().unwrap());
+    assert!(ran.code == Some(1) && ran.stderr.contains("read the keys again"), "{ran:?}");
+
+    cluster.lose(1);
+    run(&["restore", "--from", &backup, "--data", &new, "--members", &renamed]).ok();
+    cluster.members = renamed;
+    cluster.restart(7);
+    assert_eq!(cluster.run(&["get", "key"]).ok().text(), "kept\n");
+    cluster.run(&["watch", "--from", "5"]).fails(1, &["read the keys again"]);
+}
+
+#[cfg(unix)]
+#[test]
+fn only_files_with_private_keys_are_private() {
+    use std::os::unix::fs::PermissionsExt;
+    let dir = tempfile::tempdir().unwrap();
+    let script = "umask 022; \"$0\" certs --cluster 1=localhost:1 --out . && \"$0\" certs --out . --revoke read \
+                  && \"$0\" token --file tokens --role read";
+    Ran::of(Command::new("sh").args(["-c", script, PROGRAM]).current_dir(&dir)).ok();
+    let mode = |name| fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o777;
+    assert_eq!(["authority.json", "node1/tls.key", "write/tls.key"].map(mode), [0o600; 3]);
+    let public = ["ca.crt", "node1/ca.crt", "node1/tls.crt", "node1/ca.crl", "tokens"];
+    assert_eq!(public.map(mode), [0o644; 5]);
 }

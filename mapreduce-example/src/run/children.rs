@@ -121,7 +121,11 @@ impl Children {
     ) -> Result<Children, Failure> {
         let program = std::env::current_exe()
             .map_err(|error| Failure::environment(format!("cannot find this program: {error}")))?;
-        let dir = tempfile::Builder::new().prefix("mapreduce-").tempdir().map_err(|error| {
+        // The folder gets data from the inputs, which other users may not be allowed to read.
+        let mut builder = tempfile::Builder::new();
+        #[cfg(unix)]
+        builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+        let dir = builder.prefix("mapreduce-").tempdir().map_err(|error| {
             Failure::environment(format!("cannot create a temporary folder: {error}"))
         })?;
         let cluster = free_ports(coordinators)?;

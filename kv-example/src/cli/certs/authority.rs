@@ -253,12 +253,18 @@ fn cannot_sign(error: rcgen::Error) -> String {
     format!("cannot create a certificate: {error}")
 }
 
-/// Replaces a file in one step. Only its owner can read the new file.
+/// Replaces a file in one step. Only its owner can read a file with a private key. Certificates and
+/// revocation lists are public, and get the usual mode of new files.
 fn replace(path: &Path, text: &str) -> Result<(), String> {
     let write = || {
         let dir = path.parent().unwrap_or(path);
         fs::create_dir_all(dir)?;
-        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        let mut builder = tempfile::Builder::new();
+        #[cfg(unix)]
+        if path.extension().is_some_and(|kind| kind == "crt" || kind == "crl") {
+            builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644));
+        }
+        let mut file = builder.prefix(".tmp").tempfile_in(dir)?;
         file.write_all(text.as_bytes())?;
         file.as_file().sync_all()?;
         file.persist(path)?;

@@ -292,3 +292,38 @@ fn idle_watch_advances_before_its_position_is_forgotten() {
     let of_one = u64::try_from(128 + "b/10".len() + 1).unwrap();
     assert!((99 * of_one / 2000..=99 * of_one / 1000).contains(&answers), "{answers}");
 }
+
+/// Asserts that all earlier positions are refused, and that a watch can begin after a new scan.
+#[track_caller]
+fn ends_watches_until(store: &Store, revision: u64) {
+    for position in [1, 2, 3, 900, revision] {
+        let oldest = Revision(revision + 1);
+        assert_eq!(changes(store, "idle", from(position)), Changes::Compacted { oldest });
+        assert!(is_ready(store, "idle", from(position), revision));
+    }
+    let next = scan(store, "", None, 0).revision.next();
+    assert_eq!(events(store, "idle", Cursor::from(next)).0, []);
+}
+
+#[test]
+fn recovery_ends_earlier_watches_also_after_snapshot() {
+    let mut store = Store::default();
+    put_at(&mut store, 1, "a");
+    put_at(&mut store, 2, "b");
+    store.recovered(&context(1000, 0));
+    ends_watches_until(&store, 1000);
+    ends_watches_until(&restored(&image_of(&store)).unwrap(), 1000);
+    put_at(&mut store, 1001, "a");
+    let store = restored(&image_of(&store)).unwrap();
+    assert!(matches!(changes(&store, "idle", from(900)), Changes::Compacted { .. }));
+    assert_eq!(events(&store, "idle", from(1001)).0, []);
+}
+
+#[test]
+fn skip_of_revisions_ends_earlier_watches() {
+    let mut store = Store::default();
+    put_at(&mut store, 1, "a");
+    let mut store = restored(&image_of(&store)).unwrap();
+    store.advance(&context(1 << 40, 0));
+    ends_watches_until(&store, (1 << 40) - 1);
+}
