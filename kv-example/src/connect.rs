@@ -8,12 +8,12 @@ use std::time::Duration;
 use clap::ValueEnum;
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::transport::{TcpLimits, TokioConnector};
-use raft_rsm::{Client, ClientOptions, Cluster};
+use raft_rsm::{Client, ClientOptions, Cluster, ClusterId};
 use serde::Deserialize;
 
 use crate::failure::Failure;
 use crate::store::Store;
-use crate::tls;
+use crate::{cluster_id, tls};
 
 /// Creates a client of the cluster on the tokio runtime of the caller. The client sends nothing
 /// before its first request.
@@ -21,19 +21,21 @@ use crate::tls;
 /// # Errors
 /// Returns an error if the caller is not on a tokio runtime.
 pub fn connect(cluster: &Cluster, options: ClientOptions) -> Result<Client<Store>, Failure> {
+    connect_to(cluster, cluster_id::current(), options)
+}
+
+/// Does the same as [`connect`]. With `id`, the client uses only nodes of that cluster.
+pub(crate) fn connect_to(
+    cluster: &Cluster,
+    id: Option<ClusterId>,
+    options: ClientOptions,
+) -> Result<Client<Store>, Failure> {
     let runtime = TokioRuntime::current().map_err(Failure::environment)?;
     let runtime = Arc::new(runtime);
-    // The id of the cluster is unknown here, so the client accepts any node at these addresses at
-    // first. It then stays with the cluster of the first node that has answered a request.
     let mut limits = TcpLimits::default();
     limits.connect_timeout = limits.connect_timeout.max(options.call_timeout);
-    let connector = TokioConnector::with_tls(
-        cluster.clone(),
-        None,
-        limits,
-        tls::current(),
-        Arc::clone(&runtime),
-    );
+    let connector =
+        TokioConnector::with_tls(cluster.clone(), id, limits, tls::current(), Arc::clone(&runtime));
     Ok(Client::new(connector, runtime, options))
 }
 

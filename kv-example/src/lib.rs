@@ -25,6 +25,7 @@
 pub mod bench;
 pub mod clerk;
 pub mod cli;
+mod cluster_id;
 pub mod connect;
 pub mod demo;
 pub mod failure;

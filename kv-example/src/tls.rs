@@ -12,7 +12,7 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, value_parser};
 use raft_rsm::transport::Tls;
 
-use crate::stdio;
+use crate::{cluster_id, stdio};
 
 /// The environment variable that stands in for `--tls`.
 pub const VARIABLE: &str = "RAFT_TLS";
@@ -32,7 +32,7 @@ pub(crate) fn current() -> Option<Tls> {
 }
 
 /// Parses a command line, and reads the certificate that it names. Each subcommand with the option
-/// `--cluster` gets the option `--tls`.
+/// `--cluster` gets the option `--tls`, and each client among them gets `--cluster-id`.
 ///
 /// # Errors
 /// Returns the exit code after it has printed an error or the help.
@@ -45,6 +45,7 @@ pub fn parse<A: FromArgMatches>(
         let tls = open(&command, &matches)
             .map_err(|problem| clap::Error::raw(ErrorKind::ValueValidation, problem))?;
         *CURRENT.write().unwrap_or_else(PoisonError::into_inner) = tls;
+        cluster_id::set(&matches);
         A::from_arg_matches(&matches)
     });
     parsed.map_err(|error| stdio::usage(&error))
@@ -66,6 +67,9 @@ fn with_options(mut command: Command) -> Command {
                 .value_parser(value_parser!(PathBuf))
                 .help(help),
         );
+        if !NODES.contains(&command.get_name()) {
+            command = cluster_id::with_option(command);
+        }
     }
     if NODES.contains(&command.get_name()) {
         let help = "Also accept connections without TLS, which have all rights. Use this only while a running cluster moves to TLS: see docs/tls.md";

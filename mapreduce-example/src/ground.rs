@@ -11,7 +11,7 @@ use crate::coordinator::{Clerk, Coordinator};
 use crate::data::{self, Stores};
 use crate::failure::Failure;
 use crate::task::JobSpec;
-use crate::tls;
+use crate::{cluster_id, tls};
 
 /// The time limit for the removal of the intermediate files of a job.
 const REMOVING: Duration = Duration::from_secs(10);
@@ -24,8 +24,13 @@ const REMOVING: Duration = Duration::from_secs(10);
 pub fn clerk(cluster: &Cluster, deadline: Duration) -> Result<Clerk, Failure> {
     let runtime = Arc::new(TokioRuntime::current().map_err(Failure::environment)?);
     let (nodes, limits) = (cluster.clone(), TcpLimits::default());
-    let connector =
-        TokioConnector::with_tls(nodes, None, limits, tls::current(), Arc::clone(&runtime));
+    let connector = TokioConnector::with_tls(
+        nodes,
+        cluster_id::current(),
+        limits,
+        tls::current(),
+        Arc::clone(&runtime),
+    );
     let mut options = ClientOptions::default();
     options.deadline = deadline;
     options.call_timeout = options.call_timeout.min(deadline);
@@ -38,8 +43,13 @@ pub fn clerk(cluster: &Cluster, deadline: Duration) -> Result<Clerk, Failure> {
 pub fn worker_client(cluster: &Cluster) -> (Arc<dyn Runtime>, Client<Coordinator>) {
     let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
     let (nodes, limits) = (cluster.clone(), TcpLimits::default());
-    let connector =
-        TcpConnector::with_tls(nodes, None, limits, tls::current(), Arc::clone(&runtime));
+    let connector = TcpConnector::with_tls(
+        nodes,
+        cluster_id::current(),
+        limits,
+        tls::current(),
+        Arc::clone(&runtime),
+    );
     let client = Client::new(connector, Arc::clone(&runtime), ClientOptions::default());
     (runtime, client)
 }

@@ -25,6 +25,8 @@
 //! `main.rs` only calls [`cli::run`].
 
 pub mod cli;
+#[path = "../../kv-example/src/cluster_id.rs"]
+mod cluster_id;
 pub mod coordinator;
 mod dashboard;
 pub mod data;

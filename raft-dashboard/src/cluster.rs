@@ -54,6 +54,7 @@ async fn sample<M: StateMachine>(raft: Raft<M>, mut peers: Peers<M>, page: Page)
         }
         let state = if page.is_watched() {
             let earlier = (readings.len() == READINGS_MAX).then(|| &readings[0].status);
+            peers.stay_in(raft.cluster_id());
             state_json(own, earlier, &peers.ask(own).await, leader_since)
         } else {
             peers.forget();

@@ -5,6 +5,7 @@
 //!
 //! | file | contents |
 //! |---|---|
+//! | `choice.rs` | the choice of one cluster, if the nodes belong to several |
 //! | `router.rs` | the search for the leader, or for another node that can carry out a request |
 //! | `route.rs` | the order of the calls, and the pauses between rounds |
 //! | `memory.rs` | the last known leader and members, remembered between operations |
@@ -12,6 +13,7 @@
 //! | `session.rs` | [`Session`], which applies each command exactly once |
 
 mod call;
+mod choice;
 mod memory;
 mod route;
 mod router;
@@ -72,6 +74,10 @@ impl Default for ClientOptions {
 }
 
 /// Sends commands and queries to a replicated state machine, and finds its leader.
+///
+/// The client uses only one cluster. Unless its connector has a cluster id, the client first asks
+/// all its addresses, and takes the cluster of their majority. If no cluster has a majority, the
+/// nodes that answer must agree.
 ///
 /// A clone is cheap and shares what the client has learned about the cluster. Any number of
 /// operations may run at once.
@@ -374,8 +380,9 @@ impl<M: StateMachine> Client<M> {
     ) -> impl Future<Output = Result<M::Answer, ClientError>> + Send + use<'c, M> {
         let request = encode_for::<M>(Kind::Query(Consistency::Stale), query);
         async move {
-            ask_once(&*self.router.connector, node, request?, self.router.options.call_timeout)
-                .await
+            let request = request?;
+            let left = self.router.before_call(node, self.router.options.call_timeout).await?;
+            ask_once(&*self.router.connector, node, request, left).await
         }
     }
 
@@ -385,7 +392,8 @@ impl<M: StateMachine> Client<M> {
     /// # Errors
     /// The node did not answer, or the client cannot read the answer.
     pub async fn status(&self, node: NodeId) -> Result<Status, ClientError> {
-        status_of(&*self.router.connector, node, self.router.options.call_timeout).await
+        let left = self.router.before_call(node, self.router.options.call_timeout).await?;
+        status_of(&*self.router.connector, node, left).await
     }
 
     /// Changes the members of the cluster, as [`crate::Raft::change_membership`] does. The client
@@ -460,7 +468,8 @@ impl<M: StateMachine> Client<M> {
     /// the node may still complete the snapshot.
     pub async fn snapshot(&self, node: NodeId, patience: Duration) -> Result<EntryId, ClientError> {
         let request = encode_bare(Kind::Snapshot)?;
-        ask_once(&*self.router.connector, node, request, patience).await
+        let left = self.router.before_call(node, patience).await?;
+        ask_once(&*self.router.connector, node, request, left).await
     }
 
     /// Returns the connector, through which the client calls the nodes.

@@ -106,12 +106,13 @@ pub struct Status {
     pub waits_for: Option<String>,
 }
 
-/// The transport of a replica, and the address on which it listens. An automatic node gets both
-/// only when it has data.
+/// The transport of a replica, the address on which it listens, and its cluster. An automatic node
+/// gets them only when it has data.
 #[derive(Debug, Default)]
 pub(crate) struct Port {
     pub(crate) transport: OnceLock<Weak<dyn Transport>>,
     pub(crate) address: OnceLock<SocketAddr>,
+    pub(crate) cluster: OnceLock<crate::ClusterId>,
 }
 
 impl Port {

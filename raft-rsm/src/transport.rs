@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::listen::listen;
 pub use self::net::counters::TransportCounters;
+#[doc(hidden)]
+pub use self::net::runs::Runs;
 pub use self::options::{BindError, TcpLimits, TcpOptions};
 pub use self::tcp::{TcpConnector, TcpTransport};
 #[cfg(feature = "tls")]
@@ -28,7 +30,7 @@ pub use self::tls::{Certificate, Tls, TlsError};
 #[cfg(feature = "tokio")]
 pub use self::tokio::{TokioConnector, TokioTransport};
 use crate::codec::configuration_codec::encode_configuration;
-use crate::{Access, Identity, Principal, TlsStatus};
+use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
 
 /// Carries packets between nodes, and passes client requests to a [`Service`]. Each rule in the
 /// documentation of this trait has a test in [`crate::testing::transport`].
@@ -368,6 +370,28 @@ pub trait Connector: Send + Sync + 'static {
     /// requests to both clusters. The default implementation does nothing, which suits connectors
     /// that cannot reach several clusters.
     fn stay_with(&self, _node: Option<NodeId>) {}
+
+    /// Returns all known addresses, each with the node that is expected there. Before its first
+    /// request, the client passes them to [`Connector::identify`], chooses a cluster from the
+    /// answers, and calls [`Connector::stay_in`].
+    ///
+    /// If the list is empty, as by default, the client compares nothing. It then calls
+    /// [`Connector::stay_with`] for the first node that carries out a request. A connector that was
+    /// created with a cluster id returns an empty list.
+    fn addresses_to_compare(&self) -> Vec<(NodeId, String)> {
+        Vec::new()
+    }
+
+    /// Restricts the connector to this cluster: it then calls no nodes of other clusters. A
+    /// connector that was created with a cluster id stays restricted to that one. The default
+    /// implementation does nothing.
+    fn stay_in(&self, _cluster: ClusterId) {}
+
+    /// Returns the cluster that was given at creation or to [`Connector::stay_in`], while the
+    /// connector is restricted to it. The default implementation returns `None`.
+    fn cluster_id(&self) -> Option<ClusterId> {
+        None
+    }
 
     /// Asks the node at `address`, `HOST:PORT`, for its identity. Waits for at most `deadline`. The
     /// node may belong to any cluster.

@@ -13,9 +13,9 @@ use raft_rsm::{
 };
 use serde_json::{Value, json};
 
-use super::view::{Reachable, View, in_words, log_end_cell};
+use super::view::{Reachable, Survey, View, in_words, log_end_cell};
 use super::{ClusterArgs, reachable, seconds};
-use crate::connect::{connect, for_command, patient};
+use crate::connect::{connect, for_command};
 use crate::failure::Failure;
 use crate::output::{self, print_line};
 use crate::stdio;
@@ -128,9 +128,14 @@ pub(super) struct SnapshotArgs {
 
 pub(super) async fn members(args: MembersArgs) -> Result<(), Failure> {
     let MembersArgs { cluster, timeout, json } = args;
-    let view = View::of(&connect(&cluster, patient(timeout))?).await?;
+    let survey = Survey::of(&cluster, timeout).await?;
+    let warnings: Vec<_> = survey.warnings().into_iter().map(|warning| warning.text).collect();
+    let (cluster, view) = (survey.cluster, View::from_statuses(survey.statuses)?);
     if json {
-        return print_line(&view.json().to_string());
+        let mut object = view.json();
+        object["cluster"] = json!(cluster.map(|cluster| cluster.to_string()));
+        object["warnings"] = json!(warnings);
+        return print_line(&object.to_string());
     }
     let heading = ["node", "address", "role", "incarnation", "reachable", "last", "durable", "lag"];
     let none = || "-".to_owned();
@@ -161,6 +166,9 @@ pub(super) async fn members(args: MembersArgs) -> Result<(), Failure> {
     }
     if view.leader.is_none() {
         stdio::tell("warning: no leader answered, so this list of members may be out of date");
+    }
+    for warning in warnings {
+        stdio::tell(&format!("warning: {warning}"));
     }
     Ok(())
 }
@@ -222,7 +230,11 @@ async fn who_listens(
     // The node must belong to the same cluster as the other nodes in `--cluster`. If `--cluster`
     // names only this node, the check asks the address given there, which may be the old address of
     // the node. If no node answers there, this check is skipped.
-    let joined = match cluster_to_join(connector.as_ref(), cluster, id, patience()).await {
+    let joined = match connector.cluster_id() {
+        Some(pinned) => Ok(pinned),
+        None => cluster_to_join(connector.as_ref(), cluster, id, patience()).await,
+    };
+    let joined = match joined {
         Err(JoinError::NobodyToAsk { .. }) => {
             let nobody = NodeId(0);
             match cluster_to_join(connector.as_ref(), cluster, nobody, patience()).await {

@@ -2,12 +2,11 @@
 
 use raft_dashboard::labels::tls_warnings;
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{ClientError, Cluster, Status, TableStatus};
+use raft_rsm::{ClientError, Cluster, ClusterId, Status, TableStatus};
 use serde_json::{Value, json};
 
 use super::StatusArgs;
-use super::view::{Statuses, ask_all, freshest, log_end_cell};
-use crate::connect::{connect, patient};
+use super::view::{Survey, Warning, freshest, log_end_cell, reason};
 use crate::failure::Failure;
 use crate::output::{self, print_line};
 use crate::report::{refused, role, status_json};
@@ -16,15 +15,18 @@ use crate::stdio::{one_line, tell};
 struct Row<'a> {
     id: NodeId,
     address: &'a str,
+    cluster: Option<ClusterId>,
     status: &'a Result<Status, ClientError>,
 }
 
 pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
     let StatusArgs { cluster, timeout, json } = args;
-    let statuses = ask_all(&connect(&cluster, patient(timeout))?).await;
-    let rows = rows(&cluster, &statuses);
+    let mut survey = Survey::of(&cluster, timeout).await?;
+    survey.ask_each_cluster(&cluster, timeout).await?;
+    let (rows, disagreements) = (rows(&cluster, &survey), survey.warnings());
     if json {
-        print_line(&Value::from_iter(rows.iter().map(row_json)).to_string())?;
+        let objects = rows.iter().map(|row| row_json(row, &disagreements));
+        print_line(&Value::from_iter(objects).to_string())?;
     } else {
         let heading = [
             "node",
@@ -40,28 +42,33 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
             "snapshot",
             "sessions",
             "names",
+            "cluster",
             "tls",
             "refused",
         ];
         let cells: Vec<_> = rows.iter().map(row_cells).collect();
         print_line(output::table(heading, &cells).trim_end())?;
     }
-    if rows.iter().any(|row| row.status.is_ok()) {
-        for warning in rows.iter().filter(|_| !json).flat_map(warnings) {
+    let problems = rows.iter().filter_map(|row| row.status.as_ref().err()).map(reason);
+    if rows.iter().all(|row| row.status.is_err()) {
+        let problems = problems.collect::<Vec<_>>().join("; ");
+        return Err(Failure::environment(format!(
+            "no node of {cluster} can be reached: {problems}"
+        )));
+    }
+    if !json {
+        let of_nodes = survey.statuses.values().flatten().flat_map(warnings);
+        let disagreements = disagreements.into_iter().map(|warning| warning.text);
+        for warning in problems.chain(of_nodes).chain(disagreements) {
             tell(&format!("warning: {warning}"));
         }
-        return Ok(());
     }
-    let problem = rows.iter().find_map(|row| row.status.as_ref().err());
-    let problem = problem.map_or_else(String::new, |problem| format!(": {}", reason(problem)));
-    Err(Failure::environment(format!("no node of {cluster} can be reached{problem}")))
+    Ok(())
 }
 
-fn warnings(Row { id, status, .. }: &Row<'_>) -> Vec<String> {
-    let status = match status {
-        Ok(status) => status,
-        Err(error) => return vec![reason(error)],
-    };
+/// Returns the warnings that concern one node alone.
+fn warnings(status: &Status) -> Vec<String> {
+    let id = status.id;
     let forgetful = status.forgetful.iter().map(|member| {
         format!("node {id} has noticed that node {member} forgot acknowledged entries; do not start nodes from old copies of their disks")
     });
@@ -72,29 +79,21 @@ fn warnings(Row { id, status, .. }: &Row<'_>) -> Vec<String> {
 }
 
 /// Returns a row for each node in `cluster`, and for each member that is not in `cluster`.
-fn rows<'a>(cluster: &'a Cluster, statuses: &'a Statuses) -> Vec<Row<'a>> {
-    let members = freshest(statuses).map(|status| &status.configuration);
-    let address = |id| {
-        let member = || Some(&*members?.member(id)?.address);
-        cluster.address(id).or_else(member).unwrap_or("-")
+fn rows<'a>(cluster: &'a Cluster, survey: &'a Survey) -> Vec<Row<'a>> {
+    let members = freshest(&survey.statuses).map(|status| &status.configuration);
+    let row = |(id, status): (&NodeId, &'a Result<Status, ClientError>)| {
+        let member = || Some(&*members?.member(*id)?.address);
+        // If another node has the listed address, the status comes from the member's address.
+        let listed = cluster.address(*id).filter(|_| status.is_err() || !survey.is_displaced(*id));
+        let address = listed.or_else(member).unwrap_or("-");
+        Row { id: *id, address, cluster: survey.cluster_of(*id), status }
     };
-    let rows = statuses.iter().map(|(id, status)| Row { id: *id, address: address(*id), status });
-    rows.collect()
+    survey.statuses.iter().map(row).collect()
 }
 
-/// Returns why a node gave no status. The whole message of `Unavailable` says that no node could
-/// carry out the operation. That would be wrong in a row about one node, so only the reason is
-/// returned.
-fn reason(error: &ClientError) -> String {
-    if let ClientError::Unavailable { reason } = error {
-        return reason.clone();
-    }
-    error.to_string()
-}
-
-fn row_json(row: &Row<'_>) -> Value {
-    let Row { id, address, status } = row;
-    match status {
+fn row_json(row: &Row<'_>, disagreements: &[Warning]) -> Value {
+    let Row { id, address, cluster, status } = row;
+    let mut object = match status {
         Ok(status) => status_json(address, status),
         Err(error) => json!({
             "id": id.0,
@@ -102,16 +101,22 @@ fn row_json(row: &Row<'_>) -> Value {
             "reachable": false,
             "error": reason(error),
         }),
-    }
+    };
+    let own = disagreements.iter().filter(|warning| warning.nodes.contains(id));
+    let own = own.map(|warning| warning.text.clone());
+    object["warnings"] = status.iter().flat_map(warnings).chain(own).collect();
+    object["cluster"] = json!(cluster.map(|cluster| cluster.to_string()));
+    object
 }
 
-fn row_cells(row: &Row<'_>) -> [String; 15] {
+fn row_cells(row: &Row<'_>) -> [String; 16] {
     let none = || "-".to_owned();
     let fill = |table: TableStatus| format!("{}/{}", table.count, table.count_max);
     let (id, address) = (row.id.to_string(), row.address.to_owned());
+    let cluster = row.cluster.map_or_else(none, |cluster| cluster.to_string());
     let Ok(status) = row.status else {
         let mut cells = std::array::from_fn(|_| none());
-        [cells[0], cells[1], cells[2]] = [id, address, "no".to_owned()];
+        [cells[0], cells[1], cells[2], cells[13]] = [id, address, "no".to_owned(), cluster];
         return cells;
     };
     [
@@ -135,6 +140,7 @@ fn row_cells(row: &Row<'_>) -> [String; 15] {
         }),
         fill(status.remembered.sessions),
         fill(status.remembered.names),
+        cluster,
         match &status.tls {
             None => "off",
             Some(tls) if tls.accepts_plain => "optional",

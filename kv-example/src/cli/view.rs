@@ -1,19 +1,22 @@
 //! The state of a cluster as its nodes report it: the current configuration, and the progress of
 //! each member.
 
-use std::collections::BTreeMap;
+mod survey;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future;
-use raft_rsm::raft_core::{Configuration, EntryId, Member, NodeId, Role};
+use raft_rsm::raft_core::{Configuration, EntryId, Incarnation, Member, NodeId, Role};
 use raft_rsm::{Client, ClientError, Status};
 use serde_json::{Value, json};
 
+pub(super) use self::survey::{Survey, Warning};
 use crate::failure::Failure;
 use crate::report::log_end_json;
 use crate::store::Store;
 
 /// The status of each node that was asked, or the error if it did not answer.
-pub(super) type Statuses = BTreeMap<NodeId, Result<Status, ClientError>>;
+pub(crate) type Statuses = BTreeMap<NodeId, Result<Status, ClientError>>;
 
 /// The state of a cluster.
 pub(super) struct View {
@@ -51,11 +54,14 @@ pub(super) enum Reachable {
 impl View {
     /// Asks all reachable nodes for their status, and returns the resulting view.
     pub(super) async fn of(client: &Client<Store>) -> Result<View, Failure> {
-        let statuses = ask_all(client).await;
+        View::from_statuses(ask_all(client).await)
+    }
+
+    pub(super) fn from_statuses(statuses: Statuses) -> Result<View, Failure> {
         let Some(freshest) = freshest(&statuses) else {
             let problem = statuses.into_values().find_map(Result::err);
-            let problem = problem.map_or_else(String::new, |error| format!(": {error}"));
-            return Err(Failure::environment(format!("no node can be reached{problem}")));
+            let problem = problem.map_or_else(String::new, |error| format!(": {}", reason(&error)));
+            return Err(Failure::environment(format!("no node has reported the members{problem}")));
         };
         let configuration = freshest.configuration.clone();
         let leader = (freshest.role == Role::Leader).then_some(freshest.id);
@@ -132,7 +138,7 @@ pub(super) fn in_words(configuration: &Configuration) -> String {
 
 /// Asks all nodes that the client knows for their status. Their answers may name members that the
 /// client does not know yet. These members are asked next, in at most three rounds altogether.
-pub(super) async fn ask_all(client: &Client<Store>) -> Statuses {
+async fn ask_all(client: &Client<Store>) -> Statuses {
     const ROUNDS_MAX: usize = 3;
     let (mut statuses, mut learned) = (BTreeMap::new(), Vec::new());
     for _ in 0..ROUNDS_MAX {
@@ -154,10 +160,51 @@ pub(super) async fn ask_all(client: &Client<Store>) -> Statuses {
 }
 
 /// Returns the status of the leader of the newest term. If no such leader answered, returns the
-/// status of the most up-to-date node.
+/// status of the most up-to-date node. Terms of different [`foundings`] cannot be compared, so only
+/// one founding counts: preferably one with a leader, and then the one with the most nodes.
 pub(super) fn freshest(statuses: &Statuses) -> Option<&Status> {
-    let known = statuses.values().filter_map(|status| status.as_ref().ok());
-    known.max_by_key(|status| (status.term, status.role == Role::Leader, status.last))
+    let freshness = |status: &&Status| (status.term, status.role == Role::Leader, status.last);
+    let has_leader = |group: &[&Status]| group.iter().any(|status| status.role == Role::Leader);
+    let founding = foundings(statuses)
+        .into_iter()
+        .max_by_key(|group| (has_leader(group), group.len(), group.iter().map(freshness).max()));
+    let known = founding.unwrap_or_else(|| statuses.values().flatten().collect());
+    known.into_iter().max_by_key(freshness)
+}
+
+/// Groups the nodes by the first start of a cluster from which they descend. Two such starts can
+/// have the same cluster id, but they share no incarnation, because incarnations are random. A node
+/// whose configuration names no incarnation is in no group.
+fn foundings(statuses: &Statuses) -> Vec<Vec<&Status>> {
+    let mut groups: Vec<(BTreeSet<Incarnation>, Vec<&Status>)> = Vec::new();
+    for status in statuses.values().flatten() {
+        let named = status.configuration.members().into_iter().filter_map(|m| m.incarnation);
+        let mut known: BTreeSet<_> = named.filter(|named| *named != Incarnation::NOBODY).collect();
+        if known.is_empty() {
+            continue;
+        }
+        known.insert(status.incarnation);
+        let related: Vec<_>;
+        (related, groups) = groups.into_iter().partition(|(other, _)| !other.is_disjoint(&known));
+        let mut nodes = Vec::new();
+        for (other, others) in related {
+            known.extend(other);
+            nodes.extend(others);
+        }
+        nodes.push(status);
+        groups.push((known, nodes));
+    }
+    groups.into_iter().map(|(_, nodes)| nodes).collect()
+}
+
+/// Returns why a node gave no status. The whole message of `Unavailable` says that no node could
+/// carry out the operation. That would be wrong in a text about one node, so only the reason is
+/// returned.
+pub(super) fn reason(error: &ClientError) -> String {
+    if let ClientError::Unavailable { reason } = error {
+        return reason.clone();
+    }
+    error.to_string()
 }
 
 async fn ask(client: &Client<Store>, nodes: &[NodeId]) -> Statuses {

@@ -76,6 +76,10 @@ impl Node {
         };
         let status = self.raft.status();
         let address = status.configuration.member(id).map(|member| &*member.address);
+        // A node of another cluster may listen at an old address of the leader.
+        if let Some(cluster) = self.raft.cluster_id() {
+            self.leader.client.connector().stay_in(cluster);
+        }
         let http = self.leader.http(id, &status).await;
         let message = format!("this node is not the leader; node {id} is the leader");
         let leader = json!({ "id": id.0, "address": address, "http": http });

@@ -23,6 +23,7 @@ mod recovery;
 mod released;
 mod scenarios;
 mod stored;
+mod strangers;
 mod swarm;
 mod system_calls;
 mod tls;

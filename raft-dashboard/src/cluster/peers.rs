@@ -72,6 +72,13 @@ impl<M: StateMachine> Peers<M> {
         reports
     }
 
+    /// Restricts the calls to the node's own cluster, if it is known.
+    pub(super) fn stay_in(&self, cluster: Option<raft_rsm::ClusterId>) {
+        if let Some(cluster) = cluster {
+            self.client.connector().stay_in(cluster);
+        }
+    }
+
     fn start_calls(&mut self, own: &Status) {
         let members = own.configuration.members().into_iter();
         let addresses: Vec<_> = members.map(|member| (member.id, member.address.clone())).collect();

@@ -115,10 +115,10 @@ async fn call(connector: &dyn Connector, node: NodeId, request: Bytes, timeout: 
     let answer = match connector.call(node, request, timeout).await {
         Ok(answer) => answer,
         Err(CallError::NotSent { reason, .. }) if reason.starts_with(BUSY) => {
-            return Try::Crowded(format!("node {node} is busy: {}", &reason[BUSY.len()..]));
+            return Try::Crowded(why_not_sent(node, &reason));
         }
         Err(CallError::NotSent { reason, .. }) if reason.starts_with(DENIED) => {
-            return Try::Denied(format!("node {node}: {reason}"));
+            return Try::Denied(why_not_sent(node, &reason));
         }
         Err(error @ CallError::NotSent { .. }) => return Try::Unreachable(error.to_string()),
         Err(error @ CallError::MaybeSent { .. }) => {
@@ -129,6 +129,15 @@ async fn call(connector: &dyn Connector, node: NodeId, request: Bytes, timeout: 
         Ok(Ok(_)) => Try::Answered(answer),
         Ok(Err(failure)) => failed(node, failure),
         Err(error) => Try::Fatal(ClientError::Unreadable { reason: error.to_string() }),
+    }
+}
+
+/// Turns the reason of a [`CallError::NotSent`] into a sentence that names the node.
+pub(super) fn why_not_sent(node: NodeId, reason: &str) -> String {
+    match reason.strip_prefix(BUSY) {
+        Some(why) => format!("node {node} is busy: {why}"),
+        None if reason.starts_with(DENIED) => format!("node {node}: {reason}"),
+        None => CallError::NotSent { to: node, reason: reason.to_owned() }.to_string(),
     }
 }
 

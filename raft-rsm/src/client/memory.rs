@@ -53,9 +53,23 @@ pub(super) struct Memory {
     /// Whether the client has restricted the connector to one cluster
     /// ([`crate::transport::Connector::stay_with`]).
     pub(super) stays: bool,
+    /// Set if the client must compare the clusters of its nodes again. It holds the number of
+    /// members that the client knew last.
+    pub(super) doubt: Option<usize>,
+    /// Describes the nodes of the latest comparison, if they belonged to different clusters.
+    pub(super) disagreement: Option<String>,
+    /// The number of members that the client knew before [`Memory::start_over`].
+    members_before: usize,
 }
 
 impl Memory {
+    /// Forgets the leader and the members, because another cluster may have replaced theirs.
+    pub(super) fn start_over(&mut self) {
+        let members =
+            if self.members.is_empty() { self.members_before } else { self.members.len() };
+        *self = Memory { doubt: Some(members), members_before: members, ..Memory::default() };
+    }
+
     /// Returns the node at which an operation starts, if one is remembered.
     pub(super) fn first(&self, asked: RequiredNode, nodes: &[NodeId]) -> Option<NodeId> {
         let remembered = match asked {

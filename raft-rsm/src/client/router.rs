@@ -10,12 +10,13 @@ use bytes::Bytes;
 use raft_core::NodeId;
 
 use super::call::{Try, status_of, try_once, unless};
+use super::choice::Rounds;
 use super::memory::{Memory, RequiredNode, UnderWay};
 use super::route::{Route, Search, following, jitter};
 use super::{ClientError, ClientOptions};
-use crate::Runtime;
 use crate::replica::watch::lock;
 use crate::transport::Connector;
+use crate::{ClusterId, Runtime};
 
 /// A node is suspected to hang if it has not answered within [`ClientOptions::call_timeout`]
 /// divided by this number. If the caller drops the operation after this time, the next operation
@@ -23,9 +24,10 @@ use crate::transport::Connector;
 /// write of a healthy cluster, but most answers arrive much earlier.
 const SILENT_PART: u32 = 4;
 
-/// An operation ends before its deadline if no node answers for this long, and most nodes deny a
-/// secure connection. The time suffices for both sides to read new certificates.
-const DENIED_FOR_MAX: Duration = Duration::from_secs(3);
+/// An operation ends before its deadline if most nodes deny a secure connection for this long, or
+/// if the nodes disagree about their cluster for this long. The time suffices for both sides to read
+/// new certificates, and for a node to restart.
+pub(super) const REFUSED_FOR_MAX: Duration = Duration::from_secs(3);
 
 /// The reaction of the client to a call that brought no response, but may have taken effect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -40,6 +42,7 @@ pub(super) struct Router {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) options: ClientOptions,
     pub(super) memory: Arc<Mutex<Memory>>,
+    pub(super) rounds: Rounds,
 }
 
 impl Router {
@@ -48,7 +51,7 @@ impl Router {
         runtime: Arc<dyn Runtime>,
         options: ClientOptions,
     ) -> Router {
-        Router { connector, runtime, options, memory: Arc::default() }
+        Router { connector, runtime, options, memory: Arc::default(), rounds: Rounds::default() }
     }
 
     /// Returns the body of the answer, and whether an earlier call of this operation may have taken
@@ -77,6 +80,20 @@ impl Router {
         deadline: Duration,
         call_timeout: Duration,
     ) -> Result<(Bytes, bool), ClientError> {
+        self.execute_in(None, request, asked, after_maybe, deadline, call_timeout).await
+    }
+
+    /// Does the same as [`Router::execute_within`]. `session_of` is the cluster of the request's
+    /// session. In another cluster, the same session id may belong to another client.
+    pub(super) async fn execute_in(
+        &self,
+        session_of: Option<ClusterId>,
+        request: Bytes,
+        asked: RequiredNode,
+        after_maybe: AfterMaybe,
+        deadline: Duration,
+        call_timeout: Duration,
+    ) -> Result<(Bytes, bool), ClientError> {
         let mut nodes = self.members();
         let Some(first) = nodes.first().copied() else {
             return Err(ClientError::Unavailable {
@@ -95,17 +112,27 @@ impl Router {
         // The latest reason why a running node has refused the connection.
         let mut refusal: Option<String> = None;
         let mut denied_since = None;
+        let mut cluster = session_of;
         loop {
+            if self.runtime.now() < ends_at {
+                let chosen = self.cluster(ends_at).await;
+                let chosen = chosen.map_err(|error| unless(maybe.clone(), error))?;
+                // A command that may have taken effect in one cluster is not sent to another one.
+                let is_bound =
+                    session_of.is_some() || (maybe.is_some() && asked == RequiredNode::Leader);
+                if std::mem::replace(&mut cluster, chosen) != chosen && is_bound {
+                    return Err(unless(maybe, ClientError::SessionExpired));
+                }
+            }
             let left = ends_at.saturating_sub(self.runtime.now());
             if left.is_zero() {
                 if let Some(refusal) = refusal.filter(|refusal| *refusal != last) {
                     last = format!("{last}; earlier, {refusal}");
                 }
-                if !route.was_taken_up {
-                    // No node has tried to carry out the request. Another cluster may have replaced
-                    // this one, so the next operation accepts any cluster.
-                    *lock(&self.memory) = Memory::default();
-                    self.connector.stay_with(None);
+                if !route.was_taken_up
+                    && let Some(disagreement) = self.start_over()
+                {
+                    last = format!("{last}; {disagreement}");
                 }
                 return Err(unless(maybe, ClientError::Unavailable { reason: last }));
             }
@@ -158,7 +185,7 @@ impl Router {
                     let now = self.runtime.now();
                     let (since, by) = denied_since.get_or_insert((now, BTreeSet::new()));
                     if !by.insert(node)
-                        && now.saturating_sub(*since) >= DENIED_FOR_MAX
+                        && now.saturating_sub(*since) >= REFUSED_FOR_MAX
                         && by.len() * 2 > nodes.len()
                     {
                         return Err(unless(maybe, ClientError::Unavailable { reason }));
@@ -234,6 +261,20 @@ impl Router {
         }
     }
 
+    /// Handles an operation that no node has tried to carry out. Another cluster may have replaced
+    /// this one, so the next operation chooses again. Returns the disagreement of the nodes at the
+    /// latest choice.
+    fn start_over(&self) -> Option<String> {
+        let mut memory = lock(&self.memory);
+        let disagreement = memory.disagreement.take();
+        memory.start_over();
+        drop(memory);
+        if self.connector.cluster_id().is_none() {
+            self.connector.stay_with(None);
+        }
+        disagreement
+    }
+
     /// Returns the nodes to call: the known members, or all nodes if no member is known.
     fn members(&self) -> Vec<NodeId> {
         lock(&self.memory).members_of(self.connector.nodes())
@@ -256,7 +297,7 @@ impl Router {
         memory.stays |= begins_to_stay;
         let stays = memory.stays;
         drop(memory);
-        if begins_to_stay {
+        if begins_to_stay && self.connector.cluster_id().is_none() {
             self.connector.stay_with(Some(node));
         }
         // Before the client is restricted to one cluster, `node` may belong to a cluster that the

@@ -12,10 +12,10 @@ use futures::channel::oneshot;
 use super::memory::RequiredNode;
 use super::router::{AfterMaybe, Router};
 use super::{Client, ClientError, decode, encode, encode_bare};
-use crate::StateMachine;
 use crate::codec::protocol::{Kind, ProtocolError, SessionCommand};
 use crate::replica::sessions::{IN_FLIGHT_MAX, SessionId, SessionRequest};
 use crate::replica::watch::lock;
+use crate::{ClusterId, StateMachine};
 
 /// A session of a [`Client`], which applies each command exactly once. If the outcome cannot be
 /// known, the error is [`ClientError::Maybe`].
@@ -42,6 +42,8 @@ struct Commands {
 #[derive(Default)]
 struct State {
     id: Option<SessionId>,
+    /// The cluster in which the session was opened, if the connector tells clusters apart.
+    cluster: Option<ClusterId>,
     /// The sequence number of the next command.
     next: u64,
     in_flight: BTreeSet<u64>,
@@ -83,6 +85,7 @@ impl State {
 struct InFlight<'s> {
     session: &'s Commands,
     id: SessionId,
+    cluster: Option<ClusterId>,
     sequence: u64,
 }
 
@@ -175,7 +178,7 @@ impl Commands {
             let id = self.open(ends_at).await?;
             let Some((in_flight, request)) = self.begin(id, ends_at).await? else { continue };
             let request = command.to_request(request).map_err(refused)?;
-            let answer = self.execute(request, ends_at).await;
+            let answer = self.execute(in_flight.cluster, request, ends_at).await;
             drop(in_flight);
             match answer {
                 Ok(answer) => return Ok(answer),
@@ -187,15 +190,19 @@ impl Commands {
     }
 
     async fn close(&self) -> Result<(), ClientError> {
-        let id = {
+        let (id, cluster) = {
             let mut state = lock(&self.state);
             let Some(id) = state.id else { return Ok(()) };
+            let cluster = state.cluster;
             state.end();
-            id
+            (id, cluster)
         };
         let request = encode(Kind::CloseSession, &id)?;
         let ends_at = self.router.runtime.now().saturating_add(self.router.options.deadline);
-        self.execute(request, ends_at).await.map(|_| ())
+        match self.execute(cluster, request, ends_at).await {
+            Ok(_) | Err(ClientError::SessionExpired) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the id of the session. Opens the session first if necessary.
@@ -209,14 +216,15 @@ impl Commands {
             return Ok(id);
         }
         let request = encode_bare(Kind::OpenSession)?;
+        let cluster = self.router.cluster(ends_at).await?;
         // `Maybe` means that the answer was lost. The request may have opened a session, which
         // expires unused. So it is safe to open another one.
-        let answer = match self.execute(request, ends_at).await {
+        let answer = match self.execute(None, request, ends_at).await {
             Err(ClientError::Maybe { reason }) => return Err(ClientError::Unavailable { reason }),
             answer => answer?,
         };
         let id = decode(&answer)?;
-        *lock(&self.state) = State { id: Some(id), ..State::default() };
+        *lock(&self.state) = State { id: Some(id), cluster, ..State::default() };
         Ok(id)
     }
 
@@ -239,7 +247,9 @@ impl Commands {
                     state.in_flight.insert(sequence);
                     let answered_below = state.answered_below();
                     let request = SessionRequest { session: id, sequence, answered_below };
-                    return Ok(Some((InFlight { session: self, id, sequence }, request)));
+                    let in_flight =
+                        InFlight { session: self, id, cluster: state.cluster, sequence };
+                    return Ok(Some((in_flight, request)));
                 }
                 let (sender, turn) = oneshot::channel();
                 state.waiting.push_back(sender);
@@ -260,12 +270,18 @@ impl Commands {
         }
     }
 
-    async fn execute(&self, request: Bytes, ends_at: Duration) -> Result<Bytes, ClientError> {
+    async fn execute(
+        &self,
+        cluster: Option<ClusterId>,
+        request: Bytes,
+        ends_at: Duration,
+    ) -> Result<Bytes, ClientError> {
         let router = &self.router;
         let left = ends_at.saturating_sub(router.runtime.now());
         let call_timeout = router.options.call_timeout;
         let (answer, _) = router
-            .execute_within(
+            .execute_in(
+                cluster,
                 request,
                 RequiredNode::Leader,
                 AfterMaybe::SendAgain,

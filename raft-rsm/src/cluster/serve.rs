@@ -255,7 +255,7 @@ impl ServeOptions {
         let ((transport, address), storage) = opened?;
         let identity = storage.identity();
         tracing::info!(node = %identity.node, cluster = %identity.cluster, incarnation = %identity.incarnation, "starting");
-        starting.listens_on(address);
+        starting.listens_on(address, identity.cluster);
         let others = Some(self.sockets.connector(None));
         starting.launch(machine, Arc::new(storage), transport, runtime, others).await?;
         if self.begin.is_none() {
@@ -343,8 +343,8 @@ pub async fn serve<M: StateMachine>(
 /// Returns a client of the replicas in `cluster`. The client runs on its own threads, and any
 /// executor can poll its futures. It connects when it is first used.
 ///
-/// `cluster` does not have to contain all members, because the client learns the others. After the
-/// first answer, the client uses only nodes of the cluster that has answered.
+/// `cluster` does not have to contain all members, because the client learns the others. If the
+/// listed nodes belong to several clusters, the client uses the cluster of their majority.
 #[must_use]
 pub fn connect<M: StateMachine>(cluster: &Cluster) -> Client<M> {
     client(cluster, None)

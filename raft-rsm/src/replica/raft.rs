@@ -322,6 +322,13 @@ impl<M: StateMachine> Raft<M> {
         self.port.address.get().copied()
     }
 
+    /// Returns the id of the replica's cluster. Returns `None` in the same cases as
+    /// [`Raft::local_address`].
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<crate::ClusterId> {
+        self.port.cluster.get().copied()
+    }
+
     /// Returns a stream of the status: the current one, and then one after each change of role,
     /// leader, term or [`Status::waits_for`], and when a divergence ([`crate::Status::diverged`]) is
     /// found or ends.

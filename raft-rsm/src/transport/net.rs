@@ -32,6 +32,7 @@ pub(crate) mod message_codec;
 pub(crate) mod pump;
 pub(crate) mod queue;
 pub(crate) mod resolver;
+pub(crate) mod runs;
 pub(crate) mod security;
 pub(crate) mod session;
 pub(crate) mod socket;

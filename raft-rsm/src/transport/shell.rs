@@ -160,8 +160,8 @@ macro_rules! transport_over_sockets {
 macro_rules! connector_over_sockets {
     ($connector:ident) => {
         impl $connector {
-            /// Replaces the addresses given at creation. Learned addresses stay. If
-            /// `Connector::stay_with` has selected a cluster, the selection is removed.
+            /// Replaces the addresses given at creation. Learned addresses stay. If a client
+            /// has selected a cluster, the selection is removed.
             pub fn set_nodes(&self, nodes: $crate::Cluster) {
                 self.caller.set_nodes(nodes);
             }
@@ -188,6 +188,18 @@ macro_rules! connector_over_sockets {
 
             fn stay_with(&self, node: Option<raft_core::NodeId>) {
                 self.caller.stay_with(node);
+            }
+
+            fn addresses_to_compare(&self) -> Vec<(raft_core::NodeId, String)> {
+                self.caller.addresses_to_compare()
+            }
+
+            fn stay_in(&self, cluster: $crate::ClusterId) {
+                self.caller.stay_in(cluster);
+            }
+
+            fn cluster_id(&self) -> Option<$crate::ClusterId> {
+                self.caller.cluster_id()
             }
 
             async fn identify(

@@ -70,7 +70,7 @@ pub struct TcpConnector {
 impl TcpConnector {
     /// Creates a connector for the nodes at these addresses. With a cluster id, the connector calls
     /// no nodes of other clusters. Without a cluster id, it accepts nodes of any cluster at these
-    /// addresses, until [`Connector::stay_with`](super::Connector::stay_with) selects a cluster.
+    /// addresses, until its [`Client`](crate::Client) has selected a cluster.
     #[must_use]
     pub fn new(
         nodes: Cluster,

@@ -65,8 +65,9 @@ impl<M: StateMachine> Starting<M> {
         });
     }
 
-    /// Records the result of [`Raft::local_address`].
-    pub(crate) fn listens_on(&self, address: SocketAddr) {
+    /// Records the results of [`Raft::local_address`] and [`Raft::cluster_id`].
+    pub(crate) fn listens_on(&self, address: SocketAddr, cluster: crate::ClusterId) {
+        self.raft.port.cluster.get_or_init(|| cluster);
         self.raft.port.address.get_or_init(|| address);
     }
 

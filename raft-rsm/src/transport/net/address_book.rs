@@ -48,6 +48,20 @@ impl AddressBook {
         all.into_iter().collect()
     }
 
+    /// Returns each address once, with a node that is expected there.
+    pub(crate) fn all(&self) -> Vec<(NodeId, String)> {
+        let learned = self.learned.iter().map(|(id, address)| (*id, address.as_str()));
+        let mut seen = BTreeSet::new();
+        let all =
+            self.given.addresses().chain(learned).filter(|(_, address)| seen.insert(*address));
+        all.map(|(id, address)| (id, address.to_owned())).collect()
+    }
+
+    /// Returns a node for which this address is tried first.
+    pub(crate) fn first_at(&self, address: &str) -> Option<NodeId> {
+        self.nodes().into_iter().find(|id| self.addresses(*id).first() == Some(&address))
+    }
+
     /// Returns the addresses to try for a node: first the learned one, then the given one.
     pub(crate) fn addresses(&self, id: NodeId) -> Vec<&str> {
         let learned = self.learned.get(&id).map(String::as_str);

@@ -98,9 +98,27 @@ impl<N: Network> Caller<N> {
     /// Restricts calls to the cluster of `node`. `None` removes the restriction, unless a cluster
     /// was given at creation.
     pub(crate) fn stay_with(&self, node: Option<NodeId>) {
+        let cluster = node.and_then(|node| self.lock().found.get(&node).copied());
+        self.restrict(cluster);
+    }
+
+    /// Restricts calls to this cluster, unless a cluster was given at creation.
+    pub(crate) fn stay_in(&self, cluster: ClusterId) {
+        self.restrict(Some(cluster));
+    }
+
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.lock().cluster
+    }
+
+    pub(crate) fn addresses_to_compare(&self) -> Vec<(NodeId, String)> {
+        if self.told.is_some() { Vec::new() } else { self.lock().book.all() }
+    }
+
+    fn restrict(&self, to: Option<ClusterId>) {
         let mut state = self.lock();
         let State { cluster, found, connections, .. } = &mut *state;
-        *cluster = self.told.or_else(|| found.get(&node?).copied());
+        *cluster = self.told.or(to);
         if let Some(cluster) = *cluster {
             // Pending calls on a removed connection continue. The connection closes when it has no
             // more calls.
@@ -131,6 +149,11 @@ impl<N: Network> Caller<N> {
         address: &str,
         deadline: Duration,
     ) -> Result<Identity, IdentifyError> {
+        let error = |reason: String| IdentifyError { address: address.to_owned(), reason };
+        let expected = self.lock().book.first_at(address);
+        if let Some(reason) = expected.and_then(|node| self.paused(&self.lock(), node)) {
+            return Err(error(reason));
+        }
         let timeout = self.setup.runtime.sleep(deadline);
         let (found, identity) = oneshot::channel();
         let (caller, dialled_address) = (Arc::clone(self), address.to_owned());
@@ -139,22 +162,50 @@ impl<N: Network> Caller<N> {
         self.spawn("net-identify", async move {
             let hello = hello_of_client(None, None);
             let Caller { network, setup, tasks, .. } = &*caller;
-            let dialled = dial(network, setup, tasks, dialled_address, hello).await;
-            let answer = dialled.map(|Dialled { socket, identity, .. }| {
-                socket.close();
-                identity
-            });
-            // The send fails if the caller has dropped its future.
-            let _ = found.send(answer);
+            // Each send fails if the caller has dropped its future.
+            match dial(network, setup, tasks, dialled_address.clone(), hello).await {
+                Ok(dialled) => {
+                    let kept = caller.keep(dialled.identity, &dialled_address);
+                    let _ = found.send(Ok(dialled.identity));
+                    match kept {
+                        Some(closing) => caller.serve(dialled, closing).await,
+                        None => dialled.socket.close(),
+                    }
+                }
+                Err(error) => {
+                    let reason = reason_of(&error);
+                    if let (Some(node), Some(Refusal::Busy | Refusal::Denied)) =
+                        (expected, error.refusal())
+                    {
+                        caller.pause_dials(node, reason.clone());
+                    }
+                    let _ = found.send(Err(reason));
+                }
+            }
         });
-        let error = |reason: String| IdentifyError { address: address.to_owned(), reason };
         match select(identity, timeout).await {
-            Either::Left((Ok(answer), _)) => answer.map_err(|problem| error(problem.to_string())),
+            Either::Left((Ok(answer), _)) => answer.map_err(error),
             Either::Left((Err(oneshot::Canceled), _)) => {
                 Err(error("the connector is shutting down".to_owned()))
             }
             Either::Right(_) => Err(error("no answer within the deadline".to_owned())),
         }
+    }
+
+    /// Enters a connection of [`Caller::identify`] in the table if a call to its node would open the
+    /// same connection. So a client's comparison of clusters does not delay its first request.
+    fn keep(&self, identity: Identity, address: &str) -> Option<CloseCalls> {
+        let Identity { cluster, node, .. } = identity;
+        let mut state = self.lock();
+        let is_needed = state.cluster.is_none_or(|ours| ours == cluster)
+            && state.book.first_at(address) == Some(node)
+            && state.connections.get(&node).is_none_or(|calls| calls.is_closed());
+        is_needed.then(|| {
+            let calls = Arc::new(Calls::new(&self.setup.limits));
+            state.found.insert(node, cluster);
+            state.connections.insert(node, Arc::clone(&calls));
+            CloseCalls(calls)
+        })
     }
 
     /// Closes all connections.
@@ -218,10 +269,8 @@ impl<N: Network> Caller<N> {
                 }
             }
         }
-        if let Some(pause) =
-            state.pauses.get(&to).filter(|pause| self.setup.runtime.now() < pause.until)
-        {
-            return Err(not_sent(pause.reason.clone()));
+        if let Some(reason) = self.paused(&state, to) {
+            return Err(not_sent(reason));
         }
         let addresses: Vec<String> =
             state.book.addresses(to).into_iter().map(str::to_owned).collect();
@@ -242,12 +291,16 @@ impl<N: Network> Caller<N> {
 
     /// Serves one connection from its dial to its end.
     async fn run(self: Arc<Self>, to: NodeId, addresses: Vec<String>, closing: CloseCalls) {
-        let calls = &closing.0;
-        let Dialled { socket, reader, open, .. } = match self.dial_one(to, addresses).await {
-            Ok(dialled) => dialled,
-            Err(reason) => return calls.close(&reason),
-        };
-        self.lock().pauses.remove(&to);
+        match self.dial_one(to, addresses).await {
+            Ok(dialled) => self.serve(dialled, closing).await,
+            Err(reason) => closing.0.close(&reason),
+        }
+    }
+
+    /// Sends requests and reads answers until the connection ends.
+    async fn serve(&self, dialled: Dialled<N::Socket>, closing: CloseCalls) {
+        let (Dialled { socket, reader, open, identity, .. }, calls) = (dialled, &closing.0);
+        self.lock().pauses.remove(&identity.node);
         self.setup.counters.connects.add(1);
         let (reading, reader_ended) = oneshot::channel();
         let (setup, table) = (Arc::clone(&self.setup), Arc::clone(calls));
@@ -276,7 +329,7 @@ impl<N: Network> Caller<N> {
                     tracing::debug!(%to, %error, "cannot connect");
                     self.setup.counters.failed_dials.add(1);
                     if error.refusal() == Some(Refusal::Busy) {
-                        return Err(self.pause_dials(to, format!("{BUSY}{error}")));
+                        return Err(self.pause_dials(to, reason_of(&error)));
                     }
                     is_denied |= error.refusal() == Some(Refusal::Denied);
                     reasons.push(error.to_string());
@@ -285,6 +338,12 @@ impl<N: Network> Caller<N> {
         }
         let reasons = reasons.join("; ");
         Err(if is_denied { self.pause_dials(to, format!("{DENIED}{reasons}")) } else { reasons })
+    }
+
+    /// Returns why the node is not dialled at the moment.
+    fn paused(&self, state: &State, node: NodeId) -> Option<String> {
+        let pause = state.pauses.get(&node).filter(|pause| self.setup.runtime.now() < pause.until);
+        pause.map(|pause| pause.reason.clone())
     }
 
     /// Begins a pause in the dials of a node that has refused the connection. Returns the reason for calls.
@@ -299,7 +358,7 @@ impl<N: Network> Caller<N> {
     }
 
     /// Refuses a connection to another cluster. The handshake does not always detect this, because
-    /// [`Caller::stay_with`] may have selected the cluster during the dial.
+    /// the client may have selected the cluster during the dial.
     fn of_the_cluster(
         &self,
         dialled: Dialled<N::Socket>,
@@ -325,6 +384,15 @@ impl<N: Network> Caller<N> {
             drop(running);
         };
         self.network.spawn(name, task.boxed());
+    }
+}
+
+/// Returns the text of the error, marked if the node is busy or has denied the connection.
+fn reason_of(error: &DialError) -> String {
+    match error.refusal() {
+        Some(Refusal::Busy) => format!("{BUSY}{error}"),
+        Some(Refusal::Denied) => format!("{DENIED}{error}"),
+        Some(_) | None => error.to_string(),
     }
 }
 

@@ -132,6 +132,10 @@ impl Calls {
         }
     }
 
+    pub(crate) fn is_closed(&self) -> bool {
+        self.lock().closed
+    }
+
     pub(crate) fn take_answered(&self) -> usize {
         std::mem::take(&mut self.lock().answered)
     }

@@ -14,10 +14,11 @@ use super::batch::WriteBatch;
 use super::channel::Channel;
 use super::frame::FrameKind;
 use super::handshake::{
-    Dialler, HANDSHAKE_BODY_BYTES_MAX, Hello, HelloAnswer, NoHandshake, PROTOCOL_VERSION, Refusal,
-    Refused,
+    ANSWER_BYTES, Dialler, HANDSHAKE_BODY_BYTES_MAX, Hello, HelloAnswer, NoHandshake,
+    PROTOCOL_VERSION, Refusal, Refused,
 };
 use super::pump::{FrameReader, ReadError, Setup};
+use super::runs::{Cloned, RunId};
 use super::security::{Denial, MaybeTls};
 use super::socket::{Network, Socket};
 use super::tasks::{OpenSocket, Tasks};
@@ -34,6 +35,8 @@ pub(crate) struct Dialled<S: Socket> {
     pub(crate) open: OpenSocket,
     /// The identity of the node that accepted the connection.
     pub(crate) identity: Identity,
+    /// The run of that node. `None` if this side is a client, or the node has no run ids.
+    pub(crate) run: Option<RunId>,
 }
 
 /// Why an attempt to dial a node failed.
@@ -51,6 +54,8 @@ pub(crate) enum DialError {
     NoHandshake { address: String, error: NoHandshake },
     #[error("{address} is node {} with incarnation {}, but the configuration names incarnation {named}", identity.node, identity.incarnation)]
     OtherIncarnation { address: String, identity: Box<Identity>, named: Incarnation },
+    #[error(transparent)]
+    Cloned(Box<Cloned>),
     #[error("the connection is shutting down on this side")]
     Stopped,
     #[error("{address}: {denial}")]
@@ -69,6 +74,7 @@ impl DialError {
             DialError::Denied { .. } => Some(Refusal::Denied),
             DialError::Misdirected { .. } => Some(Refusal::WrongNode),
             DialError::OtherIncarnation { .. } => Some(Refusal::OtherIncarnation),
+            DialError::Cloned(_) => Some(Refusal::DuplicateNode),
             DialError::Unreachable { .. }
             | DialError::Handshake { .. }
             | DialError::NoHandshake { .. }
@@ -198,9 +204,9 @@ async fn greet<S: Socket>(
     };
     let mut reader = FrameReader::new(socket.clone(), HANDSHAKE_BODY_BYTES_MAX, Arc::clone(setup));
     match shake_hands(&socket, &mut reader, setup, address, hello).await {
-        Ok(identity) => {
+        Ok((identity, run)) => {
             reader.set_body_bytes_max(setup.limits.frame_bytes_max);
-            Ok(Dialled { socket, reader, open, identity })
+            Ok(Dialled { socket, reader, open, identity, run })
         }
         Err(error) => {
             socket.close();
@@ -215,7 +221,7 @@ async fn shake_hands<S: Socket>(
     setup: &Setup,
     address: &str,
     hello: &Hello,
-) -> Result<Identity, DialError> {
+) -> Result<(Identity, Option<RunId>), DialError> {
     let failed = |error| {
         let is_closed =
             matches!(&error, ReadError::Io(error) if error.kind() != io::ErrorKind::TimedOut);
@@ -230,6 +236,9 @@ async fn shake_hands<S: Socket>(
         hello.encode(out);
         None
     });
+    if let Dialler::Peer { .. } = hello.dialler {
+        setup.run.add_frame(&mut batch);
+    }
     let written = socket.write(&mut batch, setup.limits.handshake_timeout).await;
     written.map_err(|error| failed(error.into()))?;
     let frame = reader.next_within(setup.limits.handshake_timeout).await.map_err(failed)?;
@@ -237,6 +246,7 @@ async fn shake_hands<S: Socket>(
     if frame.kind != FrameKind::HelloAnswer {
         return Err(no_handshake(NoHandshake));
     }
+    let run = frame.body.get(ANSWER_BYTES..).and_then(RunId::of_text);
     let answer = HelloAnswer::decode(frame.body).map_err(no_handshake)?;
     if let Err(refused) = answer.verdict {
         return Err(DialError::Refused { address: address.to_owned(), refused });
@@ -250,7 +260,7 @@ async fn shake_hands<S: Socket>(
         let (address, identity) = (address.to_owned(), Box::new(identity));
         return Err(DialError::Misdirected { address, identity, to });
     }
-    Ok(identity)
+    Ok((identity, run))
 }
 
 /// Returns the hello of a node that dials a peer. With `address`, the node asks the peer to dial it

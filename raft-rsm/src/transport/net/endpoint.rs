@@ -13,6 +13,7 @@ use super::accepted::{Accepted, PeerPlace};
 use super::incoming::accept_connections;
 use super::link::Link;
 use super::pump::Setup;
+use super::runs::Runs;
 use super::socket::{Listener, Network};
 use super::tasks::Tasks;
 use crate::transport::{Inbox, Packet, Service};
@@ -31,6 +32,7 @@ pub(crate) struct Endpoint<N: Network> {
     pub(crate) setup: Arc<Setup>,
     pub(crate) tasks: Arc<Tasks>,
     pub(crate) accepted: Mutex<Accepted<N::Socket>>,
+    pub(crate) runs: Runs,
     /// The address that this node reports to the peers that it dials.
     pub(crate) advertised: Option<String>,
     /// The addresses of the peers from the options of the transport. The node dials a peer also at
@@ -71,6 +73,7 @@ impl<N: Network> Endpoint<N> {
         let endpoint = Arc::new(Endpoint {
             identity,
             network,
+            runs: Runs::new(&setup.limits),
             setup,
             tasks: Tasks::new(),
             accepted: Mutex::new(Accepted::new()),

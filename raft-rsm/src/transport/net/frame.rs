@@ -41,7 +41,7 @@ pub(crate) enum FrameKind {
     Request = 4,
     /// The answer to a request.
     Response = 5,
-    /// Shows that the sender is alive. The body is empty, or [`GOODBYE`].
+    /// Shows that the sender is alive. The body is empty, [`GOODBYE`], or a run id.
     KeepAlive = 6,
 }
 

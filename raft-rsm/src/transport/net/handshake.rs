@@ -19,6 +19,9 @@ pub(crate) const HANDSHAKE_BODY_BYTES_MAX: usize = 1 << 10;
 /// The length of a hello without its version and address, in bytes.
 const HELLO_BYTES: usize = 35;
 
+/// The length of an answer without its text, in bytes.
+pub(crate) const ANSWER_BYTES: usize = 27;
+
 /// The maximum length of the reason for a refusal, in bytes.
 const REASON_BYTES_MAX: usize = 512;
 
@@ -84,7 +87,7 @@ pub(crate) enum Refusal {
     WrongNode = 3,
     /// The dialling node has the id of the node that it dials.
     SameNode = 4,
-    /// Another process with the same node id but another data directory is connected.
+    /// Another process with the same node id is connected.
     DuplicateNode = 5,
     /// There are too many connections.
     Busy = 6,
@@ -216,7 +219,7 @@ impl HelloAnswer {
     /// # Errors
     /// [`NoHandshake`] if the frame is not a valid answer.
     pub(crate) fn decode(mut body: Bytes) -> Result<HelloAnswer, NoHandshake> {
-        if body.len() < 27 || body.len() > 27 + REASON_BYTES_MAX {
+        if body.len() < ANSWER_BYTES || body.len() > ANSWER_BYTES + REASON_BYTES_MAX {
             return Err(NoHandshake);
         }
         let version = body.get_u16_le();

@@ -16,6 +16,7 @@ use super::handshake::{
 };
 use super::message_codec::decode_packet;
 use super::pump::{CloseOnDrop, FrameReader, ReadError, add_goodbye, add_keep_alive};
+use super::runs::{Connected, Process, RunId};
 use super::security::Denial;
 use super::session::serve_client;
 use super::socket::{Listener, Network, Socket};
@@ -63,7 +64,7 @@ async fn serve<N: Network>(
     let setup = &endpoint.setup;
     let mut reader =
         FrameReader::new(socket.0.clone(), HANDSHAKE_BODY_BYTES_MAX, Arc::clone(setup));
-    let Some((place, address)) = shake_hands(&endpoint, &socket.0, &mut reader).await else {
+    let Some((place, address, run)) = shake_hands(&endpoint, &socket.0, &mut reader).await else {
         return;
     };
     drop(handshake);
@@ -75,6 +76,7 @@ async fn serve<N: Network>(
             tracing::info!(me = %endpoint.identity.node, peer = %node, ?address, "accepted a peer");
             endpoint.heard_of(peer, address.as_deref());
             let error = receive_packets(&endpoint, &socket.0, &mut reader, node).await;
+            drop(run);
             closed(&endpoint, &socket.0, &format!("peer {node}"), &error);
             // `left` allows the endpoint to remove the link to this peer. This must happen before
             // `drop(place)` makes room for another peer, because that peer may need room for its
@@ -134,14 +136,14 @@ pub(crate) enum EndError {
     Unexpected(String),
 }
 
-/// Reads the hello and answers it. Returns the [`Place`] of the connection, and the address at
-/// which a peer asks to be dialled back. Returns `None` if the connection was refused, or if no
-/// valid hello arrived.
+/// Reads the hello and answers it. Returns the [`Place`] of the connection, the address at which a
+/// peer asks to be dialled back, and the peer's run. Returns `None` if the connection was refused,
+/// or if no valid hello arrived.
 async fn shake_hands<N: Network>(
     endpoint: &Arc<Endpoint<N>>,
     socket: &Channel<N::Socket>,
     reader: &mut FrameReader<N::Socket>,
-) -> Option<(Place<N>, Option<String>)> {
+) -> Option<(Place<N>, Option<String>, Option<Connected>)> {
     let (setup, me) = (&endpoint.setup, endpoint.identity.node);
     let from = socket.peer_address();
     let report = |denial: &Denial| {
@@ -178,7 +180,7 @@ async fn shake_hands<N: Network>(
         Ok(client) => client,
         Err(Denial { reason, .. }) => {
             let refused = Refused { refusal: Refusal::Denied, reason };
-            answer(socket, UNDISCLOSED, Err(refused), setup.limits.handshake_timeout).await;
+            answer(socket, UNDISCLOSED, Err(refused), None, setup.limits.handshake_timeout).await;
             return None;
         }
     };
@@ -187,13 +189,15 @@ async fn shake_hands<N: Network>(
     {
         let reason = format!("node {me} has no data yet, and waits for {text}");
         let refused = Refused { refusal: Refusal::Other, reason };
-        answer(socket, UNDISCLOSED, Err(refused), setup.limits.handshake_timeout).await;
+        answer(socket, UNDISCLOSED, Err(refused), None, setup.limits.handshake_timeout).await;
         return None;
     }
-    let verdict = hello
-        .judge(&endpoint.identity)
-        .and_then(|()| admit(endpoint, socket, &hello.dialler, client));
-    let (verdict, place) = match verdict {
+    let verdict = async {
+        hello.judge(&endpoint.identity)?;
+        let run = admit_run(endpoint, reader, &hello.dialler).await?;
+        Ok::<_, Refused>((admit(endpoint, socket, &hello.dialler, client)?, run))
+    };
+    let (verdict, place) = match verdict.await {
         Ok(place) => (Ok(()), Some(place)),
         Err(refused) => {
             setup.counters.refuse(refused.refusal);
@@ -204,12 +208,40 @@ async fn shake_hands<N: Network>(
             (Err(refused), None)
         }
     };
-    answer(socket, endpoint.identity, verdict, setup.limits.handshake_timeout).await?;
+    let run = (verdict.is_ok() && hello.dialler != Dialler::Client).then_some(setup.run);
+    answer(socket, endpoint.identity, verdict, run, setup.limits.handshake_timeout).await?;
     let address = match hello.dialler {
         Dialler::Peer { address, .. } => address,
         Dialler::Client => None,
     };
-    place.map(|place| (place, address))
+    place.map(|(place, run)| (place, address, run))
+}
+
+/// Reads the run id that follows the hello of a peer, and refuses a clone. Returns `None` for a
+/// connection without a run id.
+async fn admit_run<N: Network>(
+    endpoint: &Endpoint<N>,
+    reader: &mut FrameReader<N::Socket>,
+    dialler: &Dialler,
+) -> Result<Option<Connected>, Refused> {
+    let Dialler::Peer { node, incarnation, address } = dialler.clone() else { return Ok(None) };
+    let Endpoint { runs, setup, .. } = endpoint;
+    // Both frames are written at once, so they nearly always arrive together. A program without run
+    // ids sends nothing before the answer. So this node waits only if the id decides something.
+    let is_contested = runs.holder(node, incarnation).flatten().is_some();
+    let wait = if is_contested { setup.limits.connect_timeout } else { Duration::ZERO };
+    let run = reader.next_within(wait).await.ok().and_then(|frame| RunId::of_frame(&frame));
+    if run.is_none() && !is_contested {
+        return Ok(None);
+    }
+    let from = || Some(reader.channel().peer_address()?.ip().to_string());
+    let address = address.or_else(from).unwrap_or_default();
+    let process = Process { node, incarnation, run, address };
+    match runs.connect(process, &*setup.runtime).await {
+        // The id may only have been late, so this connection must not exclude any run.
+        Ok(connected) => Ok(run.map(|_| connected)),
+        Err(cloned) => Err(Refused { refusal: Refusal::DuplicateNode, reason: cloned.to_string() }),
+    }
 }
 
 /// Answers a hello. Returns `None` if the connection has failed.
@@ -217,6 +249,7 @@ async fn answer(
     socket: &impl Socket,
     identity: Identity,
     verdict: Result<(), Refused>,
+    run: Option<RunId>,
     timeout: Duration,
 ) -> Option<()> {
     let answer = HelloAnswer { version: PROTOCOL_VERSION, identity, verdict };
@@ -224,6 +257,7 @@ async fn answer(
     // The encoder cuts the reason to a length far below the limit, so this cannot fail.
     let _ = batch.frame(FrameKind::HelloAnswer, HANDSHAKE_BODY_BYTES_MAX, |out| {
         answer.encode(out);
+        run.inspect(|run| run.add_text(out));
         None
     });
     socket.write(&mut batch, timeout).await.ok()

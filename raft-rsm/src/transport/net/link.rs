@@ -19,10 +19,11 @@ use super::handshake::Hello;
 use super::message_codec::packet_bytes;
 use super::pump::{FrameReader, Outgoing, Setup, write_frames};
 use super::queue::{BatchQueue, PushError};
+use super::runs::{Connected, Process};
 use super::socket::{Network, Socket};
 use super::target::{ADDRESSES_MAX, Dial, Target};
-use crate::Incarnation;
 use crate::transport::{Packet, TcpLimits};
+use crate::{Identity, Incarnation};
 
 /// After a connection that lasted at least this long, the waits between dials start with the
 /// shortest one again.
@@ -187,21 +188,32 @@ impl Link {
         (state.close, state.reached) = (None, None);
     }
 
-    /// Closes a new connection if the peer list names another incarnation of the peer.
-    fn check<S: Socket>(
+    /// Dials the peer. Closes the new connection if the peer list names another incarnation of the
+    /// peer, or if the connection leads to a clone.
+    async fn dial<N: Network>(
         &self,
-        dialled: Dialled<S>,
+        endpoint: &Endpoint<N>,
         address: &str,
-    ) -> Result<Dialled<S>, DialError> {
-        let identity = dialled.identity;
-        match self.state().target.incarnation() {
-            Some(named) if named != identity.incarnation => {
-                dialled.socket.close();
-                let (address, identity) = (address.to_owned(), Box::new(identity));
-                Err(DialError::OtherIncarnation { address, identity, named })
+        hello: &Hello,
+    ) -> Result<(Dialled<N::Socket>, Connected), DialError> {
+        let Endpoint { network, setup, tasks, runs, .. } = endpoint;
+        let address = address.to_owned();
+        let dialled = dial(network, setup, tasks, address.clone(), hello.clone()).await?;
+        let identity @ Identity { node, incarnation, .. } = dialled.identity;
+        let named = self.state().target.incarnation();
+        let connected = match named.filter(|named| *named != incarnation) {
+            Some(named) => {
+                Err(DialError::OtherIncarnation { address, identity: Box::new(identity), named })
             }
-            Some(_) | None => Ok(dialled),
+            None => {
+                let process = Process { node, incarnation, run: dialled.run, address };
+                runs.connect(process, &*setup.runtime).await.map_err(DialError::Cloned)
+            }
+        };
+        if connected.is_err() {
+            dialled.socket.close();
         }
+        Ok((dialled, connected?))
     }
 
     /// Dials the peer and writes packets. Dials again when the connection ends, until the link is
@@ -215,10 +227,8 @@ impl Link {
             let Some(Dial { address, asks_back, version }) = self.next_dial() else { return };
             let advertised = endpoint.advertised.clone().filter(|_| asks_back);
             let hello = hello_of_peer(&endpoint.identity, self.peer, advertised);
-            let dialled =
-                dial(&endpoint.network, setup, &endpoint.tasks, address.clone(), hello.clone());
-            match dialled.await.and_then(|dialled| self.check(dialled, &address)) {
-                Ok(dialled) => {
+            match self.dial(&endpoint, &address, &hello).await {
+                Ok((dialled, connected)) => {
                     let peer = self.peer;
                     tracing::info!(me = %endpoint.identity.node, %peer, address, "connected");
                     setup.counters.connects.add(1);
@@ -233,6 +243,7 @@ impl Link {
                             .use_connection(&endpoint, dialled, (&address, &hello), version)
                             .await;
                     }
+                    drop(connected);
                     tracing::info!(me = %endpoint.identity.node, %peer, address, "disconnected");
                     if setup.runtime.now().saturating_sub(since) >= GOOD {
                         backoff.reset();
@@ -260,7 +271,7 @@ impl Link {
         (address, hello): (&str, &Hello),
         version: u64,
     ) -> Option<Dialled<N::Socket>> {
-        let Dialled { socket, reader, open, identity } = dialled;
+        let Dialled { socket, reader, open, identity, run } = dialled;
         let closing = socket.clone();
         if !self.connected(version, identity.incarnation, move || closing.close()) {
             socket.close();
@@ -276,7 +287,7 @@ impl Link {
         write_frames(socket, &self.queue, packets, reader_ended, &endpoint.setup).await;
         self.unconnected();
         drop(open);
-        successor.await.ok().flatten().filter(|new| new.identity == identity)
+        successor.await.ok().flatten().filter(|new| (new.identity, new.run) == (identity, run))
     }
 
     fn could_not_dial<N: Network>(

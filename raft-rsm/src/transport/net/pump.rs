@@ -18,6 +18,7 @@ use super::counters::Counters;
 use super::frame::{Frame, FrameDecoder, FrameError, FrameKind, GOODBYE};
 use super::queue::BatchQueue;
 use super::resolver::Resolver;
+use super::runs::RunId;
 use super::security::{Denial, MaybeTls};
 use super::socket::Socket;
 use crate::Runtime;
@@ -34,12 +35,14 @@ pub(crate) struct Setup {
     pub(crate) counters: Counters,
     pub(crate) resolver: Resolver,
     pub(crate) tls: MaybeTls,
+    pub(crate) run: RunId,
 }
 
 impl Setup {
     pub(crate) fn new(runtime: Arc<dyn Runtime>, limits: TcpLimits, tls: MaybeTls) -> Arc<Setup> {
         let (counters, resolver) = (Counters::default(), Resolver::new());
-        Arc::new(Setup { runtime, limits, counters, resolver, tls })
+        let run = RunId(runtime.random());
+        Arc::new(Setup { runtime, limits, counters, resolver, tls, run })
     }
 }
 

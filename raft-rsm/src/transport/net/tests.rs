@@ -46,6 +46,7 @@ macro_rules! on_both_shells {
 }
 
 mod addresses;
+mod clones;
 mod incarnations;
 mod stand;
 

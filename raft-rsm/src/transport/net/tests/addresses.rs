@@ -171,7 +171,7 @@ fn unreachable_address_alternates_with_other_one(shell: &Shell) {
     // report came after the connection that the test opens next, the node would dial once more than
     // expected.
     wait_until(|| node.counters().connects == 1 && node.counters().accepted == 2);
-    let _peer = Raw::accepted(&node, peer_at(TWO, NOWHERE));
+    let _peer = Raw::accepted_as(&node, peer_at(TWO, NOWHERE), two.run());
     wait_until(|| node.counters().connects == 2);
     node.send(packet_to(TWO, 1));
     wait_until(|| two.terms() == [1]);
@@ -202,6 +202,8 @@ fn return_connection_uses_advertised_address(shell: &Shell) {
     let three = Node::start_with(shell, THREE, limits(), |options| {
         options.listen = "0.0.0.0:0".to_owned();
         options.advertise = Some(seen_there.address());
+        // With the same incarnation, the other process would count as a clone.
+        options.identity.incarnation = Incarnation(301);
     });
     three.set_peers(&[(ONE, &node)]);
     wait_until(|| node.counters().connects == 1);

@@ -11,6 +11,8 @@ use raft_core::{Configuration, EntryId, Member, SnapshotMeta};
 
 use super::super::batch::WriteBatch;
 use super::super::frame::FrameDecoder;
+use super::super::handshake::ANSWER_BYTES;
+use super::super::runs::RunId;
 use super::*;
 use crate::transport::{
     Connector, Inbox, Reply, Service, SnapshotChunk, TcpOptions, Transport, TransportCounters,
@@ -183,6 +185,15 @@ impl Node {
         of_any!(&self.transport, it => it.set_peers(&[&me, peers].concat()));
     }
 
+    /// Returns the run id with which the node answers a peer.
+    pub(super) fn run(&self) -> RunId {
+        let dialler =
+            Dialler::Peer { node: NodeId(99), incarnation: Incarnation(1), address: None };
+        let mut raw = Raw::new(self);
+        raw.greet(&Hello { to: Some(self.id), dialler, ..PEER }, None);
+        RunId::of_text(&raw.read_frame(FrameKind::HelloAnswer)[ANSWER_BYTES..]).unwrap()
+    }
+
     pub(super) fn notes(&self) -> Arc<Notes> {
         Arc::clone(&self.notes)
     }
@@ -280,11 +291,30 @@ impl Raw {
         raw
     }
 
+    /// Does the same as [`Raw::accepted`], as the process with this run id.
+    pub(super) fn accepted_as(node: &Node, hello: Hello, run: RunId) -> Raw {
+        let mut raw = Raw::new(node);
+        raw.greet(&hello, Some(run));
+        assert_eq!(raw.read_answer().verdict, Ok(()));
+        raw
+    }
+
     pub(super) fn shake_hands(&mut self, hello: Hello) -> HelloAnswer {
-        let mut body = BytesMut::new();
-        hello.encode(&mut body);
-        self.write_frame(FrameKind::Hello, &body);
+        self.greet(&hello, None);
         self.read_answer()
+    }
+
+    /// Sends the hello and the run id in one write, as a node does.
+    pub(super) fn greet(&mut self, hello: &Hello, run: Option<RunId>) {
+        let (mut batch, mut bytes) = (WriteBatch::default(), BytesMut::new());
+        let encode = |out: &mut BytesMut| {
+            hello.encode(out);
+            None
+        };
+        batch.frame(FrameKind::Hello, 1 << 10, encode).unwrap();
+        run.inspect(|run| run.add_frame(&mut batch));
+        bytes.put(batch);
+        self.stream.write_all(&bytes).unwrap();
     }
 
     pub(super) fn read_answer(&mut self) -> HelloAnswer {

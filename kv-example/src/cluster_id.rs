@@ -1,0 +1,32 @@
+//! The option `--cluster-id` of the commands that are clients. All clients that this crate creates
+//! afterwards use only nodes of this cluster.
+//!
+//! `mapreduce-example` compiles this file too.
+
+use std::sync::{PoisonError, RwLock};
+
+use clap::{Arg, ArgMatches, Command, value_parser};
+use raft_rsm::ClusterId;
+
+const OPTION: &str = "cluster-id";
+
+static CURRENT: RwLock<Option<ClusterId>> = RwLock::new(None);
+
+pub(crate) fn current() -> Option<ClusterId> {
+    *CURRENT.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn with_option(command: Command) -> Command {
+    let help = "Use only nodes of the cluster with this id, which has 16 hexadecimal digits [default: the cluster of most nodes in --cluster]";
+    let option = Arg::new(OPTION).long(OPTION).value_name("ID").help(help);
+    command.arg(option.value_parser(value_parser!(ClusterId)))
+}
+
+/// Reads the option from the innermost subcommand.
+pub(crate) fn set(matches: &ArgMatches) {
+    if let Some((_, matches)) = matches.subcommand() {
+        return set(matches);
+    }
+    let id = matches.try_get_one::<ClusterId>(OPTION).ok().flatten().copied();
+    *CURRENT.write().unwrap_or_else(PoisonError::into_inner) = id;
+}

@@ -1,0 +1,80 @@
+//! The list of a client names an address at which another node than the expected one listens.
+
+use serde_json::Value;
+
+use crate::process::{Cluster, eventually, run};
+
+fn addresses(cluster: &Cluster) -> Vec<String> {
+    let parts = cluster.members.split(',');
+    parts.map(|part| part.split_once('=').unwrap().1.to_owned()).collect()
+}
+
+fn status(list: &str) -> Vec<Value> {
+    serde_json::from_slice(&run(&["status", "--json", "--cluster", list]).ok().stdout).unwrap()
+}
+
+fn warns(row: &Value, text: &str) -> bool {
+    row["warnings"].as_array().unwrap().iter().any(|warning| warning.to_string().contains(text))
+}
+
+#[test]
+fn commands_keep_two_clusters_apart() {
+    let (ours, other) = (Cluster::start(3, &[]), Cluster::start(1, &[]));
+    ours.run(&["put", "k", "ours"]).ok();
+    other.run(&["put", "k", "other"]).ok();
+    let [id, other_id] = [&ours, &other].map(|of| of.status()[0]["cluster"].clone());
+    let (id, other_id) = (id.as_str().unwrap(), other_id.as_str().unwrap());
+    let (own, foreign) = (addresses(&ours), addresses(&other).remove(0));
+
+    let list = format!("1={foreign},2={},3={}", own[1], own[2]);
+    let get = |list: &str, more: &[&str]| run(&[&["get", "k", "--cluster", list], more].concat());
+    assert_eq!(get(&list, &[]).ok().text(), "ours\n");
+    assert_eq!(get(&list, &["--cluster-id", other_id]).ok().text(), "other\n");
+    // The status of node 1 comes from the address that the members know.
+    let rows = status(&list);
+    assert!(rows.iter().all(|row| row["cluster"] == id), "{rows:?}");
+    assert!(rows[0]["address"] == *own[0] && warns(&rows[0], other_id), "{rows:?}");
+    for command in ["status", "members"] {
+        let ran = run(&[command, "--cluster", &list]).ok();
+        assert!(
+            ran.stderr.contains(&format!("warning: {foreign} is node 1 of another")),
+            "{ran:?}"
+        );
+    }
+
+    let tie = format!("1={foreign},2={}", own[1]);
+    get(&tie, &["--timeout", "2"]).fails(2, &["different clusters", id, other_id]);
+    run(&["members", "--cluster", &tie]).fails(2, &["different clusters", id, other_id]);
+    assert_eq!(get(&tie, &["--cluster-id", id]).ok().text(), "ours\n");
+    let rows = status(&tie);
+    assert!(rows[0]["cluster"] == other_id && rows[1]["cluster"] == id, "{rows:?}");
+    assert!(rows.iter().all(|row| row["reachable"] == true && warns(row, "different")), "{rows:?}");
+
+    let swapped = format!("1={},2={},3={}", own[1], own[0], own[2]);
+    assert!(warns(&status(&swapped)[0], "is node 2, but is listed as node 1"));
+    get(&list, &["--cluster-id", "abc"]).fails(2, &["16 hexadecimal digits"]);
+}
+
+#[test]
+fn status_warns_of_two_clusters_with_one_id() {
+    let mut first = Cluster::start(3, &[]);
+    first.run(&["put", "k", "first"]).ok();
+    first.run(&["remove", "--id", "1"]).ok();
+    let address = first.join(4, "--join");
+    first.add(4, &address);
+    first.run(&["remove", "--id", "2"]).ok();
+    // The nodes 1 and 2 start a second cluster with the list of the first one, and so with its id.
+    // They must not reach node 3 meanwhile.
+    first.kill(3);
+    for id in [1, 2] {
+        first.lose(id);
+        first.restart_with(id, &["--init"]);
+    }
+    let two = first.members.rsplit_once(',').unwrap().0.to_owned();
+    run(&["put", "k", "second", "--cluster", &two]).ok();
+    let list = format!("{two},4={address}");
+    eventually("the warning", || {
+        let rows = status(&list);
+        warns(&rows[0], "know no incarnation of each other").then_some(())
+    });
+}

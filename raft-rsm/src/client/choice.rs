@@ -1,0 +1,208 @@
+//! The choice of the cluster that a client uses.
+//!
+//! A node of another cluster may listen at an address of the client's list, because addresses get
+//! reused. So the client asks all addresses for their cluster before its first request, and
+//! restricts its connector to one cluster. [`Tally`] holds the rules.
+
+mod tally;
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::future::{self, Either, select};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use raft_core::NodeId;
+
+use self::tally::Tally;
+use super::ClientError;
+use super::call::status_of;
+use super::memory::Memory;
+use super::route::{Route, jitter};
+use super::router::{REFUSED_FOR_MAX, Router};
+use crate::ClusterId;
+use crate::replica::watch::lock;
+
+/// The longest wait for further answers after the first one.
+const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The client asks a node for its members after the wait for further answers divided by this
+/// number. By then, most healthy clusters have shown their majority without this request.
+const ASK_MEMBERS_PART: u32 = 10;
+
+/// The rounds of questions of one client. Concurrent operations share a round.
+#[derive(Default)]
+pub(super) struct Rounds {
+    /// The answers of the latest round, if it chose no cluster. Locked while a round is under way.
+    undecided: futures::lock::Mutex<Option<Tally>>,
+    /// The number of rounds that have ended.
+    ended: AtomicU64,
+}
+
+/// The result of a round: the cluster, or the answers that allow no choice. The cluster is `None`
+/// if the connector does not tell clusters apart.
+type Choice = Result<Option<ClusterId>, Tally>;
+
+impl Router {
+    /// Returns the cluster that the client uses. If it has none yet, asks the nodes until their
+    /// answers allow a choice.
+    ///
+    /// # Errors
+    /// No cluster was chosen by `ends_at`. No request was sent.
+    pub(super) async fn cluster(
+        &self,
+        ends_at: Duration,
+    ) -> Result<Option<ClusterId>, ClientError> {
+        if let Some(cluster) = self.settled() {
+            return Ok(cluster);
+        }
+        // The rounds are rare, and would otherwise enlarge the future of every operation.
+        Box::pin(self.choose(ends_at)).await
+    }
+
+    async fn choose(&self, ends_at: Duration) -> Result<Option<ClusterId>, ClientError> {
+        let mut route = Route::new(&self.options);
+        let mut seen = self.rounds.ended.load(Ordering::Relaxed);
+        let (mut refused_since, mut reason) = (None, None);
+        loop {
+            let tally = match self.shared_round(&mut seen, ends_at).await {
+                Ok(cluster) => return Ok(cluster),
+                Err(tally) => tally,
+            };
+            let now = self.runtime.now();
+            // A round that the deadline has cut short says less than the previous one.
+            if now < ends_at || reason.is_none() {
+                reason = Some(tally.problem(None));
+            }
+            refused_since = tally.needs_operator().then(|| refused_since.unwrap_or(now));
+            if refused_since.is_some_and(|since| now.saturating_sub(since) >= REFUSED_FOR_MAX) {
+                break;
+            }
+            let pause = jitter(route.pause().unwrap_or_default(), self.runtime.random());
+            self.runtime.sleep(pause.min(ends_at.saturating_sub(now))).await;
+            if self.runtime.now() >= ends_at {
+                break;
+            }
+        }
+        Err(ClientError::Unavailable { reason: reason.unwrap_or_default() })
+    }
+
+    /// Prepares a single call to `node`: chooses the cluster in at most one round, if the client has
+    /// none. Returns the part of `timeout` that is left for the call.
+    pub(super) async fn before_call(
+        &self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<Duration, ClientError> {
+        if self.settled().is_some() {
+            return Ok(timeout);
+        }
+        let ends_at = self.runtime.now().saturating_add(timeout);
+        let mut seen = self.rounds.ended.load(Ordering::Relaxed);
+        match Box::pin(self.shared_round(&mut seen, ends_at)).await {
+            Ok(_) => Ok(ends_at.saturating_sub(self.runtime.now())),
+            Err(tally) => Err(ClientError::Unavailable { reason: tally.problem(Some(node)) }),
+        }
+    }
+
+    /// Returns the cluster if no round is needed.
+    fn settled(&self) -> Option<Option<ClusterId>> {
+        let cluster = self.connector.cluster_id();
+        let is_sure = cluster.is_some() && lock(&self.memory).doubt.is_none();
+        (is_sure || self.connector.addresses_to_compare().is_empty()).then_some(cluster)
+    }
+
+    /// Returns the result of a round that has ended after the round number `seen`.
+    async fn shared_round(&self, seen: &mut u64, ends_at: Duration) -> Choice {
+        let late = self.runtime.sleep(ends_at.saturating_sub(self.runtime.now()));
+        let Either::Left((mut undecided, _)) = select(self.rounds.undecided.lock(), late).await
+        else {
+            return Err(Tally::new(self.connector.addresses_to_compare()));
+        };
+        if let Some(cluster) = self.settled() {
+            return Ok(cluster);
+        }
+        let ended = self.rounds.ended.load(Ordering::Relaxed);
+        let choice = match undecided.take().filter(|_| ended > *seen) {
+            Some(tally) => Err(tally),
+            None => {
+                let choice = self.round(ends_at).await;
+                self.rounds.ended.fetch_add(1, Ordering::Relaxed);
+                choice
+            }
+        };
+        *seen = self.rounds.ended.load(Ordering::Relaxed);
+        *undecided = choice.as_ref().err().cloned();
+        choice
+    }
+
+    /// Asks all addresses once, and restricts the connector if their answers allow a choice.
+    async fn round(&self, ends_at: Duration) -> Choice {
+        let current = self.connector.cluster_id();
+        let mut tally = Tally::new(self.connector.addresses_to_compare());
+        if let Some(current) = current {
+            tally.continue_with(current, lock(&self.memory).doubt.unwrap_or(0));
+        }
+        let Some(chosen) = self.ask(&mut tally, ends_at).await else { return Err(tally) };
+        let disagreement = tally.disagreement();
+        if let Some(disagreement) = &disagreement {
+            tracing::warn!(%chosen, "{disagreement}");
+        }
+        let mut memory = lock(&self.memory);
+        if let Some(before) = current.filter(|current| *current != chosen) {
+            tracing::warn!(%before, now = %chosen, "the client moves to another cluster");
+            *memory = Memory::default();
+        }
+        (memory.doubt, memory.disagreement) = (None, disagreement);
+        drop(memory);
+        self.connector.stay_in(chosen);
+        Ok(Some(chosen))
+    }
+
+    /// Collects answers until they decide, or until no further answer is expected.
+    async fn ask(&self, tally: &mut Tally, ends_at: Duration) -> Option<ClusterId> {
+        let timeout = self.options.call_timeout.min(self.options.deadline);
+        let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
+        let left = ends_at.saturating_sub(self.runtime.now());
+        let ask = |(place, address): (usize, String)| async move {
+            (place, self.connector.identify(&address, timeout.min(left)).await)
+        };
+        let mut answers: FuturesUnordered<_> = tally.addresses().enumerate().map(ask).collect();
+        let mut waited = pin!(future::pending().left_future());
+        let mut first = None;
+        let mut members = pin!(future::pending().left_future());
+        loop {
+            match select(answers.next(), select(waited.as_mut(), members.as_mut())).await {
+                Either::Left((Some((place, answer)), _)) => {
+                    if let (Ok(identity), None) = (&answer, first) {
+                        first = Some(*identity);
+                        waited.set(self.runtime.sleep(wait).right_future());
+                        members.set(self.members_of(identity.node, wait).right_future());
+                    }
+                    tally.record(place, answer);
+                }
+                Either::Right((Either::Right((status, _)), _)) => {
+                    members.set(future::pending().left_future());
+                    if let (Some(status), Some(identity)) = (status, first) {
+                        tally.record_members(identity, &status);
+                    }
+                }
+                Either::Left((None, _)) | Either::Right((Either::Left(_), _)) => break,
+            }
+            if let Some(cluster) = tally.decided() {
+                return Some(cluster);
+            }
+        }
+        let is_cut_short = left < wait && self.runtime.now() >= ends_at;
+        tally.concluded().filter(|_| !is_cut_short)
+    }
+
+    async fn members_of(&self, node: NodeId, wait: Duration) -> Option<crate::Status> {
+        self.runtime.sleep(wait / ASK_MEMBERS_PART).await;
+        status_of(&*self.connector, node, wait).await.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,169 @@
+//! The rules by which a client chooses its cluster. This part performs no I/O.
+
+use std::collections::BTreeSet;
+
+use raft_core::NodeId;
+
+use crate::client::call::why_not_sent;
+use crate::transport::{BUSY, DENIED, IdentifyError};
+use crate::{ClusterId, Identity, Status};
+
+/// The answers of the client's addresses in one round.
+#[derive(Clone, Debug)]
+pub(in crate::client) struct Tally {
+    asked: Vec<Asked>,
+    /// The cluster that the client has used so far, and the number of its last known members.
+    current: Option<(ClusterId, usize)>,
+}
+
+#[derive(Clone, Debug)]
+struct Asked {
+    node: NodeId,
+    address: String,
+    /// The node at the address, or why it is not known. `None` until the question has ended.
+    answer: Option<Result<Identity, String>>,
+    /// A cluster with a leader that has a member at this address.
+    member_of: Option<ClusterId>,
+}
+
+impl Tally {
+    pub(super) fn new(addresses: Vec<(NodeId, String)>) -> Tally {
+        let asked = |(node, address)| Asked { node, address, answer: None, member_of: None };
+        Tally { asked: addresses.into_iter().map(asked).collect(), current: None }
+    }
+
+    /// Records that the client has used `cluster`, which had this number of `members`.
+    pub(super) fn continue_with(&mut self, cluster: ClusterId, members: usize) {
+        self.current = Some((cluster, members));
+    }
+
+    pub(super) fn addresses(&self) -> impl Iterator<Item = String> {
+        self.asked.iter().map(|asked| asked.address.clone())
+    }
+
+    /// Records the answer of the address at this place of [`Tally::addresses`].
+    pub(super) fn record(&mut self, place: usize, answer: Result<Identity, IdentifyError>) {
+        if let Some(asked) = self.asked.get_mut(place) {
+            asked.answer = Some(answer.map_err(|error| error.reason));
+        }
+    }
+
+    /// Records the members that the node `of` reports. The members of a node without a leader may
+    /// be outdated, so they do not count.
+    pub(super) fn record_members(&mut self, of: Identity, status: &Status) {
+        if status.incarnation != of.incarnation || status.leader.is_none() {
+            return;
+        }
+        for asked in &mut self.asked {
+            let member = status.configuration.member(asked.node);
+            if member.is_some_and(|member| member.address == asked.address) {
+                asked.member_of = Some(of.cluster);
+            }
+        }
+    }
+
+    /// Returns the cluster if the client need not wait for further answers.
+    pub(super) fn decided(&self) -> Option<ClusterId> {
+        if let Some((current, members)) = self.current {
+            // The list may be outdated while the cluster runs at other addresses. So the client
+            // leaves its cluster only after the members have had the time to answer.
+            let found = self.found().filter(|identity| identity.cluster == current);
+            let nodes: BTreeSet<NodeId> = found.map(|identity| identity.node).collect();
+            let has_its_members = members > 0 && nodes.len() * 2 > members;
+            return (has_its_members || self.majority() == Some(current)).then_some(current);
+        }
+        self.majority().or_else(|| {
+            let only = self.only()?;
+            let counts = |asked: &&Asked| asked.cluster().or(asked.member_of) == Some(only);
+            self.is_majority(self.asked.iter().filter(counts).count()).then_some(only)
+        })
+    }
+
+    /// Returns the cluster after the wait for answers has ended without [`Tally::decided`].
+    pub(super) fn concluded(&self) -> Option<ClusterId> {
+        let current = self.current.map(|(current, _)| current);
+        let current = current.filter(|current| self.clusters().contains(current));
+        // A busy node runs, and its cluster may differ. The next round will probably tell.
+        let only = self.only().filter(|_| self.failures(BUSY) == 0);
+        self.majority().or(current).or(only)
+    }
+
+    /// Returns whether further rounds will probably fail too.
+    pub(super) fn needs_operator(&self) -> bool {
+        self.clusters().len() > 1 || self.is_majority(self.failures(DENIED))
+    }
+
+    /// Names each address with its cluster, if the clusters differ.
+    pub(super) fn disagreement(&self) -> Option<String> {
+        if self.clusters().len() < 2 {
+            return None;
+        }
+        let describe = |Asked { address, answer, .. }: &Asked| match answer {
+            Some(Ok(Identity { node, cluster, .. })) => {
+                format!("{address} is node {node} of cluster {cluster}")
+            }
+            Some(Err(_)) | None => format!("{address} has not answered"),
+        };
+        let nodes: Vec<_> = self.asked.iter().map(describe).collect();
+        Some(format!(
+            "the nodes belong to different clusters: {}; correct the list of addresses, or give \
+             the client the id of its cluster",
+            nodes.join(", ")
+        ))
+    }
+
+    /// Says why the answers allow no choice. With `node`, leaves out the failures of other nodes if
+    /// this one has failed too.
+    pub(super) fn problem(&self, node: Option<NodeId>) -> String {
+        self.disagreement().unwrap_or_else(|| {
+            let failed = || self.asked.iter().filter(|asked| asked.cluster().is_none());
+            let node = node.filter(|node| failed().any(|asked| asked.node == *node));
+            let failed = failed().filter(|asked| node.is_none_or(|node| node == asked.node));
+            failed.map(Asked::failure).collect::<Vec<_>>().join("; ")
+        })
+    }
+
+    fn found(&self) -> impl Iterator<Item = &Identity> {
+        self.asked.iter().filter_map(|asked| asked.answer.as_ref()?.as_ref().ok())
+    }
+
+    fn clusters(&self) -> BTreeSet<ClusterId> {
+        self.found().map(|identity| identity.cluster).collect()
+    }
+
+    /// Returns the cluster of all nodes that have answered, if they agree.
+    fn only(&self) -> Option<ClusterId> {
+        let clusters = self.clusters();
+        clusters.first().copied().filter(|_| clusters.len() == 1)
+    }
+
+    fn majority(&self) -> Option<ClusterId> {
+        let count = |cluster| self.found().filter(|identity| identity.cluster == cluster).count();
+        self.clusters().into_iter().find(|cluster| self.is_majority(count(*cluster)))
+    }
+
+    fn is_majority(&self, count: usize) -> bool {
+        count * 2 > self.asked.len()
+    }
+
+    /// Returns the number of failures whose reason begins with `kind`.
+    fn failures(&self, kind: &str) -> usize {
+        let is_of_kind =
+            |asked: &&Asked| matches!(&asked.answer, Some(Err(why)) if why.starts_with(kind));
+        self.asked.iter().filter(is_of_kind).count()
+    }
+}
+
+impl Asked {
+    fn cluster(&self) -> Option<ClusterId> {
+        Some(self.answer.as_ref()?.as_ref().ok()?.cluster)
+    }
+
+    /// Describes the missing answer in the words of a failed call.
+    fn failure(&self) -> String {
+        match &self.answer {
+            Some(Err(reason)) => why_not_sent(self.node, reason),
+            Some(Ok(_)) | None => why_not_sent(self.node, "no answer within the deadline"),
+        }
+    }
+}

@@ -1,0 +1,318 @@
+//! Tells a peer from its clone: a second process that runs on a copy of the peer's data directory.
+//!
+//! Both processes have the same identity, and would vote and acknowledge under one name. So each
+//! process draws a [`RunId`], and sends it in its handshakes. While a node has a connection to or
+//! from one run of a peer, it refuses all other runs with that identity.
+//!
+//! A refused clone falls behind, and would replace its original at the next restart of the original.
+//! So a run stays refused once it has provably been alive together with the connected one.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, BytesMut};
+use raft_core::NodeId;
+
+use super::batch::WriteBatch;
+use super::frame::{Frame, FrameKind};
+use crate::replica::watch::lock;
+use crate::transport::TcpLimits;
+use crate::{Identity, Incarnation, Runtime};
+
+/// How long a new run waits for the connections of another run to end. The connections of a killed
+/// process end at once, but the restarted process may be faster than their readers.
+const END_WAIT: Duration = Duration::from_millis(500);
+
+/// The interval at which a waiting run checks whether the other run has left.
+const LOOK_AGAIN: Duration = Duration::from_millis(2);
+
+/// A run counts as a known clone only after this many refusals. Time alone proves nothing, because
+/// this node may have been paused.
+const REFUSALS_MIN: u32 = 6;
+
+/// The maximum number of known clones, and of refused runs that are remembered for one peer.
+const RUNS_MAX: usize = 64;
+
+/// The first byte of a keep-alive frame that carries a run id.
+const FRAME_TAG: u8 = 2;
+
+/// The beginning of the text of an answer that carries a run id.
+const TEXT_TAG: &str = "run ";
+
+/// The random id of one transport, from its start to its end.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RunId(pub(crate) u64);
+
+impl RunId {
+    /// Adds the frame that follows the hello of a node. The hello itself has no room for the id,
+    /// and programs without run ids ignore the body of a keep-alive frame.
+    pub(crate) fn add_frame(self, batch: &mut WriteBatch) {
+        // The body has exactly this length, so this cannot fail.
+        let _ = batch.frame(FrameKind::KeepAlive, 1 + size_of::<u64>(), |out| {
+            out.put_u8(FRAME_TAG);
+            out.put_u64_le(self.0);
+            None
+        });
+    }
+
+    pub(crate) fn of_frame(frame: &Frame) -> Option<RunId> {
+        let mut body = frame.body.strip_prefix(&[FRAME_TAG])?;
+        body.try_get_u64_le().ok().filter(|_| frame.kind == FrameKind::KeepAlive).map(RunId)
+    }
+
+    /// Adds the text of an answer that accepts a node. Programs without run ids ignore this text.
+    pub(crate) fn add_text(self, answer: &mut BytesMut) {
+        answer.put_slice(format!("{TEXT_TAG}{self}").as_bytes());
+    }
+
+    pub(crate) fn of_text(text: &[u8]) -> Option<RunId> {
+        let digits = std::str::from_utf8(text).ok()?.strip_prefix(TEXT_TAG)?.get(..16)?;
+        u64::from_str_radix(digits, 16).ok().map(RunId)
+    }
+}
+
+impl fmt::Display for RunId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// The process at the other end of a connection between nodes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Process {
+    pub(crate) node: NodeId,
+    pub(crate) incarnation: Incarnation,
+    /// `None` if the program has no run ids.
+    pub(crate) run: Option<RunId>,
+    /// Where an operator finds the process.
+    pub(crate) address: String,
+}
+
+/// Why a process is refused as a clone.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Cloned {
+    #[error(
+        "two processes run as node {} with data directory {}: the one at {connected} is connected, \
+         and the one at {} is refused as a clone; stop the one that runs on a copy of the \
+         directory (after a power failure, this message ends within seconds)",
+        refused.node, refused.incarnation, refused.address
+    )]
+    Connected { connected: String, refused: Process },
+    #[error(
+        "the process at {} is refused as a clone: it has run beside another process of node {} \
+         with data directory {}; stop it, or restart it if it has the original directory",
+        .0.address, .0.node, .0.incarnation
+    )]
+    Known(Process),
+}
+
+type Key = (NodeId, Incarnation);
+
+/// The connected run of each peer, and the known clones. The simulator uses this type too.
+#[derive(Clone, Debug)]
+pub struct Runs {
+    state: Arc<Mutex<State>>,
+    /// A run that is connected for this long after another one has appeared is no dead process.
+    overlap_max: Duration,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    holders: BTreeMap<Key, Holder>,
+    /// The runs that were alive together with a holder, the latest first.
+    clones: VecDeque<RunId>,
+}
+
+/// The connected process of a peer.
+#[derive(Debug)]
+struct Holder {
+    process: Process,
+    connections: usize,
+    /// The runs that were refused in its favour: when this first happened, and how often.
+    rivals: BTreeMap<RunId, (Duration, u32)>,
+}
+
+/// Counts one connection in [`Runs`] until this value is dropped.
+pub(crate) struct Connected {
+    state: Arc<Mutex<State>>,
+    key: Key,
+}
+
+impl Runs {
+    /// Creates the table of a node with these limits.
+    #[must_use]
+    pub fn new(limits: &TcpLimits) -> Runs {
+        let overlap_max = limits.silence_max.saturating_add(limits.write_timeout);
+        Runs { state: Arc::default(), overlap_max }
+    }
+
+    /// Counts a connection of `process`. If another run is connected, waits a moment for its end.
+    pub(crate) async fn connect(
+        &self,
+        process: Process,
+        runtime: &dyn Runtime,
+    ) -> Result<Connected, Box<Cloned>> {
+        let ends_at = runtime.now().saturating_add(END_WAIT);
+        while self.holder(process.node, process.incarnation).is_some_and(|run| run != process.run)
+            && runtime.now() < ends_at
+        {
+            runtime.sleep(LOOK_AGAIN).await;
+        }
+        self.connect_at(process, runtime.now())
+    }
+
+    /// Counts a simulated connection until the result is dropped. `None` if the run is refused.
+    #[must_use]
+    pub fn simulate(&self, of: Identity, run: u64, now: Duration) -> Option<Box<dyn Send>> {
+        let Identity { node, incarnation, .. } = of;
+        let process = Process { node, incarnation, run: Some(RunId(run)), address: String::new() };
+        Some(Box::new(self.connect_at(process, now).ok()?))
+    }
+
+    fn connect_at(&self, process: Process, now: Duration) -> Result<Connected, Box<Cloned>> {
+        let key = (process.node, process.incarnation);
+        let State { holders, clones } = &mut *lock(&self.state);
+        if process.run.is_some_and(|run| clones.contains(&run)) {
+            return Err(Box::new(Cloned::Known(process)));
+        }
+        let first = || Holder { process: process.clone(), connections: 0, rivals: BTreeMap::new() };
+        let holder = holders.entry(key).or_insert_with(first);
+        if holder.process.run == process.run {
+            holder.connections += 1;
+            return Ok(Connected { state: Arc::clone(&self.state), key });
+        }
+        if let Some(run) = process.run {
+            if holder.rivals.len() >= RUNS_MAX {
+                holder.rivals.pop_first();
+            }
+            let (since, refusals) = holder.rivals.entry(run).or_insert((now, 0));
+            *refusals = refusals.saturating_add(1);
+            if *refusals >= REFUSALS_MIN && now.saturating_sub(*since) > self.overlap_max {
+                clones.truncate(RUNS_MAX - 1);
+                clones.push_front(run);
+            }
+        }
+        let connected = holder.process.address.clone();
+        Err(Box::new(Cloned::Connected { connected, refused: process }))
+    }
+
+    /// Returns the run id of the connected process with this identity, if there is such a process.
+    pub(crate) fn holder(&self, node: NodeId, incarnation: Incarnation) -> Option<Option<RunId>> {
+        lock(&self.state).holders.get(&(node, incarnation)).map(|holder| holder.process.run)
+    }
+}
+
+impl Drop for Connected {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut holder) = lock(&self.state).holders.entry(self.key) {
+            holder.get_mut().connections -= 1;
+            if holder.get().connections == 0 {
+                holder.remove();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use futures::future::BoxFuture;
+
+    use super::*;
+
+    fn process(run: Option<u64>) -> Process {
+        let (node, incarnation) = (NodeId(2), Incarnation(7));
+        Process { node, incarnation, run: run.map(RunId), address: "host:1".to_owned() }
+    }
+
+    fn connect(runs: &Runs, run: Option<u64>, at_seconds: u64) -> Option<Connected> {
+        runs.connect_at(process(run), Duration::from_secs(at_seconds)).ok()
+    }
+
+    #[test]
+    fn other_run_is_refused_until_last_connection_ends() {
+        let runs = Runs::new(&TcpLimits::default());
+        for connection in [(); 2].map(|()| connect(&runs, Some(1), 0).unwrap()) {
+            assert!(connect(&runs, Some(2), 0).is_none());
+            assert!(connect(&runs, None, 0).is_none(), "an older program is another run");
+            drop(connection);
+        }
+        assert!(connect(&runs, Some(2), 0).is_some());
+        assert!(lock(&runs.state).holders.is_empty());
+    }
+
+    #[test]
+    fn known_clone_does_not_replace_restarting_original() {
+        let runs = Runs::new(&TcpLimits::default());
+        let original = connect(&runs, Some(1), 0);
+        assert!((0..=11).all(|second| connect(&runs, Some(2), second).is_none()));
+        drop(original);
+        assert!(connect(&runs, Some(2), 12).is_none());
+        assert!(connect(&runs, Some(3), 13).is_some());
+    }
+
+    #[test]
+    fn run_after_power_failure_is_no_known_clone() {
+        // In the second case, this node was paused.
+        for refused_at in [&[0, 0, 0, 0, 1, 2, 3, 4, 5][..], &[0, 60]] {
+            let runs = Runs::new(&TcpLimits::default());
+            let dead = connect(&runs, Some(1), 0);
+            assert!(refused_at.iter().all(|second| connect(&runs, Some(2), *second).is_none()));
+            drop(dead);
+            assert!(connect(&runs, Some(2), 61).is_some());
+        }
+    }
+
+    #[test]
+    fn new_run_waits_for_end_of_old_connection() {
+        let (runs, runtime) = (Runs::new(&TcpLimits::default()), StoppedClock);
+        let killed = connect(&runs, Some(1), 0);
+        let mut restarted = Box::pin(runs.connect(process(Some(2)), &runtime));
+        assert!((&mut restarted).now_or_never().is_none());
+        drop(killed);
+        assert!(restarted.now_or_never().is_some_and(|connected| connected.is_ok()));
+    }
+
+    #[test]
+    fn other_incarnation_is_no_clone() {
+        let runs = Runs::new(&TcpLimits::default());
+        let _first = connect(&runs, Some(1), 0);
+        let replaced = Process { incarnation: Incarnation(8), ..process(Some(2)) };
+        assert!(runs.connect_at(replaced, Duration::ZERO).is_ok());
+    }
+
+    /// Each sleep ends at its second poll, and takes no time.
+    struct StoppedClock;
+
+    impl Runtime for StoppedClock {
+        fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
+
+        fn spawn_blocking(&self, _: &str, _: Box<dyn FnOnce() + Send>) {}
+
+        fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+            crate::runtime::yield_now().boxed()
+        }
+
+        fn now(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn random(&self) -> u64 {
+            0
+        }
+    }
+
+    #[test]
+    fn run_id_survives_encoding_as_text() {
+        let mut text = BytesMut::new();
+        RunId(0xab).add_text(&mut text);
+        assert_eq!(&text[..], b"run 00000000000000ab");
+        assert_eq!(RunId::of_text(&text), Some(RunId(0xab)));
+        for other in ["", "run ab", "run 000000000000000é"] {
+            assert_eq!(RunId::of_text(other.as_bytes()), None);
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Two processes have the same node id and the same incarnation, because one of them runs on a copy
+//! of the other's data directory.
+
+use super::super::runs::RunId;
+use super::*;
+
+on_both_shells! {
+    clone_that_dials_is_refused
+    clone_at_listed_address_gets_no_packets
+    run_id_that_arrives_late_is_no_clone
+    clone_with_program_without_run_ids_is_refused
+}
+
+fn clone_that_dials_is_refused(shell: &Shell) {
+    let node = Node::start(shell, ONE, limits());
+    let [original, clone] = [(); 2].map(|()| Node::start(shell, TWO, limits()));
+    original.set_peers(&[(ONE, &node)]);
+    wait_until(|| node.counters().connects == 1);
+    clone.set_peers(&[(ONE, &node)]);
+    wait_until(|| clone.counters().refused_dials > 0);
+    clone.send(packet(TWO, 1));
+    original.send(packet(TWO, 2));
+    node.send(packet_to(TWO, 3));
+    wait_until(|| node.terms() == [2] && original.terms() == [3]);
+    assert!(node.disconnected().is_empty() && clone.terms().is_empty());
+
+    let mut raw = Raw::new(&node);
+    raw.greet(&PEER, Some(RunId(1)));
+    let reason = raw.read_answer().verdict.unwrap_err().to_string();
+    assert!(reason.contains("clone") && reason.contains(&original.address()), "{reason}");
+    // Without the original, the copy is a node that has moved.
+    original.shutdown();
+    wait_until(|| clone.counters().connects == 1);
+}
+
+fn clone_at_listed_address_gets_no_packets(shell: &Shell) {
+    let (node, clone) = (Node::start(shell, ONE, limits()), Node::start(shell, TWO, limits()));
+    let _original = Raw::accepted_as(&node, PEER, RunId(1));
+    node.set_peers(&[(TWO, &clone)]);
+    node.send(packet_to(TWO, 1));
+    wait_until(|| node.counters().refused_dials > 0);
+    assert_eq!((node.counters().connects, clone.terms()), (0, vec![]));
+}
+
+fn run_id_that_arrives_late_is_no_clone(shell: &Shell) {
+    let node = Node::start(shell, ONE, TcpLimits { connect_timeout: LONG, ..limits() });
+    let _first = Raw::accepted_as(&node, PEER, RunId(1));
+    let (frames_in, mut second) = (node.counters().frames_in, Raw::new(&node));
+    second.greet(&PEER, None);
+    wait_until(|| node.counters().frames_in > frames_in);
+    second.write_frame(FrameKind::KeepAlive, &[2, 1, 0, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(second.read_answer().verdict, Ok(()));
+}
+
+fn clone_with_program_without_run_ids_is_refused(shell: &Shell) {
+    let connect_timeout = Duration::from_millis(1);
+    let node = Node::start(shell, ONE, TcpLimits { connect_timeout, ..limits() });
+    let original = Raw::accepted_as(&node, PEER, RunId(1));
+    assert_eq!(refused(&node, PEER), Refusal::DuplicateNode);
+    // The node returns to the earlier program.
+    drop(original);
+    wait_until(|| Raw::new(&node).shake_hands(PEER).verdict.is_ok());
+}
