@@ -138,7 +138,7 @@ pub(super) fn in_words(configuration: &Configuration) -> String {
 
 /// Asks all nodes that the client knows for their status. Their answers may name members that the
 /// client does not know yet. These members are asked next, in at most three rounds altogether.
-async fn ask_all(client: &Client<Store>) -> Statuses {
+pub(super) async fn ask_all(client: &Client<Store>) -> Statuses {
     const ROUNDS_MAX: usize = 3;
     let (mut statuses, mut learned) = (BTreeMap::new(), Vec::new());
     for _ in 0..ROUNDS_MAX {
