@@ -1,80 +1,117 @@
-//! Nodes and clients of the first release take part in a cluster that is upgraded.
+//! Nodes and clients of each release take part in a cluster that is upgraded. `.ci/released` builds
+//! the programs of the releases, and runs these tests.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
+use crate::load::Load;
 use crate::process::{Cluster, PROGRAM, Ran, eventually};
 
-/// The commit of the first release.
-const RELEASE: &str = "22bb60afce334ab23d62da76b5ceeb934e729a81";
+/// The nodes take many snapshots, so that each program also reads the snapshots of the other.
+const OPTIONS: [&str; 2] = ["--snapshot-log-bytes", "20000"];
 
-/// Builds the program of the first release from the history of the repository.
-fn build_release() -> PathBuf {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let target = root.join("target/released");
-    let source = target.join("source");
-    std::fs::create_dir_all(&source).unwrap();
-    let unpack = format!("git archive {RELEASE} | tar x -C '{}'", source.display());
-    let unpacked = Command::new("sh").args(["-c", &unpack]).current_dir(&root).status();
-    assert!(unpacked.unwrap().success(), "the history does not contain the first release");
-    let mut build = Command::new(env!("CARGO"));
-    build.args(["build", "--package", "kv-example", "--target-dir"]).arg(&target);
-    // The test needs a program that is built fast, not one that runs fast.
-    build.env("CARGO_PROFILE_DEV_OPT_LEVEL", "0").env("CARGO_PROFILE_DEV_DEBUG", "0");
-    let built = build.current_dir(&source).status();
-    assert!(built.unwrap().success(), "the first release cannot be built");
-    target.join("debug/kv-example")
-}
-
-/// Stores keys with the clients of both programs, and reads each key with the other client.
-struct Load<'p> {
-    programs: [&'p str; 2],
+/// A cluster that began with the program of a release, and its clients.
+struct Upgrade {
+    old: String,
+    cluster: Cluster,
+    /// Clients of the current library, which also write while a node is replaced.
+    load: Load,
     keys: usize,
 }
 
-impl Load<'_> {
-    fn run(&mut self, cluster: &Cluster) {
-        let [old, new] = self.programs;
-        for (writer, reader) in [(old, new), (new, old)] {
+impl Upgrade {
+    fn start(release: &str) -> Upgrade {
+        let name = format!("examples/node-{}", release.replace('.', "-"));
+        let old = Path::new(PROGRAM).with_file_name(name).display().to_string();
+        let cluster = Cluster::start_as(&old, 3, &OPTIONS);
+        let load = Load::start(&cluster.members, 1);
+        let mut upgrade = Upgrade { old, cluster, load, keys: 0 };
+        upgrade.use_both_clients();
+        upgrade
+    }
+
+    #[track_caller]
+    fn run(&self, program: &str, args: &[&str]) -> Ran {
+        let (command, rest) = args.split_first().unwrap();
+        let members = ["--cluster", &*self.cluster.members];
+        Ran::of(Command::new(program).arg(command).args(members).args(rest)).ok()
+    }
+
+    /// Stores a key with the client of each program, and reads it with the other client.
+    fn use_both_clients(&mut self) {
+        for (writer, reader) in [(&*self.old, PROGRAM), (PROGRAM, &*self.old)] {
             self.keys += 1;
             let (key, value) = (format!("key{:04}", self.keys), format!("value {}", self.keys));
-            let run = |program: &str, args: &[&str]| {
-                let (command, rest) = args.split_first().unwrap();
-                let members = ["--cluster", &*cluster.members];
-                Ran::of(Command::new(program).arg(command).args(members).args(rest)).ok()
-            };
-            run(writer, &["put", &key, &value]);
-            assert_eq!(run(reader, &["get", &key]).text().trim_end(), value);
+            self.run(writer, &["put", &key, &value]);
+            assert_eq!(self.run(reader, &["get", &key]).text().trim_end(), value);
+            self.run(reader, &["status"]);
+        }
+    }
+
+    /// Restarts nodes with `program`, one at a time. The clients use each node as a follower and as
+    /// the leader.
+    fn replace(&mut self, ids: &[usize], program: &str, options: &[&str]) {
+        self.cluster.options = OPTIONS.iter().chain(options).map(|&text| text.to_owned()).collect();
+        for &id in ids {
+            self.cluster.replace(id, program);
+            self.use_both_clients();
+            let transfer = ["transfer", "--to", &id.to_string()];
+            eventually("the node leads", || {
+                (self.cluster.run(&transfer).code == Some(0)).then_some(())
+            });
+            self.use_both_clients();
+            self.run(&self.old, &["snapshot"]);
+        }
+    }
+
+    /// Waits until all nodes have at least this version of the store in force.
+    fn wait_for_version(&self, version: u64) {
+        eventually("the version is in force", || {
+            let status = self.cluster.status();
+            let in_force = status.iter().filter(|node| node["version"].as_u64() >= Some(version));
+            (in_force.count() == 3).then_some(())
+        });
+    }
+
+    fn end(mut self) {
+        self.use_both_clients();
+        for program in [&*self.old, PROGRAM] {
+            assert_eq!(self.run(program, &["scan", "key"]).text().lines().count(), self.keys);
+        }
+        assert!(self.load.end() > 0);
+        for id in 1..=3 {
+            assert!(self.cluster.node(id).runs(), "{}", self.cluster.node(id).logged());
         }
     }
 }
 
+/// `version` is the version of the store in the release.
+fn upgrade_and_return(release: &str, version: &str) {
+    let mut upgrade = Upgrade::start(release);
+    let old = upgrade.old.clone();
+    // The way back is open while one node has the old program.
+    upgrade.replace(&[1, 2], PROGRAM, &[]);
+    upgrade.replace(&[1, 2], &old, &[]);
+    // The option keeps the way back open after the last node.
+    upgrade.replace(&[3, 2, 1], PROGRAM, &["--auto", "--version-max", version]);
+    // The old program must also open a directory that an automatic start has created.
+    upgrade.cluster.lose(2);
+    std::fs::create_dir(upgrade.cluster.data(2)).unwrap();
+    upgrade.cluster.restart(2);
+    upgrade.replace(&[1, 2, 3], &old, &[]);
+    upgrade.replace(&[1, 2, 3], PROGRAM, &[]);
+    upgrade.wait_for_version(2);
+    upgrade.end();
+}
+
 #[test]
-#[ignore = "it builds the program of the first release, which takes minutes"]
-fn upgrade_works_with_nodes_and_clients_of_first_release() {
-    let release = build_release();
-    let old = release.to_str().unwrap();
-    let mut load = Load { programs: [old, PROGRAM], keys: 0 };
-    let mut cluster = Cluster::start_as(old, 3, &[]);
-    load.run(&cluster);
-    // Two nodes are upgraded and return. Then all nodes are upgraded.
-    for (id, program) in
-        [(1, PROGRAM), (2, PROGRAM), (1, old), (2, old), (1, PROGRAM), (2, PROGRAM), (3, PROGRAM)]
-    {
-        cluster.replace(id, program);
-        for _ in 0..5 {
-            load.run(&cluster);
-        }
-    }
-    let export = cluster.run(&["scan"]).ok();
-    assert_eq!(export.text().lines().count(), load.keys);
-    // Now the data has formats that the old program does not know, so it stops.
-    eventually("the new formats", || {
-        let first = cluster.status().swap_remove(0);
-        (first["version"].as_u64()? >= 2).then_some(())
-    });
-    load.run(&cluster);
-    for id in 1..=3 {
-        assert!(cluster.node(id).runs(), "node {id}");
-    }
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_from_0_1_0_and_back_serves_both_clients() {
+    upgrade_and_return("0.1.0", "0");
+}
+
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_from_0_1_1_and_back_serves_both_clients() {
+    upgrade_and_return("0.1.1", "2");
 }
