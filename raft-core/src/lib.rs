@@ -19,7 +19,7 @@
 //! | append a command to the log | [`Node::propose`] |
 //! | learn which entries are committed | [`Effects::applies`] |
 //! | read without a log entry | [`Node::read_index`]; with a [`Lease`] also [`Node::read_by_lease`] |
-//! | change members | [`Node::change_membership`] with a [`Configuration`] |
+//! | change members | [`Node::change_membership_checked`] with a [`Configuration`] |
 //! | transfer leadership | [`Node::transfer_leadership`] |
 //! | compact the log | [`Input::SnapshotTaken`] |
 //! | monitor a node | [`Node::status`], [`Counters`] |

@@ -37,9 +37,10 @@ const CAMPAIGNS: u64 = 6;
 
 impl Node {
     /// Replaces state that has no effect by fixed values (see the documentation of this module), so
-    /// that nodes can be compared by their hashes.
+    /// that nodes can be compared by their hashes. Unless `disks_forget`, this includes the state
+    /// that only serves to notice an old copy of a disk.
     #[doc(hidden)]
-    pub fn canonicalize(&mut self) {
+    pub fn canonicalize(&mut self, disks_forget: bool) {
         let silence = self.options.election_timeout;
         let heard = self.hears_until();
         let before = self.now();
@@ -51,8 +52,9 @@ impl Node {
         // can let that time end without an election of this node.
         self.election_timeout = silence + silence / 2;
         self.election_deadline = NOW + self.election_timeout;
-        // The disks of the model forget nothing.
-        self.follower.counted = crate::LogIndex::ZERO;
+        if !disks_forget {
+            self.follower.counted = crate::LogIndex::ZERO;
+        }
         let interval = self.options.heartbeat_interval;
         let has_lease = self.options.lease.is_some();
         let mut fetches = self.applying.awaits_fetch();
@@ -74,6 +76,9 @@ impl Node {
                 }
                 for peer in &mut leader.peers {
                     peer.canonicalize(NOW, may_forget_rounds);
+                    if !disks_forget {
+                        peer.trust = crate::loss::Trust::Intact;
+                    }
                     fetches |= peer.awaits_fetch();
                 }
             }

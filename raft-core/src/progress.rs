@@ -317,8 +317,6 @@ impl Progress {
     #[cfg(feature = "model")]
     pub(crate) fn canonicalize(&mut self, now: Duration, may_forget_rounds: bool) {
         self.heard_at = now;
-        // The disks of the model forget nothing.
-        self.trust = Trust::Intact;
         if let Some(leaving) = &mut self.leaving {
             leaving.until = Duration::MAX;
         }

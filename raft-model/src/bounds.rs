@@ -24,6 +24,14 @@ pub struct Bounds {
     pub proposals: u8,
     /// How many crashes can happen. A crashed server restarts at once.
     pub crashes: u8,
+    /// Whether server 2 can restart once from an old copy of its disk, while server 1 leads term 1.
+    /// The check then starts after this election, and after two commands or the change of members,
+    /// which the copy lacks.
+    pub old_copy: bool,
+    /// How many snapshots can reach server 2 after it has restarted from the old copy.
+    pub snapshots: u8,
+    /// How many linearizable reads the leaders can begin.
+    pub reads: u8,
     /// How many rounds of heartbeats the leaders can send.
     pub heartbeats: u8,
     /// Whether candidates ask for pre-votes before they raise the term (diss. §9.6).
@@ -55,6 +63,9 @@ impl Bounds {
         term_max: 2,
         proposals: 0,
         crashes: 0,
+        old_copy: false,
+        snapshots: 0,
+        reads: 0,
         heartbeats: 0,
         pre_vote: false,
         check_quorum: false,
@@ -65,6 +76,18 @@ impl Bounds {
 
     /// Like [`Bounds::SMALL`], with fast disks.
     const FAST: Bounds = Bounds { slow_disks: false, ..Bounds::SMALL };
+
+    /// Server 3 can win term 2 with the vote of server 2, which then forgets it.
+    const OLD_COPY: Bounds = Bounds {
+        name: "old-copy",
+        about: "two terms, a follower restarts from an old copy and is readmitted",
+        candidates: &[1, 3],
+        old_copy: true,
+        heartbeats: 1,
+        check_quorum: true,
+        message_entries_max: 1,
+        ..Bounds::FAST
+    };
 
     /// All named bounds.
     pub const ALL: &'static [Bounds] = &[
@@ -152,6 +175,31 @@ impl Bounds {
             term_max: 4,
             message_entries_max: 1,
             ..Bounds::FAST
+        },
+        Bounds::OLD_COPY,
+        Bounds {
+            name: "old-copy-snapshot",
+            about: "two terms, an old copy gets a snapshot",
+            snapshots: 1,
+            heartbeats: 0,
+            ..Bounds::OLD_COPY
+        },
+        Bounds {
+            name: "old-copy-read",
+            about: "two terms, an old copy, a linearizable read",
+            candidates: &[3],
+            reads: 1,
+            heartbeats: 0,
+            ..Bounds::OLD_COPY
+        },
+        Bounds {
+            name: "old-copy-join",
+            about: "two terms, an old copy from the time of two voters",
+            voters: &[1, 2],
+            learners: &[3],
+            change_to: Some((&[1, 2, 3], &[])),
+            heartbeats: 0,
+            ..Bounds::OLD_COPY
         },
     ];
 

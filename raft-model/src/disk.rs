@@ -10,11 +10,14 @@ use raft_core::{
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
     pub(crate) entries: Vec<Entry>,
+    /// The entries that a received snapshot covers. They take the place of the snapshot in
+    /// `entries`, so that the checks always see whole logs.
+    pub(crate) snapshot: Vec<Entry>,
 }
 
 impl Disk {
     pub(crate) fn empty() -> Disk {
-        Disk { hard_state: HardState::default(), entries: Vec::new() }
+        Disk { hard_state: HardState::default(), entries: Vec::new(), snapshot: Vec::new() }
     }
 
     pub(crate) fn term(&self) -> Term {
@@ -37,7 +40,11 @@ impl Disk {
     /// disk.
     #[must_use]
     pub(crate) fn write(&mut self, write: &Write) -> bool {
-        let mut is_sound = write.reset.is_none() && write.compact.is_none();
+        let mut is_sound = write.compact.is_none();
+        if let Some(reset) = &write.reset {
+            self.entries.clone_from(&self.snapshot);
+            is_sound &= self.entries.last().is_some_and(|entry| entry.id == reset.last);
+        }
         if let Some(first) = write.entries.first() {
             let kept = usize::try_from(first.id.index.0.saturating_sub(1)).unwrap_or(usize::MAX);
             is_sound &= kept <= self.entries.len();

@@ -10,6 +10,7 @@
 //! | the events that can happen | `model.rs` |
 //! | the bounds | `bounds.rs` |
 //! | the properties that must hold | `properties.rs` |
+//! | a follower on an old copy of its disk | `old_copy.rs` |
 //! | faults that test the checker | `fault.rs` |
 //! | the network, and messages that can have no effect any more | `network.rs` |
 //! | the canonical form of a node | `model.rs` of `raft-core`, behind its feature `model` |
@@ -73,8 +74,9 @@
 //!
 //! # What no bounds cover
 //!
-//! - snapshots and compaction
-//! - reads and leases
+//! - compaction, and snapshots except for one that reaches an old copy
+//! - leases, and reads at followers
+//! - an old copy that its leader does not notice
 //! - leadership transfer on request (only a removed leader names its successor)
 //! - lost disks, and the new ids (incarnations) with which their nodes return
 //! - a learner that does not catch up in time
@@ -90,6 +92,7 @@ mod disk;
 mod fault;
 mod model;
 mod network;
+mod old_copy;
 mod properties;
 mod server;
 mod state;

@@ -11,9 +11,10 @@ use stateright::{Model, Property};
 
 use crate::bounds::Bounds;
 use crate::fault::Fault;
+use crate::old_copy::{COPIED, LEADER};
 use crate::properties::{self, Claim};
 use crate::server::{Done, Server};
-use crate::state::State;
+use crate::state::{Left, State};
 
 /// The model that is checked: real nodes within bounds, with an optional fault.
 #[derive(Clone, Debug)]
@@ -48,6 +49,12 @@ pub enum Action {
     Propose(NodeId),
     /// An operator asks a leader to change the members.
     Change(NodeId),
+    /// A server restarts from the old copy of its disk, and gets a heartbeat of its leader.
+    Restore(NodeId),
+    /// A server gets a snapshot of the entries that the leader of term 1 has committed.
+    Snapshot(NodeId),
+    /// A client begins a linearizable read at a leader.
+    Read(NodeId),
 }
 
 impl fmt::Debug for Action {
@@ -66,6 +73,9 @@ impl fmt::Debug for Action {
             Action::Crash(id) => write!(f, "{id} crashes and starts again"),
             Action::Propose(id) => write!(f, "{id} receives a command to propose"),
             Action::Change(id) => write!(f, "{id} receives a request to change the members"),
+            Action::Restore(id) => write!(f, "{id} starts from an old copy, and hears {LEADER}"),
+            Action::Snapshot(id) => write!(f, "{id} receives a snapshot from {LEADER}"),
+            Action::Read(id) => write!(f, "{id} begins a read"),
         }
     }
 }
@@ -87,6 +97,9 @@ impl Cluster {
             if left.changes > 0 {
                 actions.push(Action::Change(id));
             }
+            if left.reads > 0 {
+                actions.push(Action::Read(id));
+            }
         } else {
             let may_begin = self.bounds.goes_first(id) || !state.is_first();
             let may_campaign = may_campaign && self.bounds.candidates.contains(&id.0);
@@ -107,11 +120,17 @@ impl Cluster {
         if left.crashes > 0 {
             actions.push(Action::Crash(id));
         }
+        if id == COPIED && state.may_restore_copy() {
+            actions.push(Action::Restore(id));
+        }
+        if id == COPIED && state.past.forgotten.is_some() && left.snapshots > 0 {
+            actions.push(Action::Snapshot(id));
+        }
     }
 
     /// Carries out `action` on the server that it concerns. Returns `None` if the action has no
     /// effect.
-    fn act(&self, state: &mut State, action: &Action) -> Option<()> {
+    pub(crate) fn act(&self, state: &mut State, action: &Action) -> Option<()> {
         let id = action.server();
         let before = Arc::clone(state.server(id)?);
         let mut done = Done::default();
@@ -119,33 +138,40 @@ impl Cluster {
         let server = state.server_mut(id)?;
         done.see(&server.node);
         server.carry_out(&self.bounds, &mut done);
-        server.canonicalize();
+        server.canonicalize(&self.bounds);
         let lies = self.fault.map_or(Vec::new(), |fault| fault.lies(&server.node));
-        for envelope in done.sent.drain(..).chain(lies) {
+        for envelope in done.sent.iter().cloned().chain(lies) {
             state.network.send(envelope);
         }
         properties::judge(state, id, &before, &done);
-        state.network.canonicalize(&state.servers, &self.bounds);
+        let may_forget = state.may_restore_copy().then_some(COPIED);
+        state.network.canonicalize(&state.servers, &self.bounds, may_forget);
         state.forget();
         Some(())
     }
 
     fn begin(&self, state: &mut State, action: &Action, done: &mut Done) -> Option<()> {
-        let (bounds, left) = (&self.bounds, &mut state.left);
+        let bounds = &self.bounds;
+        state.left.spend(action);
         match action {
-            Action::Propose(_) => left.proposals -= 1,
-            Action::Change(_) => left.changes -= 1,
-            Action::Heartbeat(_) => left.heartbeats -= 1,
-            Action::Crash(_) => left.crashes -= 1,
-            Action::Deliver(_)
-            | Action::Learn(..)
-            | Action::TimeOut(_)
-            | Action::Silence(_)
-            | Action::Isolate(_)
-            | Action::Persist(_) => {}
-        }
-        let refusal = match action {
-            Action::Learn(id, from) => refusal(state, *id, *from),
+            Action::Learn(id, from) => {
+                let refusal = refusal(state, *id, *from)?;
+                state.server_mut(*id)?.node.step(Input::Receive(refusal));
+            }
+            Action::Restore(id) => {
+                let copy = Arc::unwrap_or_clone(state.copy.take()?);
+                state.past.forgotten = Some(state.server(*id)?.disk.terms());
+                *state.server_mut(*id)? = Server::start(bounds, *id, copy, false)?;
+                done.restarted = true;
+            }
+            Action::Snapshot(id) => {
+                let leader = Arc::clone(state.server(LEADER)?);
+                state.server_mut(*id)?.receive_snapshot(&leader)?;
+            }
+            Action::Read(id) => {
+                state.past.before_read.get_or_insert(state.past.committed.len() as u64);
+                state.server_mut(*id)?.node.read_index().ok()?;
+            }
             Action::Deliver(_)
             | Action::TimeOut(_)
             | Action::Silence(_)
@@ -154,13 +180,18 @@ impl Cluster {
             | Action::Persist(_)
             | Action::Crash(_)
             | Action::Propose(_)
-            | Action::Change(_) => None,
-        };
+            | Action::Change(_) => self.begin_alone(state, action, done)?,
+        }
+        Some(())
+    }
+
+    /// Begins an action that needs nothing but the server that it concerns.
+    fn begin_alone(&self, state: &mut State, action: &Action, done: &mut Done) -> Option<()> {
+        let bounds = &self.bounds;
         let server = state.server_mut(action.server())?;
         let node = &mut server.node;
         match action {
             Action::Deliver(envelope) => node.step(Input::Receive(Envelope::clone(envelope))),
-            Action::Learn(..) => node.step(Input::Receive(refusal?)),
             Action::TimeOut(_) | Action::Heartbeat(_) => node.step(Input::Tick(node.next_tick())),
             Action::Silence(_) => node.step(Input::Tick(node.hears_until()?)),
             Action::Isolate(_) => {
@@ -185,8 +216,29 @@ impl Cluster {
             }
             Action::Propose(_) => drop(node.propose(Bytes::new()).ok()?),
             Action::Change(_) => node.change_membership(&bounds.target()?).ok()?,
+            Action::Learn(..) | Action::Restore(_) | Action::Snapshot(_) | Action::Read(_) => {}
         }
         Some(())
+    }
+}
+
+impl Left {
+    fn spend(&mut self, action: &Action) {
+        match action {
+            Action::Propose(_) => self.proposals -= 1,
+            Action::Change(_) => self.changes -= 1,
+            Action::Heartbeat(_) => self.heartbeats -= 1,
+            Action::Crash(_) => self.crashes -= 1,
+            Action::Snapshot(_) => self.snapshots -= 1,
+            Action::Read(_) => self.reads -= 1,
+            Action::Deliver(_)
+            | Action::Learn(..)
+            | Action::TimeOut(_)
+            | Action::Silence(_)
+            | Action::Isolate(_)
+            | Action::Persist(_)
+            | Action::Restore(_) => {}
+        }
     }
 }
 
@@ -210,7 +262,10 @@ impl Action {
             | Action::Persist(id)
             | Action::Crash(id)
             | Action::Propose(id)
-            | Action::Change(id) => *id,
+            | Action::Change(id)
+            | Action::Restore(id)
+            | Action::Snapshot(id)
+            | Action::Read(id) => *id,
         }
     }
 }
@@ -220,7 +275,10 @@ impl Model for Cluster {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        State::first(&self.bounds).into_iter().collect()
+        let prepared = |mut state| {
+            (!self.bounds.old_copy || self.prepare_old_copy(&mut state).is_some()).then_some(state)
+        };
+        State::first(&self.bounds).and_then(prepared).into_iter().collect()
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -232,7 +290,11 @@ impl Model for Cluster {
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = state.clone();
-        match catch_unwind(AssertUnwindSafe(|| self.act(&mut next, &action))) {
+        let act = || match action == Action::Restore(COPIED) {
+            true => self.restore_copy(&mut next),
+            false => self.act(&mut next, &action),
+        };
+        match catch_unwind(AssertUnwindSafe(act)) {
             Ok(acted) => acted?,
             Err(_) => {
                 next = state.clone();
@@ -263,6 +325,8 @@ impl Model for Cluster {
             always(Claim::Promise, |_, s| s.broken.holds(Claim::Promise)),
             always(Claim::Disk, |_, s| s.broken.holds(Claim::Disk)),
             always(Claim::NoPanic, |_, s| s.broken.holds(Claim::NoPanic)),
+            always(Claim::Read, |_, s| s.broken.holds(Claim::Read)),
+            always(Claim::Readmission, |_, s| s.broken.holds(Claim::Readmission)),
         ]
     }
 

@@ -44,10 +44,18 @@ impl Network {
 
     /// Removes the messages that can have no effect any more in the current state of `servers`.
     /// Replaces messages with the same remaining effect by one common form.
-    pub(crate) fn canonicalize(&mut self, servers: &[Arc<Server>], bounds: &Bounds) {
+    ///
+    /// All messages to the server `may_forget` stay, because the term on its disk can decrease.
+    pub(crate) fn canonicalize(
+        &mut self,
+        servers: &[Arc<Server>],
+        bounds: &Bounds,
+        may_forget: Option<NodeId>,
+    ) {
         let mut changed = Vec::new();
         self.sent.retain(|(_, envelope)| match outlook(envelope, servers, bounds) {
             Outlook::Open => true,
+            Outlook::None | Outlook::Only(_) if may_forget == Some(envelope.to) => true,
             Outlook::None => false,
             Outlook::Only(other) => {
                 changed.push(other);

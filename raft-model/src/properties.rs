@@ -1,4 +1,4 @@
-//! The properties that must hold in every state: the five of Figure 3 in the Raft paper, and four
+//! The properties that must hold in every state: the five of Figure 3 in the Raft paper, and six
 //! more ([`Claim`]). `judge` checks them after each step.
 
 use std::sync::Arc;
@@ -8,7 +8,8 @@ use raft_core::{
     Vote,
 };
 
-use crate::server::{Done, Server};
+use crate::old_copy::{self, COPIED};
+use crate::server::{Done, Server, contains};
 use crate::state::State;
 
 /// A property that must hold in every state.
@@ -35,11 +36,16 @@ pub enum Claim {
     Disk,
     /// A node never panics, and can always restart from its disk.
     NoPanic,
+    /// A read index covers all entries that were committed when the read began (diss. §6.4).
+    Read,
+    /// A readmitted node that acknowledges entries also votes, so the loss of the leader does not
+    /// stop the cluster while the node catches up.
+    Readmission,
 }
 
 impl Claim {
     /// All properties.
-    pub const ALL: [Claim; 9] = [
+    pub const ALL: [Claim; 11] = [
         Claim::ElectionSafety,
         Claim::LeaderAppendOnly,
         Claim::LogMatching,
@@ -49,6 +55,8 @@ impl Claim {
         Claim::Promise,
         Claim::Disk,
         Claim::NoPanic,
+        Claim::Read,
+        Claim::Readmission,
     ];
 
     /// Returns the name under which the checker reports the property.
@@ -64,6 +72,8 @@ impl Claim {
             Claim::Promise => "a vote or acknowledgement in flight is backed by the disk",
             Claim::Disk => "a disk never takes back what it holds",
             Claim::NoPanic => "a node never panics",
+            Claim::Read => "a read sees all earlier commits",
+            Claim::Readmission => "a readmitted node votes",
         }
     }
 
@@ -106,13 +116,23 @@ pub(crate) fn judge(state: &mut State, id: NodeId, before: &Arc<Server>, done: &
     let committed = state.past.committed.iter().map(|(entry, _)| *entry);
     let agrees = committed
         .take_while(|entry| entry.index <= server.node.commit())
-        .all(|entry| server.node.terms().contains(entry));
+        .all(|entry| server.has(entry));
     broken.expect(Claim::StateMachineSafety, agrees);
     broken.expect(Claim::StateMachineSafety, applies_are_sound(state, before, done));
     broken.expect(Claim::LeaderCompleteness, leaders_are_complete(state));
     let backed = state.network.iter().all(|envelope| is_backed(envelope, state));
     broken.expect(Claim::Promise, backed);
+    let is_fresh = |index: &LogIndex| Some(index.0) >= state.past.before_read;
+    broken.expect(Claim::Read, done.reads.iter().all(is_fresh));
+    if has_forgotten(state, id) {
+        broken.expect(Claim::Readmission, old_copy::votes_if_it_counts(&server, done));
+    }
     state.broken = broken;
+}
+
+/// Returns whether server `id` has restarted from the old copy of its disk.
+fn has_forgotten(state: &State, id: NodeId) -> bool {
+    id == COPIED && state.past.forgotten.is_some()
 }
 
 fn judge_leader(state: &mut State, server: &Server, before: &Server, broken: &mut Broken) {
@@ -179,8 +199,12 @@ fn match_up(a: &[Term], b: &[Term]) -> bool {
 /// Returns whether a quorum has this entry on its disks. A joint configuration needs a majority of
 /// both sets of voters.
 fn quorum_holds(state: &State, configuration: &Configuration, entry: EntryId) -> bool {
-    let holds =
-        |voter: &&Member| state.server(voter.id).is_some_and(|server| server.disk.holds(entry));
+    // An acknowledgement from before the restart from an old copy can still arrive.
+    let was_held = state.past.forgotten.as_ref().is_some_and(|terms| contains(terms, entry));
+    let holds = |voter: &&Member| {
+        state.server(voter.id).is_some_and(|server| server.disk.holds(entry))
+            || (voter.id == COPIED && was_held)
+    };
     let majority = |voters: &[Member]| {
         voters.is_empty() || voters.iter().filter(holds).count() > voters.len() / 2
     };
@@ -195,17 +219,17 @@ fn leaders_are_complete(state: &State) -> bool {
     leaders.all(|leader| {
         let earlier = |&&(_, term): &&(_, Term)| term < leader.node.term();
         let mut committed = state.past.committed.iter().filter(earlier);
-        committed.all(|(entry, _)| leader.node.terms().contains(*entry))
+        committed.all(|(entry, _)| leader.has(*entry))
     })
 }
 
 /// Returns whether the sender's disk holds what the message promises. After the disk has reached a
-/// later term, the promise no longer counts.
+/// later term, the promise no longer counts. An old copy of a disk breaks promises.
 fn is_backed(envelope: &Envelope, state: &State) -> bool {
     let Some(from) = state.server(envelope.from) else { return false };
     let term = envelope.term;
     let disk = &from.disk;
-    let is_over = disk.term() > term;
+    let is_over = disk.term() > term || has_forgotten(state, envelope.from);
     let voted = |candidate, incarnation| {
         let vote = Vote { candidate, incarnation };
         is_over || (disk.term(), disk.hard_state.vote) == (term, Some(vote))

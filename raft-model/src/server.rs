@@ -4,8 +4,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use raft_core::{
-    Configuration, Effects, Entry, Envelope, Fetch, Fetched, Input, LogIndex, Node, NodeId,
-    Options, Role, Term, Write, WriteId,
+    Configuration, Effects, Entry, EntryId, Envelope, Fetch, Fetched, Input, LogIndex, Node,
+    NodeId, Options, Role, SnapshotMeta, Term, Write, WriteId,
 };
 
 use crate::bounds::Bounds;
@@ -39,6 +39,8 @@ pub(crate) struct Done {
     pub(crate) applied_early: bool,
     /// Whether the server has restarted, and therefore applies its log from the first entry on.
     pub(crate) restarted: bool,
+    /// The indexes at which the node has confirmed reads.
+    pub(crate) reads: Vec<LogIndex>,
 }
 
 impl Done {
@@ -76,6 +78,7 @@ impl Server {
                 return;
             }
             done.sent.append(&mut effects.messages);
+            done.reads.extend(effects.reads.iter().filter_map(|read| read.index.ok()));
             if let Some(applies) = effects.applies.take() {
                 for entry in &applies.entries {
                     done.applied_early |= self.disk.entry(entry.id.index) != Some(entry);
@@ -111,13 +114,16 @@ impl Server {
     }
 
     /// Brings the server into canonical form.
-    pub(crate) fn canonicalize(&mut self) {
-        self.node.canonicalize();
+    pub(crate) fn canonicalize(&mut self, bounds: &Bounds) {
+        self.node.canonicalize(bounds.old_copy);
         if let Some(write) = &mut self.write {
             write.id = WriteId(0);
         }
         let (terms, last) = (self.node.terms(), self.node.last().index.0);
-        self.terms = (1..=last).filter_map(|index| terms.term(LogIndex(index))).collect();
+        let covered = self.disk.snapshot.iter().map(|entry| entry.id);
+        let covered = covered.take_while(|entry| entry.index < terms.start().index);
+        let kept = (1..=last).filter_map(|index| terms.term(LogIndex(index)));
+        self.terms = covered.map(|entry| entry.term).chain(kept).collect();
         let mut hasher = DefaultHasher::new();
         (&self.node, &self.disk, &self.write).hash(&mut hasher);
         self.print = hasher.finish();
@@ -128,6 +134,21 @@ impl Server {
         &self.terms
     }
 
+    /// Returns whether the node's log or its snapshot contains this entry.
+    pub(crate) fn has(&self, entry: EntryId) -> bool {
+        contains(&self.terms, entry)
+    }
+
+    /// Gives the node a snapshot of the entries that `leader` has committed.
+    pub(crate) fn receive_snapshot(&mut self, leader: &Server) -> Option<()> {
+        let last = leader.disk.entry(leader.node.commit())?.id;
+        let covered = leader.disk.entries.iter().take_while(|entry| entry.id.index <= last.index);
+        self.disk.snapshot = covered.cloned().collect();
+        let meta = SnapshotMeta::new(last, leader.node.configuration().clone());
+        self.node.step(Input::SnapshotReceived(meta));
+        Some(())
+    }
+
     pub(crate) fn campaigns_in(&self, term: Term) -> bool {
         self.node.role() == Role::Candidate && self.node.term() == term
     }
@@ -135,6 +156,11 @@ impl Server {
     pub(crate) fn leads_in(&self, term: Term) -> bool {
         self.node.role() == Role::Leader && self.node.term() == term
     }
+}
+
+/// Returns whether the log with these terms contains `entry`.
+pub(crate) fn contains(terms: &[Term], entry: EntryId) -> bool {
+    (1..).zip(terms).any(|(index, term)| entry == EntryId::new(*term, LogIndex(index)))
 }
 
 fn options(bounds: &Bounds, id: NodeId) -> Options {

@@ -21,6 +21,8 @@ pub struct State {
     pub(crate) past: Past,
     pub(crate) left: Left,
     pub(crate) broken: Broken,
+    /// The old copy of a disk, until its server restarts from it. It is the same in all states.
+    pub(crate) copy: Option<Arc<Disk>>,
 }
 
 /// The part of the history that the checks need.
@@ -32,6 +34,10 @@ pub(crate) struct Past {
     /// All committed entries, in log order. The second value is the term of the node that was the
     /// first to consider the entry committed.
     pub(crate) committed: Vec<(EntryId, Term)>,
+    /// The terms of the entries on the disk that the old copy has replaced.
+    pub(crate) forgotten: Option<Vec<Term>>,
+    /// The number of committed entries when the first read began.
+    pub(crate) before_read: Option<u64>,
 }
 
 /// How often each limited event can still happen.
@@ -41,6 +47,8 @@ pub(crate) struct Left {
     pub(crate) crashes: u8,
     pub(crate) heartbeats: u8,
     pub(crate) changes: u8,
+    pub(crate) snapshots: u8,
+    pub(crate) reads: u8,
 }
 
 impl State {
@@ -51,7 +59,7 @@ impl State {
         for id in bounds.ids() {
             let mut server = Server::start(bounds, id, Disk::empty(), false)?;
             server.carry_out(bounds, &mut Done::default());
-            server.canonicalize();
+            server.canonicalize(bounds);
             servers.push(Arc::new(server));
         }
         let left = Left {
@@ -59,9 +67,11 @@ impl State {
             crashes: bounds.crashes,
             heartbeats: bounds.heartbeats,
             changes: u8::from(bounds.change_to.is_some()),
+            snapshots: bounds.snapshots,
+            reads: bounds.reads,
         };
         let (network, past, broken) = (Network::default(), Past::default(), Broken::default());
-        Some(State { servers, network, past, left, broken })
+        Some(State { servers, network, past, left, broken, copy: None })
     }
 
     pub(crate) fn server(&self, id: NodeId) -> Option<&Arc<Server>> {

@@ -24,8 +24,9 @@ fn exhaust(name: &str) -> usize {
 
 /// Returns a sequence of events by which `fault` violates `claim`. It is the shortest such
 /// sequence, or not much longer.
-fn find(fault: Fault, claim: Claim, bounds: Bounds) -> Vec<Action> {
-    let cluster = Cluster { bounds, fault: Some(fault) };
+fn find(fault: impl Into<Option<Fault>>, claim: Claim, bounds: Bounds) -> Vec<Action> {
+    let fault = fault.into();
+    let cluster = Cluster { bounds, fault };
     let wanted = HasDiscoveries::AllOf(BTreeSet::from([claim.name()]));
     let checker = cluster.checker().threads(THREADS).finish_when(wanted).spawn_bfs().join();
     let found = checker.discoveries().remove(claim.name());
@@ -46,6 +47,21 @@ fn checker_finds_no_violation_with_slow_disks() {
 #[test]
 fn checker_finds_no_violation_with_a_crash() {
     assert!(exhaust("crash") > 50_000);
+}
+
+#[test]
+fn checker_finds_no_violation_with_an_old_copy() {
+    for name in ["old-copy", "old-copy-snapshot", "old-copy-read", "old-copy-join"] {
+        assert!(exhaust(name) > 100);
+    }
+}
+
+/// A node does not store that it abstains.
+#[test]
+fn checker_finds_double_vote_of_a_restarted_old_copy() {
+    let bounds = Bounds { crashes: 1, heartbeats: 0, ..bounds("old-copy") };
+    let story = find(None, Claim::ElectionSafety, bounds);
+    assert!(story.iter().any(|action| matches!(action, Action::Restore(_))), "{story:#?}");
 }
 
 #[test]
