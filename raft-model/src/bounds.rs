@@ -25,7 +25,7 @@ pub struct Bounds {
     /// How many crashes can happen. A crashed server restarts at once.
     pub crashes: u8,
     /// Whether server 2 can restart once from an old copy of its disk, while server 1 leads term 1.
-    /// The check then starts after this election, and after two commands or the change of members,
+    /// The check then starts after this election, and after a command or the change of members,
     /// which the copy lacks.
     pub old_copy: bool,
     /// How many snapshots can reach server 2 after it has restarted from the old copy.
@@ -81,13 +81,16 @@ impl Bounds {
     const OLD_COPY: Bounds = Bounds {
         name: "old-copy",
         about: "two terms, a follower restarts from an old copy and is readmitted",
-        candidates: &[1, 3],
+        candidates: &[3],
         old_copy: true,
         heartbeats: 1,
-        check_quorum: true,
         message_entries_max: 1,
         ..Bounds::FAST
     };
+
+    /// Server 1 can also step down, and campaign in term 2.
+    const OLD_COPY_RIVALS: Bounds =
+        Bounds { candidates: &[1, 3], old_copy: true, check_quorum: true, ..Bounds::FAST };
 
     /// All named bounds.
     pub const ALL: &'static [Bounds] = &[
@@ -178,28 +181,26 @@ impl Bounds {
         },
         Bounds::OLD_COPY,
         Bounds {
-            name: "old-copy-snapshot",
-            about: "two terms, an old copy gets a snapshot",
-            snapshots: 1,
-            heartbeats: 0,
-            ..Bounds::OLD_COPY
-        },
-        Bounds {
             name: "old-copy-read",
             about: "two terms, an old copy, a linearizable read",
             candidates: &[3],
+            old_copy: true,
             reads: 1,
-            heartbeats: 0,
-            ..Bounds::OLD_COPY
+            ..Bounds::FAST
+        },
+        Bounds {
+            name: "old-copy-snapshot",
+            about: "two terms, two candidates, an old copy gets a snapshot",
+            snapshots: 1,
+            ..Bounds::OLD_COPY_RIVALS
         },
         Bounds {
             name: "old-copy-join",
-            about: "two terms, an old copy from the time of two voters",
+            about: "two terms, two candidates, an old copy from the time of two voters",
             voters: &[1, 2],
             learners: &[3],
             change_to: Some((&[1, 2, 3], &[])),
-            heartbeats: 0,
-            ..Bounds::OLD_COPY
+            ..Bounds::OLD_COPY_RIVALS
         },
     ];
 

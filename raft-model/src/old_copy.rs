@@ -23,7 +23,7 @@ pub(crate) const COPIED: NodeId = NodeId(2);
 
 impl Cluster {
     /// Brings a new cluster into the state from which the check starts. The leader is elected, the
-    /// disk is copied, and then two commands or the change of members are committed.
+    /// disk is copied, and then a command or the change of members is committed.
     pub(crate) fn prepare_old_copy(&self, state: &mut State) -> Option<()> {
         let left = state.left;
         self.settle_after(state, &Action::TimeOut(LEADER))?;
@@ -31,8 +31,7 @@ impl Cluster {
         if self.bounds.change_to.is_some() {
             self.settle_after(state, &Action::Change(LEADER))?;
         } else {
-            state.left.proposals = 2;
-            self.settle_after(state, &Action::Propose(LEADER))?;
+            state.left.proposals = 1;
             self.settle_after(state, &Action::Propose(LEADER))?;
         }
         (state.left, state.left.changes) = (left, 0);

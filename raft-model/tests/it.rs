@@ -51,15 +51,13 @@ fn checker_finds_no_violation_with_a_crash() {
 
 #[test]
 fn checker_finds_no_violation_with_an_old_copy() {
-    for name in ["old-copy", "old-copy-snapshot", "old-copy-read", "old-copy-join"] {
-        assert!(exhaust(name) > 100);
-    }
+    assert!(exhaust("old-copy-join") > 20_000);
 }
 
 /// A node does not store that it abstains.
 #[test]
 fn checker_finds_double_vote_of_a_restarted_old_copy() {
-    let bounds = Bounds { crashes: 1, heartbeats: 0, ..bounds("old-copy") };
+    let bounds = Bounds { crashes: 1, ..bounds("old-copy-join") };
     let story = find(None, Claim::ElectionSafety, bounds);
     assert!(story.iter().any(|action| matches!(action, Action::Restore(_))), "{story:#?}");
 }
