@@ -465,10 +465,9 @@ impl Node {
     /// forgotten nothing, and the cluster needs its vote if the new incarnation never becomes a
     /// voter.
     fn has_joined(&self) -> bool {
-        if self.lost().is_some() && !self.configurations.is_known() {
-            // The configuration that admitted this node may be among the lost entries. The vote is
-            // sent without `is_meant`, so it counts only if the candidate's configuration names
-            // this incarnation.
+        if self.lost().is_some() {
+            // The configuration that admitted this node may be among the lost entries. The vote
+            // counts only if the candidate's configuration means this incarnation.
             return true;
         }
         let configuration = self.configuration();

@@ -1,7 +1,12 @@
 //! A node with a damaged log or an old copy of its disk helps to elect a leader without the
 //! acknowledged entries (Alagappan et al., FAST '18).
 
-use raft_core::{Configuration, EntryId, Message, NodeId, Options, Role};
+use std::time::Duration;
+
+use raft_core::{
+    Configuration, Effects, EntryId, Envelope, Incarnation, Input, LogIndex, Member, Message, Node,
+    NodeId, Options, Restored, Role, Term,
+};
 
 use crate::harness::*;
 
@@ -47,6 +52,31 @@ fn node_that_lost_whole_log_votes_as_with_that_log() {
         assert_eq!(voter.sent_to(2), [answer], "{last}");
         assert!(voter.sent.iter().all(|envelope| !envelope.is_meant));
     }
+}
+
+/// A recovery gives the node a new incarnation, and the entry that names it can be among the lost ones.
+#[test]
+fn damaged_node_votes_although_its_log_names_its_former_self() {
+    let with_own = |incarnation| {
+        let own = Member::of_incarnation(NodeId(1), Incarnation(incarnation), "");
+        Configuration::new([NodeId(2)], []).with_voter(own)
+    };
+    let mut restored = Restored::first_start(with_own(0));
+    assert!(restored.terms.push(Term(1)));
+    restored.hard_state.term = Term(1);
+    restored.configurations.push((LogIndex(1), with_own(7)));
+    let mut node = Node::new(Options::new(NodeId(1)), restored).unwrap();
+    node.set_lost(id(2, 3));
+    node.step(Input::Tick(Duration::from_secs(60)));
+    let (from, to, incarnation) = (NodeId(2), NodeId(1), Incarnation(0));
+    let message = Message::PreVote { campaign: Term(4), last: id(2, 3) };
+    let term = Term(3);
+    node.step(Input::Receive(Envelope { from, incarnation, is_meant: true, to, term, message }));
+    let mut effects = Effects::default();
+    node.drain(&mut effects);
+    let is_granted =
+        |sent: &Envelope| matches!(sent.message, Message::PreVoteResponse { granted: true, .. });
+    assert!(effects.messages.iter().any(is_granted), "{:?}", effects.messages);
 }
 
 #[test]
