@@ -70,6 +70,17 @@ impl Node {
         }
     }
 
+    /// Lets the [joining voters](Node::joining_voters) of the current change catch up for another
+    /// [`crate::Options::catch_up_max`], counted from now.
+    pub fn extend_catch_up(&mut self) {
+        let later = self.now().saturating_add(self.options.catch_up_max);
+        if let Some(change) = self.change_mut()
+            && let Phase::CatchingUp(_, deadline) = &mut change.phase
+        {
+            *deadline = later;
+        }
+    }
+
     /// Ends the current change of membership, and removes the learners that it has added.
     /// [`crate::Effects::change`] gets no outcome of this change.
     ///

@@ -142,3 +142,6 @@ impl std::fmt::Debug for Automatic {
         f.debug_struct("Automatic").field("cluster", &self.cluster).finish_non_exhaustive()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -130,6 +130,20 @@ fn unavailable_new_voter_stays_a_learner_after_a_timeout() {
     assert!(text(&cluster.at(1).applied).ends_with('x'));
 }
 
+#[test]
+fn extended_change_outlasts_the_timeout() {
+    let mut cluster = Cluster::in_configuration("1 2 3", &[4]);
+    cluster.kill(4);
+    cluster.elect(1);
+    cluster.change(1, "1 2 3 4");
+    cluster.run(59_000);
+    cluster.at(1).node.extend_catch_up();
+    cluster.run(30_000);
+    cluster.restart(4);
+    cluster.run(2_000);
+    assert_eq!(cluster.at(1).outcomes(), [Ok("1 2 3 4".to_owned())]);
+}
+
 /// The leader has compacted its log, so a new server needs a snapshot first. It becomes a voter
 /// only after it has caught up (diss. §4.2.1).
 #[test]

@@ -69,7 +69,7 @@ impl Automatic {
         };
         let catches_up = || "the leader to send its log and to admit this node".to_owned();
         let place = leader.configuration.member(own.id);
-        let Some(place) = place.filter(|place| place.incarnation != Some(own.incarnation)) else {
+        let Some(place) = place.filter(|_| !has_place(&leader.configuration, own)) else {
             return catches_up();
         };
         if !may_follow(&status.configuration, &leader.configuration, own) {
@@ -102,7 +102,7 @@ impl Automatic {
             Some(Err(Failure::NotAdmitted { problem })) => {
                 format!("the leader, which refuses to admit this node: {problem}")
             }
-            // The change goes on without its caller, and the next round shows how far it is.
+            // The change goes on without its caller. Each repeated request gives it more time.
             Some(_) | None => catches_up(),
         }
     }

@@ -243,6 +243,13 @@ impl Driver {
                 }
                 Request::Change { change, respond } => self.change_membership(change, respond),
                 Request::Rejoin { member, respond } => {
+                    // A large state can take longer than `catch_up_max`. So the change goes on as
+                    // long as its node repeats the request.
+                    if self.node.configuration().learners().contains(&member)
+                        && self.node.joining_voters().eq([member.id])
+                    {
+                        self.node.extend_catch_up();
+                    }
                     let change = MembershipChange::rejoin(member, self.node.configuration());
                     self.change_membership(change, respond);
                 }
