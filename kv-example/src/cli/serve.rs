@@ -95,7 +95,7 @@ pub(super) struct NodeArgs {
         value_parser = clap::value_parser!(u64).range(1..))]
     idempotency_keys_max: u64,
     /// Offer the cluster at most this version of the store, and so keep the way back to an older
-    /// program open after an upgrade: see docs/upgrades.md. 0 allows the first release of the
+    /// program open after an upgrade: see docs/upgrades.md. 0 allows release 0.1.0 of the
     /// program. The version in force, which `status --json` shows, cannot be taken back [default:
     /// the newest version]
     #[arg(long, value_name = "N")]
