@@ -177,8 +177,11 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
     let AddArgs { cluster, id, address, learner, timeout, json } = args;
     let (id, client, ends_at) =
         (NodeId(id), connect(&cluster, for_command(timeout))?, Instant::now() + timeout);
-    let identity = who_listens(&client, &cluster, id, &address, ends_at).await?;
-    let member = Member::of_incarnation(id, identity.incarnation, &*address);
+    let member = match who_listens(&client, &cluster, id, &address, ends_at).await? {
+        Some(identity) => Member::of_incarnation(id, identity.incarnation, &*address),
+        // The node creates its data once the configuration has its id and its address.
+        None => Member::new(id, &*address),
+    };
     client.connector().learn(&[(id, address.clone())]);
     let change = match learner {
         true => MembershipChange::AddLearner(member),
@@ -207,20 +210,29 @@ fn left(ends_at: Instant) -> Duration {
 
 /// Asks the node at an address for its identity, and checks that it is the expected node of the
 /// expected cluster. Takes no longer than until `ends_at`.
+///
+/// Returns `None` if the expected node runs with `--auto`, and has no data yet.
 async fn who_listens(
     client: &Client<Store>,
     cluster: &Cluster,
     id: NodeId,
     address: &str,
     ends_at: Instant,
-) -> Result<Identity, Failure> {
+) -> Result<Option<Identity>, Failure> {
     let connector = client.connector();
     let patience = || left(ends_at).min(ASKED_FOR);
-    let identity = connector.identify(address, patience()).await.map_err(|error| {
-        Failure::environment(format!(
-            "{error}; start the node first, with --join, or with --rejoin if it has lost its disk"
-        ))
-    })?;
+    let identity = match connector.identify(address, patience()).await {
+        Ok(identity) => identity,
+        // Such a node refuses the handshake, and only the text of its refusal says why.
+        Err(error) if error.reason.contains(&format!("connection: node {id} has no data yet")) => {
+            return Ok(None);
+        }
+        Err(error) => {
+            return Err(Failure::environment(format!(
+                "{error}; start the node first, with --auto, with --join, or with --rejoin if it has lost its disk"
+            )));
+        }
+    };
     if identity.node != id {
         return Err(Failure::environment(format!(
             "node {} listens at {address}, not node {id}",
@@ -238,7 +250,7 @@ async fn who_listens(
         Err(JoinError::NobodyToAsk { .. }) => {
             let nobody = NodeId(0);
             match cluster_to_join(connector.as_ref(), cluster, nobody, patience()).await {
-                Err(JoinError::NoAnswer { .. }) => return Ok(identity),
+                Err(JoinError::NoAnswer { .. }) => return Ok(Some(identity)),
                 joined => joined,
             }
         }
@@ -249,7 +261,7 @@ async fn who_listens(
             "node {id} at {address} belongs to cluster {}, not to {joined}; start it with an empty directory and --join",
             identity.cluster
         ))),
-        Ok(_) => Ok(identity),
+        Ok(_) => Ok(Some(identity)),
         Err(error) => Err(Failure::environment(error)),
     }
 }
