@@ -6,9 +6,11 @@
 
 use std::io::Write;
 use std::net::{TcpStream, UdpSocket};
+use std::path::PathBuf;
 use std::process::Command;
 
-use crate::process::{NodeProcess, Ran, eventually, run};
+use crate::http::client::get;
+use crate::process::{NodeProcess, PROGRAM, Ran, eventually, run};
 
 /// Adds the addresses 10.0.0.2 and 2001:db8::2 to the loopback interface. Packets to any other
 /// address of 2001:db8::/32 are lost.
@@ -44,6 +46,11 @@ fn is_in_own_network(test: &str, hosts: &str, resolv_conf: &str) -> bool {
     let again = format!("exec {} --exact names::{test}", this.display());
     Ran::of(&mut in_network(&again)).ok();
     false
+}
+
+/// Returns the file that is `/etc/hosts` in the network of a test.
+fn hosts_file() -> PathBuf {
+    PathBuf::from(std::env::var_os("DIR").unwrap()).join("hosts")
 }
 
 /// Answers queries for `node1.test`, `node2.test` and so on with 127.0.0.11, 127.0.0.12 and so on.
@@ -126,5 +133,32 @@ fn node_with_loopback_name_listens_for_other_machines() {
         let _node = start("1=alpha:7101,2=beta:7101", &[1], &["--http", "alpha:8101"]);
         TcpStream::connect("10.0.0.2:7101").unwrap();
         TcpStream::connect("10.0.0.2:8101").unwrap();
+    }
+}
+
+#[test]
+fn automatic_node_waits_until_its_own_name_is_known() {
+    if !is_in_own_network("automatic_node_waits_until_its_own_name_is_known", "", "") {
+        return;
+    }
+    let (dir, members) = (tempfile::tempdir().unwrap(), "1=alpha:7101");
+    let data = dir.path().join("data");
+    std::fs::create_dir(&data).unwrap();
+    let args = ["node", "--auto", "--id", "1", "--cluster", members, "--http", "127.0.0.1:8101"];
+    let args = [&args[..], &["--data", data.to_str().unwrap()]].concat();
+    let args: Vec<_> = args.into_iter().map(str::to_owned).collect();
+    // The node waits at its first start, and also when it has data.
+    for _ in 0..2 {
+        std::fs::write(hosts_file(), "").unwrap();
+        let mut node = NodeProcess::spawn(PROGRAM, &args, &dir.path().join("log"));
+        eventually("the node says why it waits", || {
+            assert!(node.runs(), "{}", node.logged());
+            node.logged().contains("waits for its own name: alpha").then_some(())
+        });
+        get("127.0.0.1:8101", "/healthz").is(200);
+        assert!(get("127.0.0.1:8101", "/readyz").is(503).text().contains("alpha"));
+        std::fs::write(hosts_file(), "10.0.0.2 alpha\n").unwrap();
+        eventually("the node is ready", || node.is_ready().then_some(()));
+        run(&["put", "--cluster", members, "key", "value"]).ok();
     }
 }

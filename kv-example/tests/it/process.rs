@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::mpsc;
+use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 /// The time limit of each wait. It is reached only if a test hangs.
@@ -327,6 +327,9 @@ pub(crate) struct NodeProcess {
     log: PathBuf,
     /// The HTTP address of the node, if it serves HTTP.
     http: Option<String>,
+    /// Receives the first line of stdout, or an empty text if the process ends without one.
+    first_line: Mutex<mpsc::Receiver<String>>,
+    is_ready: bool,
 }
 
 impl NodeProcess {
@@ -337,30 +340,42 @@ impl NodeProcess {
     }
 
     fn start_as(program: &str, args: &[String], log: &Path) -> Result<NodeProcess, String> {
-        let child = Command::new(program)
+        let mut node = NodeProcess::spawn(program, args, log);
+        if node.is_ready_within(PATIENCE) { Ok(node) } else { Err(node.logged()) }
+    }
+
+    /// Starts a node, and does not wait for it.
+    pub(crate) fn spawn(program: &str, args: &[String], log: &Path) -> NodeProcess {
+        let mut child = Command::new(program)
             .args(args)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(File::create(log).expect("a log file"))
             .spawn()
             .expect("the program starts");
-        let mut node = NodeProcess { child, log: log.to_owned(), http: None };
-        let stdout = node.child.stdout.take().expect("the stream is piped");
+        let stdout = child.stdout.take().expect("the stream is piped");
         let (sender, receiver) = mpsc::channel();
         std::thread::spawn(move || {
             let mut line = String::new();
             let _ = BufReader::new(stdout).read_line(&mut line);
             sender.send(line)
         });
-        match receiver.recv_timeout(PATIENCE) {
-            Ok(line) if line.starts_with("ready: ") => {
-                let http =
-                    line.trim_end().rsplit(' ').next().filter(|_| line.contains(", serves HTTP"));
-                node.http = http.map(str::to_owned);
-                Ok(node)
-            }
-            _ => Err(node.logged()),
+        let first_line = Mutex::new(receiver);
+        NodeProcess { child, log: log.to_owned(), http: None, first_line, is_ready: false }
+    }
+
+    /// Returns whether the node has printed the line `ready: ...`.
+    pub(crate) fn is_ready(&mut self) -> bool {
+        self.is_ready_within(Duration::ZERO)
+    }
+
+    fn is_ready_within(&mut self, patience: Duration) -> bool {
+        if let Ok(line) = self.first_line.get_mut().expect("no panic").recv_timeout(patience) {
+            let http =
+                line.trim_end().rsplit(' ').next().filter(|_| line.contains(", serves HTTP"));
+            (self.is_ready, self.http) = (line.starts_with("ready: "), http.map(str::to_owned));
         }
+        self.is_ready
     }
 
     /// Returns the node's output on stderr.

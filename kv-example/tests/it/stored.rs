@@ -81,9 +81,11 @@ fn assert_opens(cluster: &mut Cluster, release: &Path, options: &[&str]) {
 #[test]
 fn node_opens_complete_data_of_each_release() {
     for release in releases() {
-        let mut cluster = without_data();
-        copy(&release.join("node"), &cluster.data(1));
-        assert_opens(&mut cluster, &release, &[]);
+        for options in [&[][..], &["--auto"]] {
+            let mut cluster = without_data();
+            copy(&release.join("node"), &cluster.data(1));
+            assert_opens(&mut cluster, &release, options);
+        }
     }
 }
 

@@ -1,0 +1,178 @@
+//! Foundings with crashes, and lost disks under load. The test gives the cluster no command.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::thread::sleep;
+use std::time::{Duration, Instant, SystemTime};
+
+use raft_sim::Random;
+
+use super::nodes::Nodes;
+use crate::load::Load;
+use crate::process::{PATIENCE, eventually};
+
+/// A little longer than the pause between two questions of a node without data.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+const WIPES_PER_ROUND: usize = 2;
+
+#[derive(Debug, Default)]
+struct Counts {
+    kills_without_data: u64,
+    /// Kills of nodes that had created only a part of their data directory.
+    kills_with_partial_data: u64,
+    kills_with_data: u64,
+    wipes: u64,
+    acknowledged_writes: u64,
+}
+
+/// One cluster, from its founding on.
+struct Round<'r> {
+    nodes: Nodes,
+    ids: Vec<usize>,
+    /// The ids of all clusters that any directory has named.
+    clusters: BTreeSet<String>,
+    random: &'r mut Random,
+    counts: &'r mut Counts,
+}
+
+impl Round<'_> {
+    fn pause(&mut self, max: Duration) {
+        sleep(self.random.duration(&(Duration::ZERO..max)));
+    }
+
+    fn count_files(&self, id: usize) -> usize {
+        fs::read_dir(self.nodes.data(id)).map_or(0, Iterator::count)
+    }
+
+    /// Waits for a random moment of the start of these nodes, and returns one of them. Returns `None`
+    /// once all of them are ready.
+    ///
+    /// The steps of a start take milliseconds. So most moments follow the creation of a file, and
+    /// the returned node has created it.
+    fn next_victim(&mut self, ids: &[usize]) -> Option<usize> {
+        if self.random.chance(0.2) {
+            self.pause(PAUSE_MAX);
+            return Some(*self.random.choose(ids));
+        }
+        let mut files: Vec<_> = ids.iter().map(|id| self.count_files(*id)).collect();
+        let deadline = Instant::now() + PATIENCE;
+        while Instant::now() < deadline && !ids.iter().all(|id| self.nodes.node(*id).is_ready()) {
+            for (&id, files) in ids.iter().zip(&mut files) {
+                let now = self.count_files(id);
+                if std::mem::replace(files, now) != now && self.random.chance(0.4) {
+                    let max = *self.random.choose(&[1, 5, 50]);
+                    self.pause(Duration::from_millis(max));
+                    return Some(id);
+                }
+            }
+            sleep(Duration::from_millis(1));
+        }
+        None
+    }
+
+    fn crash(&mut self, victims: &[usize]) {
+        for &id in victims {
+            self.nodes.kill(id);
+            let cluster = self.nodes.cluster_id(id);
+            *match (&cluster, self.nodes.data(id).join("log").exists()) {
+                (None, false) => &mut self.counts.kills_without_data,
+                (None, true) => &mut self.counts.kills_with_partial_data,
+                (Some(_), _) => &mut self.counts.kills_with_data,
+            } += 1;
+            self.clusters.extend(cluster);
+        }
+        self.pause(PAUSE_MAX / 5);
+        victims.iter().for_each(|id| self.nodes.start(*id));
+    }
+
+    fn found(&mut self) {
+        let mut ids = self.ids.clone();
+        self.random.shuffle(&mut ids);
+        for &id in &ids {
+            self.pause(PAUSE_MAX / 5);
+            self.nodes.start(id);
+        }
+        for _ in 0..4 * ids.len() {
+            let Some(victim) = self.next_victim(&ids) else { break };
+            self.random.shuffle(&mut ids);
+            match self.random.chance(0.7) {
+                true => self.crash(&[victim]),
+                false => {
+                    let last = self.random.index(ids.len());
+                    self.crash(&ids[..=last]);
+                }
+            }
+        }
+        self.settle();
+    }
+
+    fn wipe(&mut self) {
+        let id = *self.random.choose(&self.ids);
+        self.nodes.wipe(id);
+        self.counts.wipes += 1;
+        self.pause(PAUSE_MAX);
+        self.nodes.start(id);
+        for _ in 0..self.random.index(3) {
+            let Some(returning) = self.next_victim(&[id]) else { break };
+            // The crash hits the returning node or any other one, for example the leader.
+            let victims = [returning, *self.random.choose(&self.ids)];
+            let victim = *self.random.choose(&victims);
+            self.crash(&[victim]);
+        }
+        self.settle();
+    }
+
+    fn settle(&mut self) {
+        self.clusters.insert(self.nodes.wait_for_one_cluster());
+        assert_eq!(self.clusters.len(), 1, "{:?}", self.clusters);
+    }
+
+    fn run(mut self) {
+        self.nodes.options = ["--snapshot-log-bytes", "20000"].map(str::to_owned).into();
+        // The clients begin before the nodes. They check each write, and fail if one is lost.
+        let load = Load::start(&self.nodes.members, 2);
+        let write_more = || {
+            let before = load.writes();
+            eventually("more writes succeed", || (load.writes() > before + 20).then_some(()));
+        };
+        self.found();
+        write_more();
+        for _ in 0..WIPES_PER_ROUND {
+            self.wipe();
+            write_more();
+        }
+        let writes = load.end();
+        // The version of a key counts its writes.
+        let version =
+            |line| serde_json::from_str::<serde_json::Value>(line).ok()?["version"].as_u64();
+        let keys = self.nodes.run(&["scan", "--json"]).ok();
+        assert_eq!(keys.text().lines().map(version).sum::<Option<u64>>(), Some(writes));
+        self.counts.acknowledged_writes += writes;
+    }
+}
+
+/// `AUTO_ROUNDS` sets the number of rounds. `AUTO_SEED` repeats the random choices of a run, but not
+/// the timing of its processes.
+fn run_rounds(count: usize) {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let (rounds, seed) =
+        (number("AUTO_ROUNDS").unwrap_or(3), number("AUTO_SEED").unwrap_or_else(now));
+    println!("{count} nodes, seed {seed}");
+    let (mut random, mut counts) = (Random::new(seed), Counts::default());
+    for _ in 0..rounds {
+        let (nodes, ids, clusters) = (Nodes::new(count), (1..=count).collect(), BTreeSet::new());
+        Round { nodes, ids, clusters, random: &mut random, counts: &mut counts }.run();
+    }
+    println!("{count} nodes, {rounds} rounds: {counts:?}");
+}
+
+#[test]
+fn three_nodes_survive_kills_and_wipes_by_themselves() {
+    run_rounds(3);
+}
+
+#[test]
+fn five_nodes_survive_kills_and_wipes_by_themselves() {
+    run_rounds(5);
+}
