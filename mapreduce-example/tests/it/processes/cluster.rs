@@ -52,6 +52,17 @@ impl Cluster {
 
     /// Starts a coordinator with this many nodes. Each node is a process of `program`.
     pub(super) fn of(program: &'static str, nodes: u64) -> Cluster {
+        Cluster::begun_by(program, nodes, |cluster| {
+            (1..=nodes).all(|id| cluster.start_node(id, &["--init"]))
+        })
+    }
+
+    /// Chooses ports until `start` has started the nodes.
+    fn begun_by(
+        program: &'static str,
+        nodes: u64,
+        start: impl Fn(&mut Cluster) -> bool,
+    ) -> Cluster {
         for _ in 0..5 {
             // Open all listeners before the first one is closed, so that their ports differ.
             let listeners: Vec<_> =
@@ -62,7 +73,7 @@ impl Cluster {
             drop(listeners);
             let dir = tempfile::tempdir().unwrap();
             let mut cluster = Cluster { program, text, nodes: BTreeMap::new(), dir };
-            if (1..=nodes).all(|id| cluster.start_node(id, &["--init"])) {
+            if start(&mut cluster) {
                 return cluster;
             }
         }
@@ -78,13 +89,36 @@ impl Cluster {
     }
 
     fn start_node(&mut self, id: u64, more: &[&str]) -> bool {
+        self.spawn_node(id, more);
+        self.is_ready(id)
+    }
+
+    fn spawn_node(&mut self, id: u64, more: &[&str]) {
         let data = self.data(id).display().to_string();
         let args = ["coordinator", "--id", &id.to_string(), "--cluster", &self.text];
         let args = [&args[..], &["--data", &data], more].concat();
-        let mut node = Running::start_program(self.program, &args);
-        let is_ready = node.first_line().starts_with("ready: ");
-        self.nodes.insert(id, node);
-        is_ready
+        self.nodes.insert(id, Running::start_program(self.program, &args));
+    }
+
+    /// Waits until the node is ready or has ended.
+    fn is_ready(&mut self, id: u64) -> bool {
+        self.nodes.get_mut(&id).unwrap().first_line().starts_with("ready: ")
+    }
+
+    /// Starts these nodes with `--auto` and empty directories. Returns whether all of them run.
+    fn start_empty(&mut self, ids: &[u64]) -> bool {
+        for &id in ids {
+            std::fs::create_dir(self.data(id)).unwrap();
+            self.spawn_node(id, &["--auto"]);
+        }
+        // The other nodes would wait for ever for a node that has lost its port.
+        let has_started = eventually("the data of the nodes", || {
+            let has_ended = |node: &mut Running| node.child.try_wait().unwrap().is_some();
+            let has_failed = self.nodes.values_mut().any(has_ended);
+            let have_data = ids.iter().all(|id| self.data(*id).join("identity").exists());
+            (has_failed || have_data).then_some(!has_failed)
+        });
+        has_started && ids.iter().all(|id| self.is_ready(*id))
     }
 
     /// Kills the leader with SIGKILL. Returns its ID.
@@ -189,6 +223,23 @@ fn cli_submits_lists_and_cancels_jobs() {
     assert_eq!(states, ["cancelled", "succeeded", "succeeded"]);
     let text = cluster.run("jobs", &[]).ok();
     assert_eq!(text.stdout.lines().count(), 4, "{text:?}");
+}
+
+#[test]
+fn automatic_nodes_keep_a_job_through_loss_of_each_disk() {
+    let mut cluster = Cluster::begun_by(PROGRAM, 3, |cluster| cluster.start_empty(&[3, 1, 2]));
+    let folder = Folder::of_the_book(2, 1);
+    let job = job_of(&cluster.submit(&folder, &["--json"]).ok());
+    for id in 1..=3 {
+        drop(cluster.nodes.remove(&id));
+        std::fs::remove_dir_all(cluster.data(id)).unwrap();
+        assert!(cluster.start_empty(&[id]), "node {id} does not return");
+    }
+    let leader = cluster.kill_leader();
+    assert!(cluster.start_node(leader, &["--auto"]), "node {leader} does not start again");
+    let _worker = cluster.worker("1");
+    assert_eq!(cluster.end_of(&job)["state"], "succeeded");
+    assert!(folder.results() == folder.expected("word-count", &[]), "the results differ");
 }
 
 /// After the command `close`, the workers exit as soon as all jobs are done. Until the command
