@@ -166,11 +166,11 @@ pub struct Options {
     /// How long a node that shuts down waits for unfinished work: a write, a command that is being
     /// applied, and connections that are being closed. Default: 5 s.
     pub shutdown_timeout: Duration,
-    /// Whether a node that restarts waits for answers from all other voters before it votes or
-    /// campaigns. Default: `false`, with which it waits for at most a second.
+    /// Whether a node that restarts waits for answers from all other members before it takes part
+    /// in Raft. Default: `false`, with which it waits for at most a second.
     ///
     /// Set this option if the data directory may be an old copy. The node then cannot help to lose
-    /// an acknowledged command, but it stays without a vote while another voter is down. The option
+    /// an acknowledged command, but it does not begin to work while another member is down. The option
     /// needs [`crate::Raft::start_with_connector`], which [`crate::ServeOptions`] uses.
     pub verify_start: bool,
 }

@@ -86,6 +86,12 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
+    /// Returns the address, `HOST:PORT`, that a peer has reported when it connected. A node asks a
+    /// leader that its log does not name for its status at this address.
+    fn address_of(&self, _peer: NodeId) -> Option<String> {
+        None
+    }
+
     /// Returns the value of [`crate::Metrics::transport`].
     fn connection_counters(&self) -> Option<TransportCounters> {
         None
@@ -350,7 +356,9 @@ pub trait Connector: Send + Sync + 'static {
     /// asks a node for the current addresses of the members, and passes them here.
     /// [`Connector::nodes`] includes these nodes, and calls try these addresses first.
     ///
-    /// The nodes given at creation stay as a fallback. Entries without a valid address are skipped.
+    /// The nodes given at creation stay as a fallback. The TCP connectors try them first if none of
+    /// their addresses is among the new ones, because the whole cluster has then moved, or is a
+    /// copy. Entries without a valid address are skipped.
     /// The default implementation does nothing, which suits connectors that find nodes by their id.
     fn learn(&self, _nodes: &[(NodeId, String)]) {}
 

@@ -256,7 +256,7 @@ impl ServeOptions {
         let identity = storage.identity();
         tracing::info!(node = %identity.node, cluster = %identity.cluster, incarnation = %identity.incarnation, "starting");
         starting.listens_on(address, identity.cluster);
-        let others = Some(self.sockets.connector(None));
+        let others = Some(self.sockets.connector(Some(identity.cluster)));
         starting.launch(machine, Arc::new(storage), transport, runtime, others).await?;
         if self.begin.is_none() {
             automatic.keep_place(raft, identity);

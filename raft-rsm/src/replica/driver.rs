@@ -9,7 +9,8 @@
 //! `inputs.rs` passes inputs to the core, and `carry_out.rs` starts the effects. `apply_stall.rs`
 //! notices a state machine that hangs, and `room.rs` a full disk. `batching.rs` gathers work, and
 //! may run a quick machine in this task. `large.rs` lets short commands overtake large ones.
-//! `meter.rs` counts requests and measures latencies.
+//! `meter.rs` counts requests and measures latencies. `peers.rs` keeps the node out of other
+//! histories than its own.
 
 mod apply_stall;
 mod batching;
@@ -22,6 +23,7 @@ mod log_clock;
 mod meter;
 mod new_voters;
 mod operations;
+mod peers;
 mod room;
 mod routes;
 mod snapshots;
@@ -43,6 +45,8 @@ use self::divergence::Comparison;
 use self::log_clock::LogClock;
 use self::meter::Meter;
 use self::operations::Operations;
+use self::peers::Peers;
+pub(crate) use self::peers::was_member;
 use self::room::Room;
 use self::routes::Routes;
 use self::snapshots::{Database, Snapshots};
@@ -134,6 +138,7 @@ pub(crate) struct Driver {
     /// The nodes that the core has named as forgetful in the latest round.
     forgetful: Vec<NodeId>,
     routes: Routes,
+    peers: Option<Peers>,
     /// The next time to check the deadlines of the callers, on the runtime's clock.
     sweep_at: Option<Duration>,
     /// Since when this node has known no leader, on the runtime's clock. `None` if it knows one.
@@ -244,6 +249,7 @@ impl Driver {
             was_member: false,
             forgetful: Vec::new(),
             routes: Routes::default(),
+            peers: None,
             sweep_at: None,
             leaderless_since: None,
             applied: LogIndex::ZERO,
@@ -300,13 +306,19 @@ impl Driver {
     fn round(&mut self, cx: &mut Context<'_>, effects: &mut Effects) -> Result<(), StopReason> {
         self.step_time_and_disk()?;
         self.step_completions()?;
+        self.step_answers();
         self.step_packets()?;
-        self.advance_version();
+        self.release_held();
+        if !self.is_founding() {
+            self.advance_version();
+        }
         self.watch_room();
         self.take_requests();
         self.settle_inquiry();
         self.check_new_voters();
-        self.mark_time_if_due();
+        if !self.is_founding() {
+            self.mark_time_if_due();
+        }
         self.watch_machine();
         let queued_before = self.queued_up_to;
         self.carry_out(cx, effects);
@@ -325,6 +337,7 @@ impl Driver {
         self.report_forgetful();
         self.begin_snapshot_if_due();
         self.follow_addresses();
+        self.ask_peers();
         self.publish();
         Ok(())
     }
@@ -374,7 +387,11 @@ impl Driver {
         let mut ready = self.room.poll(cx).is_ready();
         self.poll_write(cx);
         ready |= self.written.is_some();
-        let waiting = self.waiters.len() + lock(&self.handed_out).len();
+        let mut waiting = self.waiters.len() + lock(&self.handed_out).len();
+        if let Some(peers) = &mut self.peers {
+            ready |= peers.poll(cx).is_ready();
+            waiting += peers.held_len();
+        }
         let snapshots = self.snapshots.callers_len();
         let queries = lock(&self.queries).load();
         let pending =
@@ -390,11 +407,15 @@ impl Driver {
         let mut at = self.node.next_tick().min(self.operations.next_deadline());
         at = at.min(self.routes.next_deadline()).min(self.snapshots.next_deadline());
         at = at.min(self.batching.next_deadline());
+        if let Some(peers) = &self.peers {
+            at = at.min(peers.next_deadline(&self.node));
+        }
         if !lock(&self.handed_out).is_settled() {
             // If a command turns out to be slow, the responses before it must not wait for it.
             at = at.min(self.now.saturating_add(RESPONSES_EACH));
         }
-        if self.node.role() == Role::Leader && self.clock.runs_in(self.node.term()) {
+        let proposes = self.node.role() == Role::Leader && !self.is_founding();
+        if proposes && self.clock.runs_in(self.node.term()) {
             let mark_at = self.clock.mark_at(self.node.term()).unwrap_or(Duration::MAX);
             at = at.min(mark_at).min(self.versions.next_deadline());
         }
@@ -509,6 +530,9 @@ impl Driver {
         lock(&self.handed_out).give_up(Uncertain::Stopped);
         self.pass_responses();
         self.batching.stop();
+        if let Some(peers) = &mut self.peers {
+            peers.stop();
+        }
         lock(&self.queries).stop();
         self.operations.stop();
         self.work.close();

@@ -91,8 +91,15 @@ impl<M: StateMachine> Raft<M> {
     }
 
     /// Does the same as [`Raft::start`], for a replica that can ask the other nodes for their
-    /// status. `connector` must reach these nodes. The replica keeps the connector, and tells it the
-    /// addresses of the members ([`Connector::learn`]).
+    /// status. So it does not follow another cluster with the same id, and it does not vote as if an
+    /// old copy of its data were up to date.
+    ///
+    /// The replica takes no part in Raft until the nodes of `connector` and the members have answered
+    /// or failed. It waits for at most a second or an election timeout, whichever is longer, unless
+    /// [`Options::verify_start`] is set.
+    ///
+    /// `connector` must reach only the cluster of this replica, so create it with the cluster's id.
+    /// The replica keeps it, and tells it the addresses of the members ([`Connector::learn`]).
     ///
     /// # Errors
     /// The same as those of [`Raft::start`].

@@ -29,6 +29,7 @@ pub(crate) mod handshake;
 pub(crate) mod incoming;
 pub(crate) mod link;
 pub(crate) mod message_codec;
+mod moved;
 pub(crate) mod pump;
 pub(crate) mod queue;
 pub(crate) mod resolver;

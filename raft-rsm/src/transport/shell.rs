@@ -126,6 +126,10 @@ macro_rules! transport_over_sockets {
                 Some(self.shell.endpoint.setup.limits.frame_bytes_max)
             }
 
+            fn address_of(&self, peer: raft_core::NodeId) -> Option<String> {
+                self.shell.endpoint.address_of(peer)
+            }
+
             fn connection_counters(&self) -> Option<$crate::transport::TransportCounters> {
                 Some(self.counters())
             }

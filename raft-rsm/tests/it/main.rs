@@ -19,6 +19,7 @@ mod database_released;
 mod error_texts;
 mod logs;
 mod metrics_table;
+mod restarts;
 mod runtime_ahead;
 mod runtime_threads;
 #[cfg(feature = "tokio")]

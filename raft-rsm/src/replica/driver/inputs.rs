@@ -126,6 +126,9 @@ impl Driver {
                 self.refused.packets_senseless += 1;
                 continue;
             }
+            if !self.admits(&packet) {
+                continue;
+            }
             match packet {
                 Packet::Raft(envelope) => self.receive(envelope),
                 Packet::SnapshotChunk(chunk) => self.take_chunk(chunk),
@@ -320,6 +323,7 @@ impl Driver {
     }
 
     pub(super) fn propose(&mut self, proposal: Proposal) {
+        let Some(proposal) = self.hold_while_founding(proposal) else { return };
         let Proposal { draft, respond, arrived_at } = proposal;
         let time = self.clock.stamp(self.node.term(), self.now);
         if draft.opens_session() && self.has_no_room_for_a_session(time) {

@@ -13,7 +13,7 @@ use super::{Raft, first_status};
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
 use crate::replica::applier::Bookmark;
-use crate::replica::driver::{Driver, Found, Parts};
+use crate::replica::driver::{Driver, Found, Parts, was_member};
 use crate::replica::intake::{Batch, Completion, Intake, Pending, Refusal};
 use crate::replica::machine::{Gate, MachineGate};
 use crate::replica::server::Server;
@@ -111,7 +111,6 @@ impl<M: StateMachine> Starting<M> {
         runtime: Arc<dyn Runtime>,
         connector: Option<Arc<dyn Connector>>,
     ) -> Result<(), StartError> {
-        drop(connector);
         let (raft, options) = (&self.raft, self.options.clone());
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
         let (restored, lost) = storage.load_partial().await?;
@@ -125,6 +124,7 @@ impl<M: StateMachine> Starting<M> {
         // The random number makes replicas draw different election timeouts even if they were
         // started with the same options.
         core.seed ^= runtime.random();
+        let was_member = was_member(core.id, &restored);
         let mut node = Node::new(core, restored)?;
         if let Some(last) = lost {
             node.set_lost(last);
@@ -159,7 +159,10 @@ impl<M: StateMachine> Starting<M> {
             runtime: Arc::clone(&runtime),
         };
         let found = Found { snapshot, bookmark, room_bytes };
-        let driver = Driver::new(node, options, Box::new(machine), own_version, found, parts);
+        let mut driver = Driver::new(node, options, Box::new(machine), own_version, found, parts);
+        if let Some(connector) = connector {
+            driver.check_with_peers(connector, was_member);
+        }
         self.stop_reason = None;
         runtime.spawn("raft", Box::pin(driver.run()));
         Ok(())

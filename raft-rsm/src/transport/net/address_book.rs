@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use raft_core::NodeId;
 
+use super::moved::shares_no_address;
 use crate::Cluster;
 use crate::cluster::identity::check_address;
 
@@ -62,11 +63,16 @@ impl AddressBook {
         self.nodes().into_iter().find(|id| self.addresses(*id).first() == Some(&address))
     }
 
-    /// Returns the addresses to try for a node: first the learned one, then the given one.
+    /// Returns the addresses to try for a node: first the learned one, then the given one. The order
+    /// is reversed if all given addresses differ from the learned ones: see `moved.rs`.
     pub(crate) fn addresses(&self, id: NodeId) -> Vec<&str> {
         let learned = self.learned.get(&id).map(String::as_str);
         let given = self.given.address(id).filter(|given| learned != Some(given));
-        learned.into_iter().chain(given).collect()
+        let recorded = self.learned.iter().map(|(id, address)| (*id, address.as_str()));
+        match shares_no_address(&self.given, recorded) {
+            true => given.into_iter().chain(learned).collect(),
+            false => learned.into_iter().chain(given).collect(),
+        }
     }
 }
 
@@ -80,6 +86,13 @@ mod tests {
 
     fn book() -> AddressBook {
         AddressBook::new("1=a:1,2=b:2".parse().unwrap())
+    }
+
+    #[test]
+    fn given_address_precedes_if_the_whole_cluster_has_moved() {
+        let mut book = book();
+        book.learn(&[node(1, "old:1"), node(2, "old:2")]);
+        assert_eq!(book.addresses(NodeId(2)), ["b:2", "old:2"]);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use raft_core::{Member, NodeId};
 use super::accepted::{Accepted, PeerPlace};
 use super::incoming::accept_connections;
 use super::link::Link;
+use super::moved::left_addresses;
 use super::pump::Setup;
 use super::runs::Runs;
 use super::socket::{Listener, Network};
@@ -52,6 +53,9 @@ struct Links {
     by_peer: BTreeMap<NodeId, Arc<Link>>,
     /// The peer list of the latest call of [`Endpoint::set_peers`].
     named: Vec<Member>,
+    /// The addresses that the peers have left, if the whole cluster has moved. `None` until the node
+    /// has passed a configuration that contains it.
+    left: Option<BTreeMap<NodeId, String>>,
     are_started: bool,
 }
 
@@ -114,10 +118,15 @@ impl<N: Network> Endpoint<N> {
         }
         let mut links = self.write_links();
         links.named = peers.to_vec();
+        if links.are_started && links.left.is_none() {
+            links.left = self.left_addresses(peers);
+        }
         let others = peers.iter().filter(|peer| peer.id != self.identity.node);
         let others: BTreeMap<NodeId, &Member> = others.map(|peer| (peer.id, peer)).collect();
         links.by_peer.retain(|id, link| others.contains_key(id) || link.unname());
         for (id, Member { address, incarnation, .. }) in others {
+            let has_left = links.left.as_ref().is_some_and(|left| left.get(&id) == Some(address));
+            let address = self.first_peers.address(id).filter(|_| has_left).unwrap_or(address);
             if let Some(link) = links.by_peer.get(&id) {
                 link.name(address, *incarnation);
                 continue;
@@ -129,6 +138,22 @@ impl<N: Network> Endpoint<N> {
         }
         drop(links);
         self.close_others();
+    }
+
+    fn left_addresses(&self, peers: &[Member]) -> Option<BTreeMap<NodeId, String>> {
+        let me = self.identity.node;
+        peers.iter().find(|peer| peer.id == me)?;
+        let recorded: Vec<_> = peers.iter().map(|peer| (peer.id, &*peer.address)).collect();
+        let left = left_addresses((me, self.advertised.as_deref()), &self.first_peers, &recorded);
+        if !left.is_empty() {
+            tracing::warn!(%me, ?left, "the list of nodes gives all members new addresses, so this node does not dial the old ones; record each new address in the configuration");
+        }
+        Some(left)
+    }
+
+    /// Returns the address that a peer has reported.
+    pub(crate) fn address_of(&self, peer: NodeId) -> Option<String> {
+        self.read_links().by_peer.get(&peer)?.heard()
     }
 
     /// Closes accepted connections from incarnations that the peer list excludes. Later handshakes

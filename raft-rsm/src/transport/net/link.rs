@@ -132,6 +132,11 @@ impl Link {
         self.queue.wake();
     }
 
+    /// Returns the address that the peer itself has reported.
+    pub(crate) fn heard(&self) -> Option<String> {
+        self.state().target.heard().map(str::to_owned)
+    }
+
     pub(crate) fn is_named(&self) -> bool {
         self.state().target.is_named()
     }

@@ -133,6 +133,11 @@ impl Target {
         }
     }
 
+    /// Returns the address that the peer itself has reported.
+    pub(crate) fn heard(&self) -> Option<&str> {
+        self.heard.as_deref()
+    }
+
     pub(crate) fn is_named(&self) -> bool {
         self.is_named
     }

@@ -1,0 +1,244 @@
+//! Tells the nodes of this cluster from those of another cluster with the same id.
+//!
+//! If a majority loses its disks and starts as a new cluster, the new log has the same terms and
+//! indexes as the old one. Raft would take the two logs for equal. But incarnations are random, so
+//! two nodes have the same history if their configurations name the same incarnation as a voter.
+//!
+//! A learner proves nothing: an operator can add any node as a learner. It becomes a voter only
+//! after it has acknowledged entries of that cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raft_core::{Configuration, EntryId, Envelope, Incarnation, Member, Message, NodeId};
+
+use crate::status::Status;
+use crate::transport::Packet;
+
+/// The most nodes that are remembered as related, and as suspects.
+const NODES_MAX: usize = 8 * Configuration::MEMBERS_MAX;
+
+/// One incarnation of a node.
+type Named = (NodeId, Incarnation);
+
+pub(super) struct History {
+    own: Named,
+    /// Whether a configuration in this node's log has named the node.
+    is_member: bool,
+    /// Whether a committed configuration has named a majority of its voters. Each later leader has
+    /// this configuration.
+    is_founded: bool,
+    configuration: Configuration,
+    /// The nodes that are known to have this node's history.
+    related: BTreeSet<Named>,
+    /// The last leader that this node has heard before it could tell clusters apart. The log of this
+    /// node may not reach the configuration that names this leader.
+    first_leader: Option<Named>,
+    /// The nodes that may belong to another cluster, and whether their status has confirmed this.
+    suspects: BTreeMap<NodeId, (Incarnation, bool)>,
+}
+
+/// The decision about a packet.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    Admitted,
+    /// The packet is dropped until the status of its sender shows the same history.
+    Unknown,
+    /// The packet is dropped, because its sender belongs to another cluster.
+    Stranger,
+}
+
+/// What the status of a peer shows.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Relation {
+    /// The peer has this node's history, or one of the two nodes has no history yet.
+    Witness,
+    /// The peer belongs to another cluster, and this is news.
+    NewStranger,
+    Unrelated,
+}
+
+impl Relation {
+    /// Whether the term and the log of the peer say something about this node's cluster.
+    pub(super) fn is_witness(self) -> bool {
+        self == Relation::Witness
+    }
+}
+
+impl History {
+    pub(super) fn new(own: Named, was_member: bool) -> History {
+        History {
+            own,
+            is_member: was_member,
+            is_founded: false,
+            configuration: Configuration::default(),
+            related: BTreeSet::from([own]),
+            first_leader: None,
+            suspects: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn is_founded(&self) -> bool {
+        self.is_founded
+    }
+
+    /// Returns the nodes whose packets were dropped.
+    pub(super) fn suspects(&self) -> impl Iterator<Item = NodeId> {
+        self.suspects.keys().copied()
+    }
+
+    /// Takes the latest and the committed configuration of this node.
+    pub(super) fn observe(&mut self, latest: &Configuration, committed: &Configuration) {
+        self.is_founded = self.is_founded || names_majority(committed);
+        if self.configuration != *latest {
+            self.configuration = latest.clone();
+            self.is_member |= names(latest, self.own);
+            self.relate(voters(committed).chain(voters(latest)));
+            // A suspect may have been replaced. Otherwise its next packet makes it a suspect again.
+            self.suspects.clear();
+        }
+    }
+
+    /// Decides about a packet. `leader` is the leader that this node follows.
+    pub(super) fn admit(&mut self, packet: &Packet, leader: Option<NodeId>) -> Admission {
+        let from = packet.from();
+        let is_admitted = match packet {
+            Packet::Raft(envelope) => self.admits_message(envelope),
+            // The other packets contain no incarnation.
+            Packet::SnapshotChunk(chunk) => {
+                !self.is_guarded()
+                    || leader == Some(from)
+                    || self.shares_voter(&chunk.meta.configuration)
+            }
+            Packet::Checksum(_) => !self.suspects.contains_key(&from),
+            Packet::SnapshotResponse(_) => true,
+        };
+        match self.suspects.get(&from) {
+            _ if is_admitted => Admission::Admitted,
+            Some((_, true)) => Admission::Stranger,
+            Some((_, false)) | None => Admission::Unknown,
+        }
+    }
+
+    fn admits_message(&mut self, envelope: &Envelope) -> bool {
+        let sender = (envelope.from, envelope.incarnation);
+        if !self.is_guarded() {
+            if let Message::AppendEntries { .. } | Message::Heartbeat { .. } = envelope.message {
+                self.first_leader = Some(sender);
+            }
+            return true;
+        }
+        if self.related.contains(&sender)
+            || self.first_leader == Some(sender)
+            || names(&self.configuration, sender)
+        {
+            self.suspects.remove(&sender.0);
+            return true;
+        }
+        // A leader learns the incarnation of a new member from a response, and the core counts a
+        // response only if it comes from a member.
+        if is_sent_to_leader_or_candidate(&envelope.message) {
+            return true;
+        }
+        self.suspect(sender, false);
+        false
+    }
+
+    /// Takes the status of a peer.
+    pub(super) fn judge(&mut self, status: &Status) -> Relation {
+        let (peer, theirs) = ((status.id, status.incarnation), &status.configuration);
+        let learns = |configuration: &Configuration| {
+            configuration.learners().iter().filter_map(named).any(|learner| learner == self.own)
+        };
+        let stays_learner = learns(theirs) && (learns(&self.configuration) || !self.is_member);
+        if self.related.contains(&peer) || self.shares_voter(theirs) || stays_learner {
+            self.suspects.remove(&peer.0);
+            // A node of a second founding may have got this configuration before it could tell the
+            // clusters apart.
+            let is_outsider = theirs.member(peer.0).is_some_and(|place| !place.is(peer.0, peer.1))
+                && !names(theirs, peer)
+                && !names(&self.configuration, peer);
+            if is_outsider {
+                return Relation::Unrelated;
+            }
+            self.relate(voters(theirs).chain([peer]));
+            return Relation::Witness;
+        }
+        let has_history = names_majority(theirs);
+        if self.is_guarded() && has_history && names(theirs, peer) {
+            let is_news = self.suspect(peer, true);
+            return if is_news { Relation::NewStranger } else { Relation::Unrelated };
+        }
+        let is_witness = if self.is_guarded() {
+            let place = self.configuration.member(peer.0);
+            let may_be_member = place.is_some_and(|member| member.is(peer.0, peer.1));
+            !has_history && (may_be_member || status.last == EntryId::ZERO)
+        } else {
+            theirs.member(self.own.0).is_none_or(|member| member.is(self.own.0, self.own.1))
+        };
+        if is_witness { Relation::Witness } else { Relation::Unrelated }
+    }
+
+    /// A node that joins must follow any leader, because its log does not name the current voters.
+    fn is_guarded(&self) -> bool {
+        self.is_founded && self.is_member
+    }
+
+    fn shares_voter(&self, configuration: &Configuration) -> bool {
+        voters(configuration).any(|voter| self.related.contains(&voter))
+    }
+
+    fn relate(&mut self, nodes: impl Iterator<Item = Named>) {
+        if self.related.len() >= NODES_MAX {
+            self.related = voters(&self.configuration).chain([self.own]).collect();
+        }
+        self.related.extend(nodes.take(NODES_MAX));
+    }
+
+    /// Returns whether the node has become a confirmed suspect with this call.
+    fn suspect(&mut self, (id, incarnation): Named, is_confirmed: bool) -> bool {
+        if self.suspects.len() >= NODES_MAX {
+            self.suspects.pop_first();
+        }
+        let was_confirmed = self.suspects.get(&id) == Some(&(incarnation, true));
+        self.suspects.insert(id, (incarnation, is_confirmed || was_confirmed));
+        is_confirmed && !was_confirmed
+    }
+}
+
+fn is_sent_to_leader_or_candidate(message: &Message) -> bool {
+    match message {
+        Message::PreVoteResponse { .. }
+        | Message::VoteResponse { .. }
+        | Message::AppendResponse(_)
+        | Message::HeartbeatResponse { .. }
+        | Message::ReadIndex { .. } => true,
+        Message::PreVote { .. }
+        | Message::RequestVote { .. }
+        | Message::AppendEntries { .. }
+        | Message::Heartbeat { .. }
+        | Message::TimeoutNow
+        | Message::ReadIndexResponse { .. } => false,
+    }
+}
+
+fn named(member: &Member) -> Option<Named> {
+    Some((member.id, member.incarnation.filter(|own| *own != Incarnation::NOBODY)?))
+}
+
+fn voters(configuration: &Configuration) -> impl Iterator<Item = Named> {
+    configuration.voters().iter().chain(configuration.outgoing()).filter_map(named)
+}
+
+/// Whether the configuration names this incarnation as a voter or a learner.
+pub(super) fn names(configuration: &Configuration, node: Named) -> bool {
+    let learners = configuration.learners().iter().filter_map(named);
+    voters(configuration).chain(learners).any(|member| member == node)
+}
+
+fn names_majority(configuration: &Configuration) -> bool {
+    let voters = configuration.voters();
+    voters.iter().filter_map(named).count() * 2 > voters.len()
+}
+
+#[cfg(test)]
+mod tests;
