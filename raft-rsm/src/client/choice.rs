@@ -34,6 +34,8 @@ const ASK_MEMBERS_PART: u32 = 10;
 /// The rounds of questions of one client. Concurrent operations share a round.
 #[derive(Default)]
 pub(super) struct Rounds {
+    /// The other clusters of the latest round in which the nodes disagreed.
+    foreign: std::sync::Mutex<Vec<ClusterId>>,
     /// The answers of the latest round, if it chose no cluster. Locked while a round is under way.
     undecided: futures::lock::Mutex<Option<Tally>>,
     /// The number of rounds that have ended.
@@ -141,6 +143,7 @@ impl Router {
     async fn round(&self, ends_at: Duration) -> Choice {
         let current = self.connector.cluster_id();
         let mut tally = Tally::new(self.connector.addresses_to_compare());
+        tally.foreign.clone_from(&lock(&self.rounds.foreign));
         if let Some(current) = current {
             tally.continue_with(current, lock(&self.memory).doubt.unwrap_or(0));
         }
@@ -148,6 +151,8 @@ impl Router {
         let disagreement = tally.disagreement();
         if let Some(disagreement) = &disagreement {
             tracing::warn!(%chosen, "{disagreement}");
+            let others = tally.clusters().into_iter().filter(|cluster| *cluster != chosen);
+            *lock(&self.rounds.foreign) = others.collect();
         }
         let mut memory = lock(&self.memory);
         if let Some(before) = current.filter(|current| *current != chosen) {

@@ -105,7 +105,7 @@ impl Automatic {
             waits_for(text);
         };
         say("answers from the listed nodes".to_owned());
-        let mut asker = Asker::new(self, own.id, own.incarnation);
+        let mut asker = Asker::new(self, own.id);
         // The first configuration that the previous round has suggested.
         let mut suggested = None;
         loop {

@@ -106,11 +106,16 @@ pub(crate) async fn known_already(
     let others = cluster.addresses().filter(|(other, _)| *other != own);
     let known = others.map(|(other, address)| async move {
         let identity = connector.identify(address, patience).await.ok()?;
-        if (identity.node, identity.cluster) != (other, id) {
+        if identity.node != other {
             return None;
         }
         let status = status_of(connector, other, patience).await.ok()?;
-        let known = status.configuration.member(own)?.incarnation?;
+        let member = status.configuration.member(own)?;
+        // An automatic founding or a recovery gives the cluster another id than the list does.
+        if identity.cluster != id && cluster.address(own) != Some(&member.address) {
+            return None;
+        }
+        let known = member.incarnation?;
         (known != Incarnation::NOBODY).then_some((other, known))
     });
     join_all(known).await.into_iter().flatten().next()
@@ -128,7 +133,8 @@ mod tests {
     use crate::transport::{CallError, IdentifyError};
 
     /// The cluster ids of the nodes at `host:1`, `host:2` and so on. `None` is a node that does not
-    /// answer. Node 2 knows node 3 as incarnation 7. The other nodes know no incarnation.
+    /// answer. Node 2 knows node 3 as incarnation 7. The other nodes know no incarnation. In cluster
+    /// 9, node 2 also knows the address of node 3.
     struct Listening(Vec<Option<u64>>);
 
     #[async_trait]
@@ -137,7 +143,9 @@ mod tests {
             let (kind, _) = protocol::decode_request(&request).expect("a request");
             assert_eq!(kind, protocol::Kind::Status);
             let unnamed = Configuration::new([1, 2, 3].map(NodeId), []).unnamed();
-            let named = unnamed.with_voter(Member::of_incarnation(NodeId(3), Incarnation(7), ""));
+            let address = if self.0[1] == Some(9) { "host:3" } else { "" };
+            let named =
+                unnamed.with_voter(Member::of_incarnation(NodeId(3), Incarnation(7), address));
             let configuration = if to == NodeId(2) { named } else { unnamed };
             let restored = Restored::first_start(configuration);
             let node = Node::new(Options::new(to), restored).expect("it can be started");
@@ -193,6 +201,8 @@ mod tests {
         };
         let all = || vec![Some(7), Some(7), Some(7)];
         assert_eq!(asks(3, all()), Some((NodeId(2), Incarnation(7))));
+        let automatic = asks(3, vec![None, Some(9), None]);
+        assert_eq!(automatic, Some((NodeId(2), Incarnation(7))), "the cluster has another id");
         assert_eq!(asks(1, all()), None, "no node knows it yet");
         assert_eq!(
             asks(3, vec![Some(7), None, None]),

@@ -18,14 +18,14 @@ use crate::runtime::ThreadRuntime;
 #[cfg(feature = "tokio")]
 use crate::runtime::TokioRuntime;
 use crate::storage::fs::{FileSystem, StdFileSystem};
-use crate::storage::{FileStorage, FileStorageOptions, StorageError};
+use crate::storage::{FileStorage, FileStorageOptions, StorageError, is_unused};
 #[cfg(feature = "tls")]
 use crate::transport::Tls;
 use crate::transport::net::security::MaybeTls;
 use crate::transport::{TcpConnector, TcpLimits};
 use crate::{
     Automatic, Begin, Client, ClientOptions, Cluster, Options, Ports, Raft, Runtime, ServeError,
-    StateMachine, with_causes,
+    StartError, StateMachine, with_causes,
 };
 
 /// Starts a replica with options of your choice. [`serve`] is the short form, with the default
@@ -208,6 +208,12 @@ impl ServeOptions {
         let mut starting = Starting::new(self.options.clone(), &machine)?;
         if self.begin.is_none() {
             starting.check_options(self.sockets.limits.frame_bytes_max)?;
+            let has_state = machine.saved_bookmark().is_some_and(|saved| !saved.is_empty());
+            if has_state && is_unused(&self.storage.dir) {
+                let problem = "the database has a state, but the data directory is empty; check \
+                    the path and the mount; if the directory is lost, move the database away";
+                return Err(StartError::Database { problem: problem.to_owned() }.into());
+            }
         }
         starting.set_tls(self.sockets.tls.as_ref().map(|tls| tls.status()));
         let (raft, runtime) = (starting.raft.clone(), self.sockets.runtime());

@@ -8,14 +8,15 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use raft_core::{Configuration, Incarnation};
+use raft_core::{Configuration, Incarnation, NodeId};
 
 use super::data_dir::{refuse_foreign, take_lock};
 use super::fs::{FileSystem, Lock};
 use super::{FileStorage, FileStorageOptions, StorageError};
 use crate::runtime::{Runtime, blocking};
 
-/// The hidden file. It holds the incarnation twice, so that an incomplete write is recognized.
+/// The hidden file. It holds the incarnation twice, so that an incomplete write is recognized, and
+/// the node id, so that nodes with copies of one directory draw different incarnations.
 const INCARNATION: &str = ".incarnation";
 
 /// A locked directory without data.
@@ -32,6 +33,7 @@ impl EmptyDir {
         runtime: &Arc<dyn Runtime>,
     ) -> Result<Option<EmptyDir>, StorageError> {
         let (dir, fs, drawn) = (options.dir.clone(), Arc::clone(fs), Incarnation(runtime.random()));
+        let node = options.node;
         let work = move || {
             match refuse_foreign(&*fs, &dir) {
                 Ok(()) => {}
@@ -47,7 +49,8 @@ impl EmptyDir {
             }
             let lock = take_lock(&*fs, &dir)?;
             let path = dir.join(INCARNATION);
-            let incarnation = keep(&*fs, &path, drawn).map_err(StorageError::io("write", &path))?;
+            let incarnation =
+                keep(&*fs, &path, node, drawn).map_err(StorageError::io("write", &path))?;
             fs.sync_dir(&dir).map_err(StorageError::io("sync", &dir))?;
             Ok(Some(EmptyDir { incarnation, lock }))
         };
@@ -73,12 +76,17 @@ impl EmptyDir {
 }
 
 /// Returns the incarnation in the file, which is `drawn` unless the file had one. The file is synced.
-fn keep(fs: &dyn FileSystem, path: &Path, drawn: Incarnation) -> io::Result<Incarnation> {
+fn keep(
+    fs: &dyn FileSystem,
+    path: &Path,
+    node: NodeId,
+    drawn: Incarnation,
+) -> io::Result<Incarnation> {
     let file = match fs.open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create(path)?,
         opened => opened?,
     };
-    let text_of = |incarnation: Incarnation| format!("{incarnation} {incarnation}\n");
+    let text_of = |incarnation: Incarnation| format!("{incarnation} {incarnation} {node}\n");
     let mut text = text_of(drawn).into_bytes();
     let len = file.read_at(&mut text, 0)?;
     let digits = text.get(..16).and_then(|digits| str::from_utf8(digits).ok());

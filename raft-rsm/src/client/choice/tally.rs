@@ -14,6 +14,8 @@ pub(in crate::client) struct Tally {
     asked: Vec<Asked>,
     /// The cluster that the client has used so far, and the number of its last known members.
     current: Option<(ClusterId, usize)>,
+    /// The clusters that the client has seen beside its own. Only a majority can lead it there.
+    pub(super) foreign: Vec<ClusterId>,
 }
 
 #[derive(Clone, Debug)]
@@ -29,7 +31,11 @@ struct Asked {
 impl Tally {
     pub(super) fn new(addresses: Vec<(NodeId, String)>) -> Tally {
         let asked = |(node, address)| Asked { node, address, answer: None, member_of: None };
-        Tally { asked: addresses.into_iter().map(asked).collect(), current: None }
+        Tally {
+            asked: addresses.into_iter().map(asked).collect(),
+            current: None,
+            foreign: Vec::new(),
+        }
     }
 
     /// Records that the client has used `cluster`, which had this number of `members`.
@@ -84,7 +90,8 @@ impl Tally {
         let current = self.current.map(|(current, _)| current);
         let current = current.filter(|current| self.clusters().contains(current));
         // A busy node runs, and its cluster may differ. The next round will probably tell.
-        let only = self.only().filter(|_| self.failures(BUSY) == 0);
+        let only =
+            self.only().filter(|only| self.failures(BUSY) == 0 && !self.foreign.contains(only));
         self.majority().or(current).or(only)
     }
 
@@ -127,7 +134,7 @@ impl Tally {
         self.asked.iter().filter_map(|asked| asked.answer.as_ref()?.as_ref().ok())
     }
 
-    fn clusters(&self) -> BTreeSet<ClusterId> {
+    pub(super) fn clusters(&self) -> BTreeSet<ClusterId> {
         self.found().map(|identity| identity.cluster).collect()
     }
 

@@ -268,6 +268,18 @@ fn client_stays_after_deadline_while_its_cluster_answers() {
 }
 
 #[test]
+fn client_does_not_move_to_cluster_that_it_saw_as_foreign() {
+    let (world, client) = World::new(&[FOREIGN, At::Slow(OURS), At::Slow(OURS)]);
+    assert_eq!(world.propose(&client), Ok(OURS));
+    world.set(&[FOREIGN, At::Refusing, At::Refusing]);
+    for _ in 0..3 {
+        world.propose(&client).unwrap_err();
+    }
+    world.set(&[FOREIGN, OWN, OWN]);
+    assert_eq!(world.propose(&client), Ok(OURS));
+}
+
+#[test]
 fn client_stays_with_its_members_despite_outdated_list() {
     let mut tally = Tally::new((1..=5).map(|id| (NodeId(id), format!("host:{id}"))).collect());
     tally.continue_with(OURS, 3);

@@ -43,7 +43,9 @@ impl Own<'_> {
             if member.is_some_and(|member| member.incarnation == Some(self.incarnation)) {
                 // A later configuration may be uncommitted, so no log may begin with it. Without
                 // the first one, the node gets its members from the leader.
-                let first = self.listed(|id| status.configuration.member(id)?.incarnation);
+                let voters = status.configuration.voters();
+                let first =
+                    self.listed(|id| voters.iter().find(|voter| voter.id == id)?.incarnation);
                 let first = first.filter(|first| founding_id(first) == cluster);
                 return Decision::Join(cluster, first.unwrap_or_default());
             }

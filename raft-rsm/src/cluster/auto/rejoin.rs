@@ -37,13 +37,15 @@ impl Automatic {
             list: &self.cluster,
             pinned: Some(identity.cluster),
         };
-        let mut asker = Asker::new(self, own.id, own.incarnation);
+        let mut asker = Asker::new(self, own.id);
         // The last index of the log when its configuration first gave the node its place.
         let mut placed_at = None;
         loop {
             let status = raft.status();
             let is_placed = has_place(&status.configuration, &own);
-            placed_at = placed_at.or(Some(status.last.index)).filter(|_| is_placed);
+            // A new leader may shorten the log.
+            let last = status.last.index;
+            placed_at = is_placed.then(|| placed_at.map_or(last, |index| last.min(index)));
             let is_committed = placed_at.is_some_and(|index| index <= status.commit);
             if is_committed {
                 raft.set_waits_for(None);

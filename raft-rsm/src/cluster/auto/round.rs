@@ -14,7 +14,7 @@ use super::empty::{Empty, NO_CLUSTER, Question};
 use crate::client::status_of;
 use crate::codec::protocol::{self, Failure, Kind};
 use crate::transport::Connector;
-use crate::{Cluster, ClusterId, Incarnation, Status};
+use crate::{Cluster, ClusterId, Status};
 
 /// The result of asking one node.
 #[derive(Clone, Debug)]
@@ -28,44 +28,42 @@ pub(super) enum Answer {
 /// The address and the answer of each node that was asked.
 pub(super) type Round = BTreeMap<NodeId, (String, Answer)>;
 
-/// Asks the listed nodes, and the leaders that they name.
+/// Asks the listed nodes, and the voters that they name.
 pub(super) struct Asker {
     id: NodeId,
-    incarnation: Incarnation,
     list: Cluster,
     patience: Duration,
     /// Reaches nodes with data, of any cluster.
     pub(super) running: Arc<dyn Connector>,
     /// Reaches only empty nodes.
     empty: Arc<dyn Connector>,
-    /// Leaders that the latest round has named, and that do not answer at a listed address.
-    leaders: Vec<(NodeId, String)>,
+    /// Voters that the latest round has named, and that do not answer at a listed address.
+    voters: Vec<(NodeId, String)>,
 }
 
 impl Asker {
-    pub(super) fn new(auto: &Automatic, id: NodeId, incarnation: Incarnation) -> Asker {
+    pub(super) fn new(auto: &Automatic, id: NodeId) -> Asker {
         Asker {
             id,
-            incarnation,
             list: auto.cluster.clone(),
             patience: auto.patience,
             running: auto.ports.connector(None),
             empty: auto.ports.connector(Some(NO_CLUSTER)),
-            leaders: Vec::new(),
+            voters: Vec::new(),
         }
     }
 
     /// Asks all nodes at once, this node too. `founds` is [`Question::founds`].
     pub(super) async fn round(&mut self, founds: bool) -> Round {
-        self.running.learn(&self.leaders);
-        let leaders = self.leaders.iter().map(|(id, address)| (*id, address.as_str()));
-        let addresses: BTreeMap<_, _> = self.list.addresses().chain(leaders).collect();
+        self.running.learn(&self.voters);
+        let voters = self.voters.iter().map(|(id, address)| (*id, address.as_str()));
+        let addresses: BTreeMap<_, _> = self.list.addresses().chain(voters).collect();
         let asker = &*self;
         let answers = addresses.into_iter().map(|(id, address)| async move {
             (id, (address.to_owned(), asker.ask(id, address, founds && id != asker.id).await))
         });
         let round: Round = join_all(answers).await.into_iter().collect();
-        self.leaders = self.unlisted_leaders(&round);
+        self.voters = self.unlisted_voters(&round);
         round
     }
 
@@ -92,22 +90,30 @@ impl Asker {
         }
     }
 
-    fn unlisted_leaders(&self, round: &Round) -> Vec<(NodeId, String)> {
-        let leaders = round.values().filter_map(|(_, answer)| {
-            let Answer::Running(_, status) = answer else { return None };
-            status
-                .configuration
-                .member(self.id)
-                .filter(|_| status.incarnation != self.incarnation)?;
-            let leader = status.configuration.member(status.leader?)?;
-            let listed = self.list.address(leader.id);
-            let answers_as_listed = round.get(&leader.id).is_some_and(|(address, answer)| {
-                Some(address.as_str()) == listed && matches!(answer, Answer::Running(..))
-            });
-            let is_news = !answers_as_listed && leader.id != self.id && !leader.address.is_empty();
-            is_news.then(|| (leader.id, leader.address.clone()))
+    /// Any voter may lead, and a removed node still knows the voters but no leader.
+    fn unlisted_voters(&self, round: &Round) -> Vec<(NodeId, String)> {
+        // If one address of a voter fails, the next round tries the other one.
+        let is_listed_next = |id: NodeId| {
+            let (Some(listed), Some((address, answer))) = (self.list.address(id), round.get(&id))
+            else {
+                return false;
+            };
+            (address == listed) == matches!(answer, Answer::Running(..))
+        };
+        let statuses = round.values().filter_map(|(_, answer)| match answer {
+            Answer::Running(_, status) if status.configuration.contains(self.id) => Some(status),
+            Answer::Running(..) | Answer::Silent(_) | Answer::Empty(_) => None,
         });
-        leaders.collect()
+        let mut statuses: Vec<_> = statuses.collect();
+        // The address in the most up-to-date log replaces the others.
+        statuses.sort_by_key(|status| status.last);
+        let voters = statuses.iter().flat_map(|status| status.configuration.voters());
+        let voters = voters.filter(|voter| {
+            voter.id != self.id && !voter.address.is_empty() && !is_listed_next(voter.id)
+        });
+        let addresses: BTreeMap<_, _> =
+            voters.map(|voter| (voter.id, voter.address.clone())).collect();
+        addresses.into_iter().collect()
     }
 }
 

@@ -11,7 +11,7 @@ use crate::codec::protocol::{self, Kind};
 use crate::replica::raft::first_status;
 use crate::runtime::ThreadRuntime;
 use crate::transport::{CallError, IdentifyError, Reply, Service};
-use crate::{Options, block_on};
+use crate::{Options, Status, block_on};
 
 const LIST: &str = "1=h:1,2=h:2";
 
@@ -43,8 +43,13 @@ impl Connector for Scripted {
             }
             Other::Running(first) => {
                 let options = Options::new(to);
-                let node = Node::new(options.core.clone(), Restored::first_start(first)).unwrap();
-                protocol::encode_response(Ok(&first_status(&node, None, 0, &options)))
+                let node = Node::new(
+                    options.core.clone(),
+                    Restored::first_start(Configuration::default()),
+                )
+                .unwrap();
+                let status = first_status(&node, None, 0, &options);
+                protocol::encode_response(Ok(&Status { configuration: first, ..status }))
             }
         })
     }

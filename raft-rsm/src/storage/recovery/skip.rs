@@ -37,6 +37,8 @@ pub(super) fn payload(at: LogIndex, skipped: Option<u64>, runtime: &dyn Runtime)
             "the clock of this machine is not set, or is behind that of an earlier recovery; indexes \
              may repeat those of another cluster that was restored from the same data"
         );
+        // The random part keeps two clusters that come from the same data apart.
+        return Draft::recovered((1 << 32) + (runtime.random() >> 32));
     }
     match skipped {
         // Older programs can read only this form.

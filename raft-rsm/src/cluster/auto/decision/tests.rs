@@ -32,8 +32,12 @@ fn silent() -> Answer {
 
 fn running(cluster: ClusterId, role: Role, configuration: &Configuration) -> Answer {
     let options = Options::new(NodeId(1));
-    let node = Node::new(options.core.clone(), Restored::first_start(configuration.clone()));
-    let status = Status { role, ..first_status(&node.unwrap(), None, 0, &options) };
+    let node = Node::new(options.core.clone(), Restored::first_start(Configuration::default()));
+    let status = Status {
+        role,
+        configuration: configuration.clone(),
+        ..first_status(&node.unwrap(), None, 0, &options)
+    };
     Answer::Running(cluster, Box::new(status))
 }
 
@@ -90,7 +94,9 @@ fn founder_must_be_at_its_listed_address() {
 fn named_node_begins_with_the_first_configuration() {
     let first = members(&[10, 20, 30]);
     let id = founding_id(&first);
-    for latest in [first.clone(), members(&[10, 20, 30, 40, 50])] {
+    let successor = Member::of_incarnation(NodeId(3), Incarnation(31), "h:3");
+    let staged = Configuration::of_members(first.voters().to_vec(), [], [successor]);
+    for latest in [first.clone(), staged, members(&[10, 20, 30, 40, 50])] {
         let answers = [running(id, Role::Follower, &latest), empty(2), silent()];
         assert_eq!(decides(&own(2), answers), Decision::Join(id, first.clone()));
     }
