@@ -113,9 +113,10 @@ impl Database {
         self.unsaved_bytes = 0;
     }
 
-    /// Records that the node begins to store a stub.
+    /// Records that the node begins to store a stub. A promise ends with its snapshot.
     pub(super) fn replacing(&mut self, now: Duration) {
         self.kept_until = now.saturating_add(REPLACE_AGAIN);
+        self.promised_until = Duration::ZERO;
     }
 
     /// Keeps the newest snapshot for a while after the time `used_at`.
@@ -181,5 +182,7 @@ mod tests {
         assert!(!database.wants_stub(&Situation { room_bytes: 101, ..GROWN }));
         assert!(database.wants_stub(&Situation { room_bytes: 100, ..GROWN }));
         assert!(database.wants_stub(&Situation { now: KEPT, ..GROWN }));
+        database.replacing(Duration::ZERO);
+        assert!(database.wants_stub(&Situation { image_bytes: Some(STUB_BYTES), ..GROWN }));
     }
 }
