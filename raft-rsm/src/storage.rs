@@ -1,7 +1,7 @@
 //! The durable state of a node: its log, its hard state and its snapshots.
 //!
 //! `Writer::sync` in `wal.rs` syncs each write to the log, before the write is acknowledged.
-//! `Writer::finish` in `snapshots.rs` syncs each snapshot. Both call [`fs::File::sync`].
+//! `Writer::make_durable` in `snapshots.rs` syncs each snapshot. Both call [`fs::File::sync`].
 //!
 //! | file | contents |
 //! |---|---|
@@ -9,6 +9,8 @@
 //! | `wal.rs` | the write-ahead log |
 //! | `snapshots.rs` | the snapshot files |
 //! | `data_dir.rs` | the identity and the lock of the data directory |
+//! | `check.rs` | notices files that are removed or replaced while the node runs |
+//! | `remedy.rs` | what an operator can do about an error |
 //! | `reserve.rs` | disk space for the log, for the time when the disk is full |
 //! | `survey.rs` | finds the intact part of a data directory |
 //! | `inspection.rs` | [`Inspection`] checks the directory of a running node |
@@ -21,6 +23,7 @@
 //! | `redb.rs` | `RedbStorage`, with the feature `redb` |
 
 mod backup;
+mod check;
 mod data_dir;
 mod empty_dir;
 mod file;
@@ -31,6 +34,7 @@ mod memory;
 mod recovery;
 #[cfg(feature = "redb")]
 mod redb;
+mod remedy;
 pub(crate) mod repair;
 mod reserve;
 pub(crate) mod snapshots;
@@ -111,6 +115,17 @@ pub trait Storage: Send + Sync + 'static {
     /// writes until a write fails. A storage that wraps a [`FileStorage`] should forward the call.
     async fn room_bytes(&self) -> Option<u64> {
         None
+    }
+
+    /// Returns an error if the stored data is no longer where a restart would look for it, for
+    /// example because an operator has deleted or replaced a file. A write does not show this,
+    /// because an open file outlives its name. Errors that may pass by themselves are not reported.
+    ///
+    /// The node calls this method about once a second, also during other calls, and stops after an
+    /// error. The default implementation checks nothing. A storage that wraps another one should
+    /// forward the call.
+    async fn check(&self) -> Result<(), StorageError> {
+        Ok(())
     }
 
     /// Starts a new snapshot. Several snapshots may be written at the same time. This method
@@ -224,14 +239,19 @@ impl StorageError {
         StorageError::Refused { path: path.to_owned(), problem }
     }
 
+    /// The error for a file `identity` that a newer program has written.
     fn other_format(path: &Path, found: u32, known: u32) -> StorageError {
-        let start = if found > known {
-            "the version that wrote it, or a newer one"
-        } else {
-            "the version that wrote it"
-        };
-        let problem =
-            format!("it has format {found}, but this program reads format {known}; start {start}");
+        let problem = format!(
+            "it has format {found}, but this program reads format {known}; start the version that \
+             wrote it, or a newer one; if there is none, the file is damaged: {}",
+            remedy::JOIN_AGAIN
+        );
         StorageError::refused(path, problem)
+    }
+
+    /// The error for an unknown format in a log or a snapshot. A newer program raises the format of
+    /// `identity` before it writes such a file, and that format was checked before.
+    fn unknown_format(path: &Path, offset: u64, found: u32, known: u32) -> StorageError {
+        StorageError::damaged(path, offset, &format!("its format is {found} instead of {known}"))
     }
 }

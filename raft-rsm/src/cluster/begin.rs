@@ -129,7 +129,7 @@ impl Begin {
         let problem = match self {
             Begin::Anew | Begin::Join if path.join(IDENTITY).exists() => {
                 "it is a data directory already, because the node has run before; restart the node \
-                 with this data (`Begin::Again`)"
+                 with this data (`Begin::Again`), or empty the directory if its data is damaged"
             }
             Begin::Again if is_unused(path) => {
                 "there is no data of a node here; for the first start of a node in a new cluster, \

@@ -37,7 +37,7 @@ pub(super) async fn open(
 ) -> Result<FileStorage, StorageError> {
     let work = {
         let (options, fs, runtime) = (options.clone(), Arc::clone(&fs), Arc::clone(&runtime));
-        move || repair::open(&options, &fs, &runtime)
+        move || repair::open(&options, &fs, &runtime).map_err(StorageError::at_start)
     };
     let opened = blocking(&*runtime, "open storage", work).await;
     let damage = match opened.map_err(|_| StorageError::Stopped)?? {
@@ -49,7 +49,10 @@ pub(super) async fn open(
     let mut others = connector.nodes();
     others.retain(|node| *node != own.node);
     if others.is_empty() {
-        return Err(damage.error.with_advice("no other node is known that could replace the data"));
+        return Err(damage.error.with_advice(
+            "no other node is known that could replace the data; list the other members, or restore \
+             a backup, or recover a new cluster from this directory and accept the loss",
+        ));
     }
     tracing::warn!(node = %own.node, damage = %damage.error, "looking for a voter that can replace damaged data");
     let Some(source) = find_source(&others, own, last, connector, &*runtime).await else {
@@ -62,7 +65,7 @@ pub(super) async fn open(
     };
     tracing::warn!(node = %own.node, %source, %last, "removing damaged data, which another voter has");
     let beside = Arc::clone(&runtime);
-    let work = move || damage.repair(&options, &fs, &beside);
+    let work = move || damage.repair(&options, &fs, &beside).map_err(StorageError::at_start);
     blocking(&*runtime, "open storage", work).await.map_err(|_| StorageError::Stopped)?
 }
 

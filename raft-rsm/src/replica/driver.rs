@@ -9,7 +9,7 @@
 //! `inputs.rs` passes inputs to the core, and `carry_out.rs` starts the effects. `apply_stall.rs`
 //! notices a state machine that hangs, and `room.rs` a full disk. `batching.rs` gathers work, and
 //! may run a quick machine in this task. `large.rs` lets short commands overtake large ones.
-//! `meter.rs` counts requests and measures latencies. `peers.rs` keeps the node out of other
+//! `meter.rs` counts requests and measures latencies. `storage_check.rs` notices deleted files. `peers.rs` keeps the node out of other
 //! histories than its own.
 
 mod apply_stall;
@@ -27,6 +27,7 @@ mod peers;
 mod room;
 mod routes;
 mod snapshots;
+mod storage_check;
 mod versions;
 
 use std::collections::VecDeque;
@@ -50,6 +51,7 @@ pub(crate) use self::peers::was_member;
 use self::room::Room;
 use self::routes::Routes;
 use self::snapshots::{Database, Snapshots};
+use self::storage_check::StorageCheck;
 use self::versions::MemberVersions;
 use crate::error::{StopReason, Uncertain};
 use crate::metrics::Metrics;
@@ -148,6 +150,7 @@ pub(crate) struct Driver {
     queued_up_to: LogIndex,
     apply_stall: ApplyStall,
     room: Room,
+    storage_check: StorageCheck,
     clock: LogClock,
     /// How full the session table was at `applied`.
     fill: Fill,
@@ -256,6 +259,7 @@ impl Driver {
             queued_up_to: LogIndex::ZERO,
             apply_stall,
             room: Room::new(room_bytes),
+            storage_check: StorageCheck::default(),
             clock: LogClock::default(),
             fill: Fill::default(),
             snapshots,
@@ -305,6 +309,7 @@ impl Driver {
     /// Takes the inputs that have arrived, steps the core with them, and starts the core's effects.
     fn round(&mut self, cx: &mut Context<'_>, effects: &mut Effects) -> Result<(), StopReason> {
         self.step_time_and_disk()?;
+        self.check_storage()?;
         self.step_completions()?;
         self.step_answers();
         self.step_packets()?;
@@ -385,6 +390,7 @@ impl Driver {
 
     fn poll_inputs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut ready = self.room.poll(cx).is_ready();
+        ready |= self.storage_check.poll(cx).is_ready();
         self.poll_write(cx);
         ready |= self.written.is_some();
         let mut waiting = self.waiters.len() + lock(&self.handed_out).len();
@@ -406,7 +412,7 @@ impl Driver {
     fn set_timer(&mut self) {
         let mut at = self.node.next_tick().min(self.operations.next_deadline());
         at = at.min(self.routes.next_deadline()).min(self.snapshots.next_deadline());
-        at = at.min(self.batching.next_deadline());
+        at = at.min(self.batching.next_deadline()).min(self.storage_check.next_deadline());
         if let Some(peers) = &self.peers {
             at = at.min(peers.next_deadline(&self.node));
         }
@@ -545,11 +551,16 @@ impl Driver {
         let tasks = self.tasks.clone();
         let waits_for_room = self.waits_for_room();
         let writing = self.writing.take().filter(|_| !waits_for_room);
+        let checking = self.storage_check.running.take();
         let mut ended = Box::pin(async move {
             transport.shutdown().await;
             if let Some(writing) = writing {
                 // No caller waits for this write, so its result does not matter.
                 let _ = writing.done.await;
+            }
+            if let Some(checking) = checking {
+                // The check keeps the data directory locked.
+                let _ = checking.await;
             }
             tasks.ended().await;
         });

@@ -24,6 +24,7 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use super::StorageError;
 use super::fs::{FileSystem, Lock, StdFileSystem};
+use super::remedy::JOIN_AGAIN;
 use crate::cluster::identity::{ClusterId, Identity, Incarnation};
 
 pub(super) const LOG: &str = "log";
@@ -37,7 +38,7 @@ pub(crate) const IDENTITY: &str = "identity";
 pub(super) const NO_IDENTITY: &str =
     "this is not a data directory, there is no file 'identity' in it; check the path";
 const IDENTITY_TEMPORARY: &str = "identity.tmp";
-const LOCK: &str = "lock";
+pub(super) const LOCK: &str = "lock";
 const FORMER: &str = "before";
 const UNFINISHED: &str = "recovery unfinished";
 const HAS_FILE_LIST: &str = "backup with a list of files";
@@ -192,21 +193,12 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(StorageError::io("open", path)(error)),
         };
-        let has = |wanted| names.iter().any(|name| name == wanted);
-        if !has(IDENTITY) {
-            let problem = if has(IDENTITY_TEMPORARY) {
-                "its creation was interrupted; create it once more, as for the first start"
-            } else if names.iter().all(|name| is_clutter(name)) {
-                "there is no data of a node here; create it if this is the node's first start. \
-                 A node that ran before has lost its votes with its data and must not start \
-                 again under the same identity"
-            } else {
-                NO_IDENTITY
-            };
-            return Err(StorageError::refused(path, problem.to_owned()));
+        if !names.iter().any(|name| name == IDENTITY) {
+            return Err(without_identity(path, &names));
         }
         let lock = take_lock(fs, path)?;
-        let owner = read_identity(fs, &path.join(IDENTITY))?;
+        let owner = read_identity(fs, &path.join(IDENTITY))
+            .map_err(|error| error.with_advice(JOIN_AGAIN))?;
         // The process that wrote the identity may have been killed before the file's name was
         // durable.
         fs.sync_dir(path).map_err(unusable("sync", path))?;
@@ -259,6 +251,28 @@ impl DataDir {
     }
 }
 
+/// The error for a directory that holds the files `names`, but no identity.
+fn without_identity(path: &Path, names: &[String]) -> StorageError {
+    let has = |wanted| names.iter().any(|name| name == wanted);
+    let problem = if has(IDENTITY_TEMPORARY) {
+        "its creation was interrupted; create it once more, as for the first start: in a new \
+         cluster (`Begin::Anew`), or to join one (`Begin::Join`)"
+            .to_owned()
+    } else if names.iter().all(|name| is_clutter(name)) {
+        "there is no data of a node here; for the first start of a node in a new cluster, create \
+         it (`Begin::Anew`); a node that is new in a running cluster, or has lost its data, must \
+         join (`Begin::Join`)"
+            .to_owned()
+    } else if has(MARK) || (has(LOG) && has(LOCK)) {
+        format!(
+            "the file 'identity' of this data directory is missing; put it back, or {JOIN_AGAIN}"
+        )
+    } else {
+        NO_IDENTITY.to_owned()
+    };
+    StorageError::refused(path, problem)
+}
+
 /// Returns whether a data directory can be created beside the file with this name.
 fn is_clutter(name: &str) -> bool {
     name == LOCK
@@ -282,7 +296,7 @@ pub(super) fn refuse_foreign(fs: &dyn FileSystem, path: &Path) -> Result<(), Sto
     let names = fs.list(path).map_err(StorageError::io("list", path))?;
     let has = |wanted| names.iter().any(|name| name == wanted);
     if has(IDENTITY) {
-        let problem = "it is a data directory already; start the node without creating it, or choose another path";
+        let problem = "it is a data directory already; restart the node with this data (`Begin::Again`), or choose an empty directory";
         return Err(StorageError::refused(path, problem.to_owned()));
     }
     let ours = |name: &String| {

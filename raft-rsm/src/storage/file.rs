@@ -10,12 +10,12 @@ use async_trait::async_trait;
 use raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, Restored, SnapshotMeta, Write};
 
 use super::data_dir::{self, DataDir, Owner};
-use super::fs::FileSystem;
+use super::fs::{File, FileSystem};
 use super::log_state::LogState;
 use super::reserve::Reserve;
 use super::snapshots::Snapshots;
 use super::wal::{Attempt, Replay, Wal, WalOptions};
-use super::{SnapshotReader, SnapshotWriter, Storage, StorageError, repair};
+use super::{SnapshotReader, SnapshotWriter, Storage, StorageError, check, repair};
 use crate::cluster::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking};
 
@@ -72,6 +72,9 @@ impl FileStorageOptions {
 /// such damage with the data of other nodes. After the first failed write or sync, every later write
 /// is refused.
 ///
+/// [`Storage::check`] notices if the directory or one of its files was removed, renamed, cut short or
+/// replaced.
+///
 /// From the first call of [`Storage::room_bytes`] on, the storage keeps a reserve of disk space. A
 /// write that finds the disk full then uses the reserve, and waits if that is not enough.
 pub struct FileStorage {
@@ -86,6 +89,8 @@ struct Inner {
     fs: Arc<dyn FileSystem>,
     /// The last entry that the log had before it was damaged, until the log is repaired.
     lost: Mutex<Option<EntryId>>,
+    /// The file on which `dir` holds its lock, if it can be opened.
+    lock_file: Option<Arc<dyn File>>,
     /// The locked data directory. This must stay the last field: Rust drops fields in order, so the
     /// lock is released after all files are closed.
     dir: Arc<DataDir>,
@@ -96,6 +101,12 @@ impl Inner {
         let (incarnation, snapshot) =
             (self.dir.owner.identity.incarnation, self.snapshots.newest());
         Ok((self.wal.state()?.restored(incarnation, snapshot), *self.lost()))
+    }
+
+    fn check(&self) -> Result<(), StorageError> {
+        check::data_dir(self.fs.as_ref(), &self.dir, self.lock_file.as_deref())?;
+        self.wal.check()?;
+        self.snapshots.check()
     }
 
     /// Carries out `write`, or returns it if the disk is full and the reserve is used up. `was_full`
@@ -208,7 +219,7 @@ impl FileStorage {
             Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
                 Ok(())
             }
-            checked => checked,
+            checked => checked.map_err(StorageError::at_start),
         };
         blocking(runtime, "check new storage", work).await.map_err(|_| StorageError::Stopped)?
     }
@@ -265,7 +276,8 @@ impl FileStorage {
             repair::resume(&mut dir, &options, &fs, &beside)?;
             FileStorage::of(dir, None, &options, &fs, &beside)
         };
-        blocking(runtime.as_ref(), "open storage", work).await.map_err(|_| StorageError::Stopped)?
+        let opened = blocking(runtime.as_ref(), "open storage", work).await;
+        opened.map_err(|_| StorageError::Stopped)?.map_err(StorageError::at_start)
     }
 
     /// Opens the log and the snapshots. The arguments are those of [`open_log`].
@@ -285,7 +297,8 @@ impl FileStorage {
             Arc::clone(&wal.spare),
             options.segment_bytes,
         ));
-        let inner = Arc::new(Inner { wal, snapshots, fs: Arc::clone(fs), lost, dir });
+        let lock_file = fs.open(&dir.path.join(data_dir::LOCK)).ok();
+        let inner = Arc::new(Inner { wal, snapshots, fs: Arc::clone(fs), lost, lock_file, dir });
         Ok(FileStorage { inner, reserve, runtime: Arc::clone(runtime) })
     }
 
@@ -304,6 +317,7 @@ impl FileStorage {
         blocking(self.runtime.as_ref(), name, move || work(&inner))
             .await
             .map_err(|_| StorageError::Stopped)?
+            .map_err(StorageError::in_running_node)
     }
 }
 
@@ -354,6 +368,11 @@ impl Storage for FileStorage {
         blocking(self.runtime.as_ref(), "free space", move || reserve.room_bytes()).await.ok()
     }
 
+    async fn check(&self) -> Result<(), StorageError> {
+        let inner = Arc::clone(&self.inner);
+        blocking(&*self.runtime, "check storage", move || inner.check()).await.unwrap_or(Ok(()))
+    }
+
     async fn read(
         &self,
         first: LogIndex,
@@ -368,10 +387,10 @@ impl Storage for FileStorage {
     }
 
     fn create_snapshot(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotWriter>, StorageError> {
-        self.inner.snapshots.create(meta)
+        self.inner.snapshots.create(meta).map_err(StorageError::in_running_node)
     }
 
     fn open_snapshot(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
-        self.inner.snapshots.open_newest()
+        self.inner.snapshots.open_newest().map_err(StorageError::in_running_node)
     }
 }

@@ -114,6 +114,16 @@ pub trait File: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Any error of the operating system.
     fn len_bytes(&self) -> io::Result<u64>;
+
+    /// Returns whether `path` names this file, and not another one such as a copy. The default
+    /// implementation returns `true`. A node then notices another file only by its contents.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::NotFound`], and any other error of the operating system.
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        let _ = path;
+        Ok(true)
+    }
 }
 
 /// A lock that is held until this value is dropped.
@@ -269,6 +279,19 @@ impl File for StdFile {
 
     fn len_bytes(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
+    }
+
+    #[cfg(unix)]
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        use std::os::unix::fs::MetadataExt;
+        // No other file can get the number of an open file.
+        let (named, own) = (fs::metadata(path)?, self.0.metadata()?);
+        Ok((named.dev(), named.ino()) == (own.dev(), own.ino()))
+    }
+
+    #[cfg(not(unix))]
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        Ok(fs::metadata(path)?.is_file())
     }
 }
 

@@ -1,6 +1,7 @@
 //! [`RedbStorage`] keeps the data of a node in one redb database. `docs/formats.md` describes its
-//! tables, and `redb/snapshots.rs` stores the snapshots.
+//! tables. `redb/snapshots.rs` stores the snapshots, and `redb/file.rs` checks the file.
 
+mod file;
 mod snapshots;
 
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use raft_core::{
 use redb::{Database, Error, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
+use self::file::{Backend, Written};
 use self::snapshots::Image;
 use super::fs::{FileSystem, StdFileSystem};
 use super::log_state::{LogState, StoredState};
@@ -25,6 +27,9 @@ use crate::runtime::blocking;
 use crate::{ClusterId, Identity, Runtime};
 
 const FORMAT_VERSION: u32 = 1;
+/// The remedy if the database no longer shows what the node has voted for or acknowledged.
+const JOIN_AGAIN: &str =
+    "let the node join again with a new database without members (`RedbStorage::create`)";
 /// Has one row: the version of the format, and the [`Head`].
 const HEAD: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("head");
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
@@ -38,6 +43,7 @@ const CACHE_BYTES: usize = 16 * 1024 * 1024;
 /// a full disk. With this storage, both stop the node.
 pub struct RedbStorage {
     shared: Arc<Shared>,
+    written: Arc<Written>,
     identity: Identity,
     runtime: Arc<dyn Runtime>,
 }
@@ -77,13 +83,12 @@ impl RedbStorage {
     ) -> Result<RedbStorage, StorageError> {
         let identity = Identity { cluster, node, incarnation: Incarnation(runtime.random()) };
         let log = StoredState::of(&LogState::first_start(configuration));
-        RedbStorage::start(path.into(), node, runtime, move |builder, path| {
-            let database = builder.create_file(fs::File::create_new(path)?)?;
-            let transaction = begin(&database)?;
+        let file = |path: &Path| fs::File::create_new(path);
+        RedbStorage::start(path.into(), node, runtime, file, move |database, path| {
+            let transaction = begin(database)?;
             transaction.open_table(ENTRIES)?;
             Head { identity, log, log_bytes: 0, snapshot: None }.commit(transaction)?;
-            StdFileSystem.sync_dir(&path.with_file_name("."))?;
-            Ok(database)
+            Ok(StdFileSystem.sync_dir(&path.with_file_name("."))?)
         })
         .await
     }
@@ -97,24 +102,39 @@ impl RedbStorage {
         node: NodeId,
         runtime: Arc<dyn Runtime>,
     ) -> Result<RedbStorage, StorageError> {
-        RedbStorage::start(path.into(), node, runtime, |builder, path| Ok(builder.open(path)?))
-            .await
+        let file = |path: &Path| {
+            let file = fs::File::options().read(true).write(true).open(path)?;
+            // redb would create a new database in an empty file.
+            match file.metadata()?.len() {
+                0 => Err(io::Error::new(io::ErrorKind::InvalidData, "the file is empty")),
+                _ => Ok(file),
+            }
+        };
+        RedbStorage::start(path.into(), node, runtime, file, |_, _| Ok(())).await
     }
 
     async fn start(
         path: PathBuf,
         node: NodeId,
         runtime: Arc<dyn Runtime>,
-        open: impl FnOnce(&redb::Builder, &Path) -> Result<Database, Error> + Send + 'static,
+        open: fn(&Path) -> io::Result<fs::File>,
+        fill: impl FnOnce(&Database, &Path) -> Result<(), Error> + Send + 'static,
     ) -> Result<RedbStorage, StorageError> {
         let (file, beside) = (path.clone(), Arc::clone(&runtime));
         let work = move || {
-            let database = open(Database::builder().set_cache_size(CACHE_BYTES), &file)?;
+            let backend = Backend::new(open(&file)?, &file)?;
+            let written = Arc::clone(&backend.written);
+            let database =
+                Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend)?;
+            fill(&database, &file)?;
             let Head { identity, log_bytes, snapshot, .. } =
                 Head::read(&database.begin_read()?.open_table(HEAD)?)?;
             if identity.node != node {
-                let problem = format!("it belongs to node {}, not to node {node}", identity.node);
-                return Err(io::Error::other(problem).into());
+                let problem = format!(
+                    "it belongs to node {}, not to node {node}; check the path and the id",
+                    identity.node
+                );
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, problem).into());
             }
             let next_image = snapshots::remove_unfinished(&database, snapshot.as_ref())?.into();
             let shared = Shared {
@@ -124,7 +144,7 @@ impl RedbStorage {
                 next_image,
                 failed: false.into(),
             };
-            Ok(RedbStorage { shared: Arc::new(shared), identity, runtime: beside })
+            Ok(RedbStorage { shared: Arc::new(shared), written, identity, runtime: beside })
         };
         run(&*runtime, "open", &path, work).await
     }
@@ -197,6 +217,11 @@ impl Storage for RedbStorage {
         .await
     }
 
+    async fn check(&self) -> Result<(), StorageError> {
+        let written = Arc::clone(&self.written);
+        blocking(&*self.runtime, "check storage", move || written.check()).await.unwrap_or(Ok(()))
+    }
+
     fn log_bytes(&self) -> u64 {
         self.shared.log_bytes.load(Ordering::Relaxed)
     }
@@ -250,10 +275,11 @@ impl Head {
         let (format, value) = table.last()?.ok_or_else(|| damaged("the head"))?;
         if format.value() != FORMAT_VERSION {
             let problem = format!(
-                "it has format {}, but this program reads format {FORMAT_VERSION}",
+                "it has format {}, but this program reads format {FORMAT_VERSION}; start the \
+                 version that wrote it",
                 format.value()
             );
-            return Err(io::Error::other(problem).into());
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, problem).into());
         }
         unseal(value.value())
             .and_then(|head| postcard::from_bytes(head).ok())
@@ -302,8 +328,22 @@ async fn run<T: Send + 'static>(
 }
 
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(Error) -> StorageError {
-    move |error| match matches!(error, Error::DatabaseAlreadyOpen) {
-        true => StorageError::InUse { path: path.to_owned() },
-        false => StorageError::io(action, path)(io::Error::other(error)),
+    move |error| {
+        if let Error::DatabaseAlreadyOpen = error {
+            return StorageError::InUse { path: path.to_owned() };
+        }
+        let is = |kind| matches!(&error, Error::Io(error) if error.kind() == kind);
+        let remedy = if is(io::ErrorKind::InvalidInput) {
+            // The text of such an error has its remedy.
+            String::new()
+        } else if is(io::ErrorKind::AlreadyExists) {
+            "; open the database of a node that ran before (`RedbStorage::open`)".to_owned()
+        } else {
+            format!(
+                "; check the path, the disk and its free space, and open the database again; if it \
+                 is lost or damaged, {JOIN_AGAIN}"
+            )
+        };
+        StorageError::io(action, path)(io::Error::other(format!("{error}{remedy}")))
     }
 }

@@ -17,6 +17,7 @@ use raft_core::{Entries, EntryId, HardState, NodeId, Term, Write, WriteId};
 use super::data_dir::{DAMAGED, DataDir, LOG, create_dirs};
 use super::file::open_log;
 use super::fs::FileSystem;
+use super::remedy::JOIN_AGAIN;
 use super::survey::Survey;
 use super::{FileStorage, FileStorageOptions, StorageError};
 use crate::cluster::identity::Identity;
@@ -68,10 +69,10 @@ impl Damage {
     ) -> Result<Damage, StorageError> {
         let log = dir.path.join(LOG);
         let Some(promises) = survey.log.promises(fs, &log, &dir.owner)? else {
-            return Err(error.with_advice(
-                "the node may have lost a vote, so it must join the cluster again with an empty \
-                 directory",
-            ));
+            return Err(error.with_advice(&format!(
+                "the node may have lost a vote; {JOIN_AGAIN}, or recover a new cluster from this \
+                 directory and accept the loss"
+            )));
         };
         let last = promises.last.max(dir.owner.lost.unwrap_or_default());
         let members = survey.configurations.iter().flat_map(|known| known.members());

@@ -1,4 +1,4 @@
-//! The snapshots of one node, each in its own file. `Writer::finish` makes a snapshot durable.
+//! The snapshots of one node, each in its own file. `Writer::make_durable` makes a snapshot durable.
 //!
 //! A snapshot is written to a temporary file and synced. Then the file gets its final name, the
 //! directory is synced, and older snapshots are removed. So a file with the name of a snapshot is
@@ -14,7 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use raft_core::{EntryId, LogIndex, SnapshotMeta, Term};
 
 use self::image::{ImageReader, ImageWriter};
-use super::data_dir::{DataDir, SNAPSHOTS};
+use super::check::{readable, unchanged};
+use super::data_dir::{DataDir, SNAPSHOTS, create_dirs};
 use super::fs::FileSystem;
 use super::{SnapshotReader, SnapshotWriter, StorageError};
 
@@ -41,6 +42,10 @@ impl Snapshots {
         data_dir: Arc<DataDir>,
     ) -> Result<Snapshots, StorageError> {
         let dir = data_dir.path.join(SNAPSHOTS);
+        if fs.list(&dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+            // Many ways to copy a directory lose its empty folders.
+            create_dirs(fs.as_ref(), &dir)?;
+        }
         let newest = Mutex::new(None);
         let temporaries = AtomicU64::new(0);
         let snapshots = Snapshots { fs, dir, _data_dir: data_dir, newest, temporaries };
@@ -88,6 +93,14 @@ impl Snapshots {
             Some(meta) => Ok(Some(Box::new(self.read(meta.last)?))),
             None => Ok(None),
         }
+    }
+
+    /// See [`super::Storage::check`].
+    pub(super) fn check(&self) -> Result<(), StorageError> {
+        unchanged(&self.dir, self.fs.list(&self.dir).map(|_| true))?;
+        let newest = self.lock();
+        let Some(meta) = newest.as_ref() else { return Ok(()) };
+        readable(&self.path(meta.last), self.read(meta.last).map(|_| true))
     }
 
     fn read(&self, last: EntryId) -> Result<ImageReader, StorageError> {
@@ -199,7 +212,13 @@ impl io::Write for Writer {
 
 impl SnapshotWriter for Writer {
     fn finish(self: Box<Self>) -> Result<(), StorageError> {
-        let Writer { image, meta, mut unfinished } = *self;
+        self.make_durable().map_err(StorageError::in_running_node)
+    }
+}
+
+impl Writer {
+    fn make_durable(self) -> Result<(), StorageError> {
+        let Writer { image, meta, mut unfinished } = self;
         image.finish()?;
         let snapshots = unfinished.snapshots.clone();
         let mut newest = snapshots.lock();

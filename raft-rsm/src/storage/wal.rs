@@ -11,8 +11,10 @@
 //! - `mark.rs`: the file that names the last synced record
 //! - `recovery.rs`: reads the log when a node starts, and tells a torn record from damage
 //! - `salvage.rs`: cuts a damaged log
+//! - `check.rs`: notices files that are removed or replaced while the node runs
 //! - `window.rs`: reads a segment in pieces
 
+mod check;
 mod mark;
 mod positions;
 mod reader;
@@ -29,13 +31,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use raft_core::{EntryId, LogIndex, Write};
 
+use self::check::LastRecord;
 pub(super) use self::mark::{Mark, MarkFile};
 pub(super) use self::reader::LogReader;
 use self::record::{TooLong, encode_write};
 pub(super) use self::recovery::Replay;
 use self::removal::Removal;
-use self::segment::NewSegment;
 pub(super) use self::segment::read_up_to;
+use self::segment::{NewSegment, RECORDS_OFFSET};
 pub(super) use self::spare::Spare;
 use super::StorageError;
 use super::data_dir::Owner;
@@ -84,6 +87,12 @@ struct Writer {
     path: PathBuf,
     segment: u64,
     salt: u64,
+    /// The last record of each earlier segment.
+    closed: Vec<LastRecord>,
+    /// The last record at the time of the previous [`Wal::check`].
+    checked: Option<LastRecord>,
+    /// The offset of the last record, in bytes.
+    last_offset: u64,
     /// The offset of the end of the last record, in bytes.
     end: u64,
     /// The length of the file, in bytes. The bytes after `end` are zeroes.
@@ -125,7 +134,7 @@ impl Wal {
     ) -> Result<Wal, StorageError> {
         let reader = LogReader::new(Arc::clone(&fs), dir.clone(), owner.clone(), &mut replay);
         let mark = replay.last_mark();
-        let Replay { numbers, state, tail, damage, .. } = replay;
+        let Replay { numbers, state, tail, closed, damage, .. } = replay;
         let (None, Some(state), Some(tail), Some(mark)) = (&damage, state, tail, mark) else {
             let overflow = || StorageError::damaged(&dir, 0, "it has too many records");
             return Err(damage.unwrap_or_else(overflow));
@@ -134,6 +143,9 @@ impl Wal {
         let allocated = tail.settle()?;
         let writer = Writer {
             state,
+            closed,
+            checked: None,
+            last_offset: tail.last_record,
             file: tail.file,
             path: tail.path,
             segment: tail.segment.number,
@@ -265,6 +277,9 @@ impl Wal {
             self.spare.take(),
         )?;
         writer.allocated = file.len_bytes().map_err(StorageError::io("read", &path))?;
+        writer.closed.retain(|record| self.removal.is_needed(record.segment));
+        writer.closed.push(writer.last_record());
+        writer.last_offset = RECORDS_OFFSET;
         writer.next_sequence += 1;
         writer.file = file;
         writer.path = path;
@@ -339,7 +354,7 @@ impl Writer {
     fn sync(&mut self, bytes: u64) -> Result<(), StorageError> {
         self.file.sync().map_err(StorageError::io("sync", &self.path))?;
         self.mark.write(Mark { sequence: self.next_sequence, promises: self.state.promises() })?;
-        (self.end, self.is_torn) = (self.end + bytes, false);
+        (self.last_offset, self.end, self.is_torn) = (self.end, self.end + bytes, false);
         self.next_sequence += 1;
         if self.buffer.capacity() > BUFFER_KEPT_BYTES_MAX {
             self.buffer = Vec::new();

@@ -134,9 +134,6 @@ fn flipped_bit_in_an_earlier_segment_is_damage() {
                     assert_eq!(path, *file);
                     assert!(offset <= byte as u64, "{offset} for byte {byte}");
                 }
-                // The checksum does not cover the format version, so a changed version looks like a
-                // newer format and not like damage.
-                Err(StorageError::Refused { .. }) if (8..12).contains(&byte) => {}
                 other => panic!("byte {byte} of {}: {other:?}", file.display()),
             }
             assert_eq!(disk.contents(file), bad, "nothing is changed");
@@ -165,8 +162,7 @@ fn flipped_bit_in_any_synced_record_is_damage() {
             &error,
             StorageError::Damaged { offset, .. } if *offset <= byte as u64
         );
-        let format = (8..12).contains(&byte) && matches!(error, StorageError::Refused { .. });
-        assert!(expected || format, "byte {byte}: {error}");
+        assert!(expected, "byte {byte}: {error}");
     }
 }
 
@@ -411,9 +407,6 @@ fn snapshot_damage_is_found_on_reading() {
                 assert!(text.contains("damaged at byte"), "{text}");
             }
             Err(StorageError::Damaged { path: found, .. }) => assert_eq!(found, *path),
-            Err(StorageError::Refused { .. }) => {
-                assert!((good.len() - 24..good.len() - 20).contains(&byte), "the format");
-            }
             other => panic!("byte {byte}: {other:?}"),
         }
     }

@@ -1,5 +1,7 @@
 //! [`FileStorage`] passes the conformance suite on a real disk.
 
+pub(crate) mod check;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 

@@ -165,12 +165,14 @@ fn another_format_is_refused() {
     let sentence = refused(open(options(dir.path())), &file);
     assert!(sentence.contains("format 9") && sentence.contains("format 4"), "{sentence}");
 
-    std::fs::write(&file, text).unwrap();
+    // Only the identity can show a newer program.
     let segment = dir.path().join("log").join("00000000000000000001.log");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[8] = 9;
     std::fs::write(&segment, bytes).unwrap();
-    refused(open(options(dir.path())), &segment);
+    refused(open(options(dir.path())), &file);
+    std::fs::write(&file, text).unwrap();
+    assert!(matches!(open(options(dir.path())), Err(StorageError::Damaged { .. })));
 }
 
 #[test]

@@ -13,6 +13,7 @@ use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, block_on, with_c
 use redb::TableDefinition;
 
 use crate::cluster::{Command, Counter};
+use crate::storage_file::check::append;
 use crate::storage_stand::InlineRuntime;
 
 struct Database {
@@ -102,6 +103,38 @@ fn missing_used_or_foreign_database_is_refused() {
     assert!(create(&path, Configuration::default()).is_err());
     assert!(with_causes(&open(&path, 2).unwrap_err()).contains("belongs to node 1"));
     assert_eq!(open(&path, 1).unwrap().identity(), identity);
+}
+
+#[test]
+#[cfg(unix)]
+fn check_notices_removed_cut_or_replaced_database() {
+    let changes: [fn(&Path, &[u8]); 4] = [
+        |path, _| fs::remove_file(path).unwrap(),
+        |path, _| fs::write(path, []).unwrap(),
+        |path, old| fs::write(path, old).unwrap(),
+        |path, _| {
+            fs::rename(path, path.with_extension("moved")).unwrap();
+            fs::copy(path.with_extension("moved"), path).unwrap();
+        },
+    ];
+    for change in changes {
+        let Database { _dir, path, .. } = database();
+        let storage = create(&path, Configuration::default()).unwrap();
+        let old = fs::read(&path).unwrap();
+        block_on(storage.write(append(1))).unwrap();
+        block_on(storage.check()).unwrap();
+        change(&path, &old);
+        let error = block_on(storage.check()).unwrap_err().to_string();
+        assert!(error.contains("while the node ran"), "{error}");
+    }
+}
+
+#[test]
+fn empty_database_file_is_refused_and_stays_empty() {
+    let Database { _dir, path, .. } = database();
+    fs::write(&path, []).unwrap();
+    assert!(with_causes(&open(&path, 1).unwrap_err()).contains("join again"));
+    assert!(fs::read(&path).unwrap().is_empty());
 }
 
 #[test]

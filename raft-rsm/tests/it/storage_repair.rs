@@ -44,7 +44,7 @@ fn append(index: u64) -> Write {
 }
 
 /// Node 2, which answers each request with this status.
-struct Peer(Status);
+pub(crate) struct Peer(Status);
 
 #[async_trait]
 impl Connector for Peer {
@@ -56,6 +56,16 @@ impl Connector for Peer {
     fn nodes(&self) -> Vec<NodeId> {
         vec![NodeId(1), NodeId(2)]
     }
+}
+
+/// Returns a voter that knows the node of `storage`, and whose log ends with `last`.
+pub(crate) fn peer_of(storage: &FileStorage, last: EntryId) -> Peer {
+    let mut status = Cluster::new(1, Arc::new(ThreadRuntime::new())).status(NodeId(1));
+    let configuration = Configuration::new([1, 2, 3].map(NodeId), []).unnamed();
+    let own = Member::of_incarnation(NodeId(1), storage.identity().incarnation, "");
+    (status.id, status.configuration) = (NodeId(2), configuration.with_voter(own));
+    (status.last, status.durable) = (last, last.index);
+    Peer(status)
 }
 
 /// Returns the disk of a stopped node with a snapshot and a log in three files, and a voter that
@@ -74,14 +84,11 @@ fn stopped() -> (TestDisk, Peer) {
         let compact = (index == 7).then(|| meta.clone());
         block_on(storage.write(Write { hard_state, compact, ..append(index) })).unwrap();
     }
-    let mut status = Cluster::new(1, Arc::new(ThreadRuntime::new())).status(NodeId(1));
-    let own = Member::of_incarnation(NodeId(1), storage.identity().incarnation, "");
-    (status.id, status.configuration) = (NodeId(2), configuration.with_voter(own));
-    (status.last, status.durable) = (entry(LAST).id, LogIndex(LAST));
+    let peer = peer_of(&storage, entry(LAST).id);
     drop(storage);
     // The last record has a new term, so its mark survives a power failure.
     disk.crash();
-    (disk, Peer(status))
+    (disk, peer)
 }
 
 fn start(disk: &TestDisk, peer: &Peer) -> Result<FileStorage, ServeError> {

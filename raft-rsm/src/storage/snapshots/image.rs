@@ -23,6 +23,7 @@ use bytes::Buf;
 use raft_core::{EntryId, SnapshotMeta};
 
 use super::super::fs::File;
+use super::super::remedy::in_snapshot;
 use super::super::wal::read_up_to;
 use super::super::{SnapshotReader, StorageError};
 
@@ -102,7 +103,7 @@ impl ImageWriter {
         self.block.extend_from_slice(&data[..taken]);
         self.image_bytes += taken as u64;
         if self.block.len() == BLOCK_BYTES {
-            self.write_block()?;
+            self.write_block().map_err(in_snapshot)?;
         }
         Ok(taken)
     }
@@ -165,7 +166,7 @@ impl ImageReader {
     /// Opens a snapshot, and checks that its last entry is `last`.
     ///
     /// # Errors
-    /// The snapshot is damaged, has another format, or has another last entry.
+    /// The snapshot is damaged, or has another last entry.
     pub(super) fn open(
         file: Arc<dyn File>,
         path: PathBuf,
@@ -236,7 +237,12 @@ fn read_trailer(
     let mut fields = &trailer[8..];
     let version = fields.get_u32_le();
     if version != FORMAT_VERSION {
-        return Err(StorageError::other_format(path, version, FORMAT_VERSION));
+        return Err(StorageError::unknown_format(
+            path,
+            trailer_offset + 8,
+            version,
+            FORMAT_VERSION,
+        ));
     }
     let checksum = fields.get_u32_le();
     let image_bytes = fields.get_u64_le();
@@ -250,7 +256,7 @@ fn read_trailer(
     }
     let mut meta = vec![0; usize::try_from(meta_bytes).unwrap_or(0)];
     read_up_to(file, &mut meta, meta_offset).map_err(StorageError::io("read", path))?;
-    if version == 0 || meta_checksum(&meta, &trailer[16..]) != checksum {
+    if meta_checksum(&meta, &trailer[16..]) != checksum {
         return Err(damaged(meta_offset, "the checksum of the meta is wrong"));
     }
     let meta = postcard::from_bytes(&meta)
@@ -266,7 +272,7 @@ impl Read for ImageReader {
         let number = self.position / BLOCK_BYTES as u64;
         // The remainder is smaller than a block, so it fits into a `usize`.
         let within = usize::try_from(self.position % BLOCK_BYTES as u64).unwrap_or(0);
-        let left = &self.block(number)?[within..];
+        let left = &self.block(number).map_err(in_snapshot)?[within..];
         let taken = left.len().min(data.len());
         data[..taken].copy_from_slice(&left[..taken]);
         self.position += taken as u64;

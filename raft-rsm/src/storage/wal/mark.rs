@@ -28,6 +28,7 @@ use futures::channel::mpsc;
 use raft_core::{EntryId, Incarnation, LogIndex, Term};
 
 use super::super::StorageError;
+use super::super::check::{starts_with, unchanged};
 use super::super::data_dir::MARK;
 use super::super::fs::{File, FileSystem};
 use super::super::log_state::Promises;
@@ -85,6 +86,8 @@ pub(in super::super) struct MarkFile {
     file: Arc<dyn File>,
     path: PathBuf,
     incarnation: Incarnation,
+    /// The content of the file.
+    bytes: [u8; MARK_BYTES],
     /// Wakes the task that syncs the file. The task ends when this sender is dropped.
     written: Option<mpsc::Sender<()>>,
 }
@@ -107,7 +110,8 @@ impl MarkFile {
             }
             opened => opened.map_err(StorageError::io("open", &path))?,
         };
-        let mut opened = MarkFile { file, path, incarnation, written: None };
+        let mut opened =
+            MarkFile { file, path, incarnation, bytes: [0; MARK_BYTES], written: None };
         opened.write(mark)?;
         opened.sync()?;
         Ok(opened)
@@ -115,6 +119,12 @@ impl MarkFile {
 
     pub(super) fn sync(&self) -> Result<(), StorageError> {
         self.file.sync().map_err(StorageError::io("sync", &self.path))
+    }
+
+    /// Fails if the file was removed, replaced or overwritten.
+    pub(super) fn check(&self) -> Result<(), StorageError> {
+        unchanged(&self.path, self.file.is_at(&self.path))?;
+        unchanged(&self.path, starts_with(self.file.as_ref(), &self.bytes))
     }
 
     /// Starts the task that syncs the file after later writes.
@@ -139,6 +149,7 @@ impl MarkFile {
     pub(super) fn write(&mut self, mark: Mark) -> Result<(), StorageError> {
         let bytes = mark.encode(self.incarnation);
         self.file.write_at(&bytes, 0).map_err(StorageError::io("write", &self.path))?;
+        self.bytes = bytes;
         if let Some(written) = &mut self.written {
             // If the channel is full, a sync is due already.
             let _ = written.try_send(());

@@ -4,6 +4,7 @@
 //! no data follows it, and the mark (`mark.rs`) does not show that it was synced. Any other bad
 //! record is damaged, and may have been acknowledged (Alagappan, FAST '18).
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use super::super::data_dir::Owner;
 use super::super::fs::{File, FileSystem};
 use super::super::log_state::LogState;
 use super::super::{DataFile, StorageError};
+use super::check::LastRecord;
 use super::mark::Mark;
 use super::positions::Positions;
 use super::record::{self, Header, Meta, Record, decode_record};
@@ -31,6 +33,8 @@ pub(in super::super) struct Replay {
     pub(super) positions: Positions,
     pub(super) next_sequence: Option<u64>,
     pub(super) tail: Option<Tail>,
+    /// The last record of each segment before that of `tail`.
+    pub(super) closed: Vec<LastRecord>,
     /// The first damage, at which the reading has ended.
     pub(in super::super) damage: Option<StorageError>,
 }
@@ -41,7 +45,7 @@ pub(super) struct Tail {
     pub(super) file: Arc<dyn File>,
     pub(super) path: PathBuf,
     /// The offset of the record, in bytes.
-    last_record: u64,
+    pub(super) last_record: u64,
     /// The offset of the end of the record, in bytes.
     pub(super) end: u64,
     /// Whether a torn record follows.
@@ -76,7 +80,10 @@ impl Replay {
         owner: &Owner,
     ) -> Result<Replay, StorageError> {
         let mark = Mark::read(fs, dir, owner.identity.incarnation)?;
-        let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
+        let names = match fs.list(dir) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            listed => listed.map_err(StorageError::io("list", dir))?,
+        };
         let mut replay = Replay {
             numbers: names.iter().filter_map(|name| segment::number(name)).collect(),
             files: Vec::new(),
@@ -85,6 +92,7 @@ impl Replay {
             positions: Positions::new(),
             next_sequence: None,
             tail: None,
+            closed: Vec::new(),
             damage: None,
         };
         match replay.segments(fs, dir, owner) {
@@ -145,7 +153,12 @@ impl Replay {
             if tail.end > RECORDS_OFFSET {
                 let last = self.state.as_ref().map(|state| state.terms.last()).unwrap_or_default();
                 self.files.push(DataFile { path: tail.path.clone(), bytes: tail.end, last });
-                self.tail = Some(tail);
+                if let Some(Tail { segment, last_record: offset, end, .. }) =
+                    self.tail.replace(tail)
+                {
+                    let SegmentHeader { number: segment, salt, .. } = segment;
+                    self.closed.push(LastRecord { segment, salt, offset, end });
+                }
             }
             read?;
         }

@@ -50,6 +50,11 @@ impl Removal {
         Ok(())
     }
 
+    /// Whether the segment with this number must stay.
+    pub(super) fn is_needed(&self, number: u64) -> bool {
+        number >= self.needed.load(Ordering::SeqCst)
+    }
+
     /// Returns when no segment is left to remove.
     pub(super) fn finish(&self) -> Result<(), StorageError> {
         self.remove();

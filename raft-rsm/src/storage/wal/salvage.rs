@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use raft_core::{Configuration, EntryId, Term};
 
 use super::super::StorageError;
-use super::super::data_dir::Owner;
+use super::super::data_dir::{Owner, create_dirs};
 use super::super::fs::FileSystem;
 use super::super::log_state::{LogState, Promises};
 use super::mark::{Mark, MarkFile};
@@ -60,7 +60,7 @@ impl Replay {
         let Some(&number) = self.numbers.last() else { return Ok(None) };
         let path = segment::path(dir, number);
         let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
-        let segment = match segment::read_header(file.as_ref(), &path, owner, number) {
+        let segment = match segment::read_header_fields(file.as_ref(), &path, owner, number) {
             Err(StorageError::Damaged { .. }) => return Ok(None),
             read => read?,
         };
@@ -115,6 +115,10 @@ impl Replay {
     ) -> Result<(), StorageError> {
         let nothing_synced = Mark { sequence: 0, promises: Promises::default() };
         MarkFile::open(fs, dir, owner.identity.incarnation, nothing_synced)?;
+        if self.numbers.is_empty() {
+            // The folder may be missing too.
+            create_dirs(fs, dir)?;
+        }
         segment::remove_unfinished(fs, dir)?;
         let kept = self.tail.as_ref().filter(|_| self.state.is_some());
         let is_cut = |number: &&u64| kept.is_none_or(|tail| **number > tail.segment.number);

@@ -28,6 +28,7 @@ use super::super::StorageError;
 use super::super::data_dir::Owner;
 use super::super::fs::{File, FileSystem};
 use super::super::log_state::LogState;
+use super::super::remedy::JOIN_AGAIN;
 use super::record::{TooLong, encode_state};
 use super::spare::Filled;
 use crate::cluster::identity::{ClusterId, Identity, Incarnation};
@@ -172,7 +173,7 @@ fn encode_header(identity: &Identity, header: &SegmentHeader) -> [u8; HEADER_BYT
 /// Reads and checks the header of the segment with this number.
 ///
 /// # Errors
-/// The segment is damaged, has another format, or belongs to another data directory.
+/// The segment is damaged, or belongs to another data directory.
 pub(super) fn read_header(
     file: &dyn File,
     path: &Path,
@@ -181,16 +182,38 @@ pub(super) fn read_header(
 ) -> Result<SegmentHeader, StorageError> {
     let mut bytes = [0; HEADER_BYTES];
     let read = read_up_to(file, &mut bytes, 0).map_err(StorageError::io("read", path))?;
-    let damaged = |offset, problem: &str| StorageError::damaged(path, offset, problem);
     if read < HEADER_BYTES || !bytes.starts_with(&MAGIC) {
-        return Err(damaged(0, "it does not start with the header of a log segment"));
+        let problem = "it does not start with the header of a log segment";
+        return Err(StorageError::damaged(path, 0, problem));
     }
-    let mut front = &bytes[8..16];
-    let version = front.get_u32_le();
+    let version = (&bytes[8..]).get_u32_le();
     if version != FORMAT_VERSION {
-        return Err(StorageError::other_format(path, version, FORMAT_VERSION));
+        return Err(StorageError::unknown_format(path, 8, version, FORMAT_VERSION));
     }
-    if version == 0 || front.get_u32_le() != crc32fast::hash(&bytes[16..]) {
+    decode_header(&bytes, path, owner, number)
+}
+
+/// Like [`read_header`], but accepts damage in the magic and the format version. The checksum does
+/// not cover them, so it still proves the other fields.
+pub(super) fn read_header_fields(
+    file: &dyn File,
+    path: &Path,
+    owner: &Owner,
+    number: u64,
+) -> Result<SegmentHeader, StorageError> {
+    let mut bytes = [0; HEADER_BYTES];
+    read_up_to(file, &mut bytes, 0).map_err(StorageError::io("read", path))?;
+    decode_header(&bytes, path, owner, number)
+}
+
+fn decode_header(
+    bytes: &[u8; HEADER_BYTES],
+    path: &Path,
+    owner: &Owner,
+    number: u64,
+) -> Result<SegmentHeader, StorageError> {
+    let damaged = |offset, problem: &str| StorageError::damaged(path, offset, problem);
+    if (&bytes[12..]).get_u32_le() != crc32fast::hash(&bytes[16..]) {
         return Err(damaged(8, "the checksum of the header is wrong"));
     }
     let mut fields = &bytes[16..];
@@ -204,11 +227,10 @@ pub(super) fn read_header(
         incarnation: Incarnation(field()),
     };
     if !owner.was(&identity) {
-        return Err(StorageError::Refused {
-            path: path.to_owned(),
-            problem: "it is the log of another data directory; restore the log of this one"
-                .to_owned(),
-        });
+        let problem = format!(
+            "it is the log of another data directory; put the log of this one back, or {JOIN_AGAIN}"
+        );
+        return Err(StorageError::refused(path, problem));
     }
     Ok(SegmentHeader { number, first_sequence: field(), salt: field() })
 }

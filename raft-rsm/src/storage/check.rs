@@ -1,0 +1,84 @@
+//! The parts of [`Storage::check`](super::Storage::check) that all kinds of files share.
+//!
+//! An open file accepts writes after its name is gone, so no write shows that an operator has
+//! removed or replaced it. The check looks for each file under its name again.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+use super::StorageError;
+use super::data_dir::{DataDir, IDENTITY, LOCK, read_identity};
+use super::fs::{File, FileSystem};
+use super::remedy::JOIN_AGAIN;
+
+/// Checks the directory itself, its identity, and the file `lock`. Without that file, a second
+/// process could use the directory.
+pub(super) fn data_dir(
+    fs: &dyn FileSystem,
+    dir: &DataDir,
+    lock_file: Option<&dyn File>,
+) -> Result<(), StorageError> {
+    unchanged(&dir.path, fs.list(&dir.path).map(|_| true))?;
+    let (identity, lock) = (dir.path.join(IDENTITY), dir.path.join(LOCK));
+    let is_own = read_identity(fs, &identity)
+        .map(|found| found.identity == dir.owner.identity && !found.is_unfinished);
+    readable(&identity, is_own)?;
+    lock_file.map_or(Ok(()), |file| unchanged(&lock, file.is_at(&lock)))
+}
+
+/// Describes what has happened to a file, given the result of a comparison with what the node wrote.
+///
+/// Most errors prove nothing about the file. For example, the process may have too many open files
+/// for a moment. The next check tries again.
+pub(super) fn change(is_same: io::Result<bool>) -> Option<&'static str> {
+    match is_same.map_err(|error| error.kind()) {
+        Ok(false) | Err(ErrorKind::NotADirectory | ErrorKind::IsADirectory) => {
+            Some("it was replaced or cut short while the node ran")
+        }
+        Err(ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle) => {
+            Some("it was removed or renamed while the node ran")
+        }
+        Ok(true) | Err(_) => None,
+    }
+}
+
+/// Returns an error if `is_same` shows a [`change`] of the file `path` in a data directory.
+pub(super) fn unchanged(path: &Path, is_same: io::Result<bool>) -> Result<(), StorageError> {
+    let Some(change) = change(is_same) else { return Ok(()) };
+    let problem = format!(
+        "{change}; move renamed files back, and restart the node (`Begin::Again`); if the \
+         directory is gone or comes from a copy, {JOIN_AGAIN}"
+    );
+    Err(StorageError::refused(path, problem))
+}
+
+/// Like [`unchanged`], for the result of reading the file again.
+pub(super) fn readable(
+    path: &Path,
+    is_same: Result<bool, StorageError>,
+) -> Result<(), StorageError> {
+    let is_same = match is_same {
+        Err(StorageError::Io { source, .. }) => Err(source),
+        read => Ok(read.unwrap_or(false)),
+    };
+    unchanged(path, is_same)
+}
+
+/// Returns whether `file` has the bytes `expected` at its start.
+pub(super) fn starts_with(file: &dyn File, expected: &[u8]) -> io::Result<bool> {
+    let mut found = vec![0; expected.len()];
+    Ok(super::wal::read_up_to(file, &mut found, 0)? == expected.len() && found == expected)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_that_may_pass_is_no_change() {
+        for kind in [ErrorKind::OutOfMemory, ErrorKind::TimedOut, ErrorKind::Other] {
+            assert_eq!(change(Err(kind.into())), None);
+        }
+        assert!(change(Err(ErrorKind::NotFound.into())).is_some());
+    }
+}

@@ -1,0 +1,119 @@
+//! The file of the database. It remembers what redb has written, for [`crate::Storage::check`].
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
+
+use redb::backends::FileBackend;
+use redb::{Error, StorageBackend};
+
+use super::super::StorageError;
+use super::super::check::{change, starts_with};
+use super::super::fs::{File, FileSystem, StdFileSystem};
+use super::JOIN_AGAIN;
+use crate::replica::watch::lock;
+
+/// The header of redb fits into this many bytes. Each commit changes it.
+const HEADER_BYTES_MAX: usize = 512;
+
+/// Passes all calls of redb on to its usual backend.
+#[derive(Debug)]
+pub(super) struct Backend {
+    inner: FileBackend,
+    pub(super) written: Arc<Written>,
+}
+
+/// What the file must look like. This value does not keep the database locked.
+#[derive(Debug)]
+pub(super) struct Written {
+    file: Arc<dyn File>,
+    path: PathBuf,
+    /// It is locked while redb changes the header or the length.
+    expected: Mutex<Expected>,
+    /// Whether a check has failed.
+    has_changed: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct Expected {
+    header: Vec<u8>,
+    len_bytes: u64,
+}
+
+impl Backend {
+    /// Locks `file`, which is open under the name `path`.
+    pub(super) fn new(file: fs::File, path: &Path) -> Result<Backend, Error> {
+        let inner = FileBackend::new(file)?;
+        let expected = Mutex::new(Expected { header: Vec::new(), len_bytes: inner.len()? });
+        let (file, path) = (StdFileSystem.open(path)?, path.to_owned());
+        let written = Written { file, path, expected, has_changed: AtomicBool::new(false) };
+        Ok(Backend { inner, written: Arc::new(written) })
+    }
+
+    /// Fails after a failed check. redb commits when it closes the database. That would damage a
+    /// copy that has overwritten the file, and redb may panic on its pages.
+    fn usable(&self) -> io::Result<&FileBackend> {
+        match self.written.has_changed.load(Ordering::SeqCst) {
+            true => Err(io::Error::other("the file was removed or replaced while the node ran")),
+            false => Ok(&self.inner),
+        }
+    }
+}
+
+impl Written {
+    pub(super) fn check(&self) -> Result<(), StorageError> {
+        let Some(change) = change(self.is_same()) else { return Ok(()) };
+        self.has_changed.store(true, Ordering::SeqCst);
+        let problem =
+            format!("{change}; move a renamed file back and open it again, or {JOIN_AGAIN}");
+        Err(StorageError::refused(&self.path, problem))
+    }
+
+    fn is_same(&self) -> io::Result<bool> {
+        let expected = lock(&self.expected);
+        Ok(self.file.is_at(&self.path)?
+            && self.file.len_bytes()? >= expected.len_bytes
+            && starts_with(self.file.as_ref(), &expected.header)?)
+    }
+}
+
+impl StorageBackend for Backend {
+    fn len(&self) -> io::Result<u64> {
+        self.inner.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.usable()?.read(offset, out)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        let mut expected = lock(&self.written.expected);
+        // The new length would hide from the check that the file was cut short.
+        if self.inner.len()? < expected.len_bytes {
+            return Err(io::Error::other("the file was cut short while the node ran"));
+        }
+        self.usable()?.set_len(len)?;
+        expected.len_bytes = len;
+        Ok(())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.inner.sync_data()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if offset > 0 {
+            return self.usable()?.write(offset, data);
+        }
+        let mut expected = lock(&self.written.expected);
+        expected.header.clear();
+        self.usable()?.write(offset, data)?;
+        expected.header.extend_from_slice(&data[..data.len().min(HEADER_BYTES_MAX)]);
+        Ok(())
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.inner.close()
+    }
+}

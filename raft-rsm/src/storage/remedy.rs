@@ -1,0 +1,80 @@
+//! What an operator can do about an error of a node's storage.
+
+use std::io::{self, ErrorKind};
+
+use super::StorageError;
+use crate::error::with_causes;
+
+/// The remedy if the directory no longer shows what the node has voted for or acknowledged.
+pub(super) const JOIN_AGAIN: &str = "replace the data directory by an empty one, and let the node \
+    join again (`Begin::Join`); if no other node has the data, restore a backup";
+
+/// The remedy for damage that a running node finds.
+const RESTART: &str = "restart the node (`Begin::Again`), which repairs the damage or says what \
+    else to do";
+
+impl StorageError {
+    /// Adds the remedy to an error of the operating system. It is meant for a node that starts.
+    pub(crate) fn at_start(self) -> StorageError {
+        self.with_io_remedy("start the node again")
+    }
+
+    /// Adds the remedy to an error that stops a running node.
+    pub(super) fn in_running_node(self) -> StorageError {
+        self.with_io_remedy("restart the node (`Begin::Again`)").with_advice(RESTART)
+    }
+
+    fn with_io_remedy(mut self, start: &str) -> StorageError {
+        // An error with a text of its own has its remedy already.
+        if let StorageError::Io { source, .. } = &mut self
+            && source.get_ref().is_none()
+        {
+            *source = with_remedy(source, start);
+        }
+        self
+    }
+}
+
+/// Like [`StorageError::in_running_node`], for the reader and the writer of a snapshot.
+pub(super) fn in_snapshot(error: io::Error) -> io::Error {
+    match error.downcast::<StorageError>() {
+        Ok(damage) => io::Error::new(ErrorKind::InvalidData, damage.in_running_node()),
+        Err(error) => with_remedy(&error, "restart the node (`Begin::Again`)"),
+    }
+}
+
+/// Returns an error of the same kind, whose text ends with the remedy. `start` says how to start
+/// the node afterwards.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other kinds share one remedy")]
+fn with_remedy(error: &io::Error, start: &str) -> io::Error {
+    let (first, is_lost_otherwise) = match error.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => ("free some space", false),
+        ErrorKind::FileTooLarge => ("raise the limit on the size of files", false),
+        ErrorKind::ReadOnlyFilesystem => ("check the disk, mount it for writing", false),
+        ErrorKind::PermissionDenied => {
+            ("let this user read and write the data directory and its files", false)
+        }
+        ErrorKind::NotFound => ("check the path and the mount, move renamed files back", true),
+        ErrorKind::NotADirectory | ErrorKind::IsADirectory => {
+            ("check the path, or move this file or folder away", false)
+        }
+        _ if lacks_descriptors(error) => ("raise the limit on open files", false),
+        _ => ("check the disk", true),
+    };
+    let mut text = format!("{}; {first}, and {start}", with_causes(error));
+    if is_lost_otherwise {
+        text = format!("{text}; if the data is lost, {JOIN_AGAIN}");
+    }
+    io::Error::new(error.kind(), text)
+}
+
+#[cfg(unix)]
+fn lacks_descriptors(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+}
+
+#[cfg(not(unix))]
+fn lacks_descriptors(_: &io::Error) -> bool {
+    false
+}

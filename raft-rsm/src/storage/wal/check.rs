@@ -1,0 +1,73 @@
+//! Checks that the files of the log are still those that the node has written.
+//!
+//! The check reads one header in each segment: that of the last record. An older copy of the
+//! segment lacks this record, and the log of another node has another salt.
+
+use std::io;
+use std::sync::Arc;
+
+use super::super::StorageError;
+use super::super::check::unchanged;
+use super::super::fs::File;
+use super::record::{HEADER_BYTES, Header};
+use super::{Wal, Writer, lock, read_up_to, segment};
+
+/// The last record that a segment had at some time.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct LastRecord {
+    pub(super) segment: u64,
+    pub(super) salt: u64,
+    /// The offset of the record, in bytes.
+    pub(super) offset: u64,
+    /// The offset of the end of the record, in bytes.
+    pub(super) end: u64,
+}
+
+impl LastRecord {
+    fn is_in(&self, file: &dyn File) -> io::Result<bool> {
+        let mut bytes = [0; HEADER_BYTES];
+        read_up_to(file, &mut bytes, self.offset)?;
+        let header = Header::decode(&bytes, self.salt);
+        Ok(header.is_some_and(|header| self.offset + header.record_bytes() == self.end)
+            && file.len_bytes()? >= self.end)
+    }
+}
+
+impl Writer {
+    pub(super) fn last_record(&self) -> LastRecord {
+        LastRecord {
+            segment: self.segment,
+            salt: self.salt,
+            offset: self.last_offset,
+            end: self.end,
+        }
+    }
+}
+
+impl Wal {
+    /// See [`crate::Storage::check`]. Writes wait only for the check of the mark.
+    pub(in super::super) fn check(&self) -> Result<(), StorageError> {
+        let mut writer = lock(&self.writer);
+        writer.mark.check()?;
+        // If a file is cut short or overwritten, later writes put the last record into it again. So
+        // the check also looks for the record that was the last one at the previous check.
+        let last = writer.last_record();
+        let previous = writer.checked.replace(last);
+        let records: Vec<_> = writer.closed.iter().copied().chain(previous).chain([last]).collect();
+        let (file, path) = (Arc::clone(&writer.file), writer.path.clone());
+        let allocated = writer.allocated;
+        drop(writer);
+
+        unchanged(&path, file.is_at(&path))?;
+        unchanged(&path, file.len_bytes().map(|bytes| bytes >= allocated))?;
+        for record in records {
+            let path = segment::path(&self.reader.dir, record.segment);
+            let is_same = self.reader.fs.open(&path).and_then(|file| record.is_in(file.as_ref()));
+            // A compaction may have removed the segment meanwhile.
+            if self.removal.is_needed(record.segment) {
+                unchanged(&path, is_same)?;
+            }
+        }
+        Ok(())
+    }
+}
