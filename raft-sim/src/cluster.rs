@@ -2,13 +2,17 @@
 //! starts, crashes, pauses and stops them.
 //!
 //! - `start.rs`: how a node starts on its disk.
+//! - `automatic.rs`: how a node starts without an operator.
 //! - `operator.rs`: wipes the disk of a node, and records whether the operator requested a
 //!   leadership transfer.
 //! - `rot.rs`: flips bits on the disks of nodes that start again.
 //! - `upgrades.rs`: chooses the version of the program at each start of a node.
+//! - `databases.rs`: decides whether the state of a node is in a database.
 //! - `own_process.rs`: proposals and reads without the network, made by a service that runs in the
 //!   same process as the node.
 
+mod automatic;
+mod databases;
 mod operator;
 mod own_process;
 mod rot;
@@ -18,7 +22,7 @@ mod upgrades;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,8 +32,11 @@ use raft_rsm::raft_core::{
 };
 use raft_rsm::{Client, ClientOptions, Options, Raft, Runtime, StateMachine, Status, StopReason};
 
+use self::automatic::Foundings;
+use self::databases::Databases;
 use self::operator::Lost;
 use self::rot::Rot;
+pub(crate) use self::start::CLUSTER;
 use self::start::Start;
 use self::upgrades::Versions;
 use crate::disk::Disk;
@@ -93,6 +100,9 @@ struct Shared<M: StateMachine> {
     /// The greatest version of the state machine that a node has reported as being in force.
     in_force: AtomicU32,
     bits_rot: AtomicBool,
+    databases: OnceLock<Databases>,
+    /// `None` unless the nodes start automatically.
+    foundings: Mutex<Option<Foundings>>,
     nodes: Mutex<BTreeMap<NodeId, Node<M>>>,
 }
 
@@ -189,6 +199,8 @@ impl<M: StateMachine> Cluster<M> {
             ledger,
             in_force,
             bits_rot,
+            databases: OnceLock::new(),
+            foundings: Mutex::default(),
             nodes,
         };
         Cluster { shared: Arc::new(shared) }

@@ -9,15 +9,19 @@
 //! - `inode.rs`, `directory.rs`: the content of files, and the names in directories.
 //! - `life.rs`: the file system that a process mounts.
 //! - `faults.rs`: failing, slow, stuck and full disks.
+//! - `database.rs`: the file in which a state machine keeps its database.
+//! - `names.rs`: an operator deletes or replaces files that are open.
 //! - `power_loss.rs`: what survives a power loss.
 //! - `lie.rs`: disks that break their promises, which test the checkers.
 
 mod counters;
+mod database;
 mod directory;
 mod faults;
 mod inode;
 mod lie;
 mod life;
+mod names;
 mod power_loss;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -73,6 +77,10 @@ struct State {
     is_mounted: bool,
     faults: Faults,
     telling: Option<Telling>,
+    /// See [`Disk::set_destroys_sectors`].
+    destroys_sectors: bool,
+    /// The inode of the latest write.
+    last_written: u64,
     counters: DiskCounters,
     /// The random numbers for the effects of faults. The times of disk work and the lengths of
     /// short reads come from the two generators below, so that additional work or reads do not
@@ -95,6 +103,8 @@ impl Disk {
             is_mounted: false,
             faults: Faults::default(),
             telling: None,
+            destroys_sectors: false,
+            last_written: 0,
             counters: DiskCounters::default(),
             time_random: random.fork("time"),
             read_random: random.fork("read"),
@@ -244,6 +254,13 @@ impl Disk {
         self.lock().telling = lie.map(Telling::new);
     }
 
+    /// Lets a power loss destroy the sector of 4096 bytes in which the latest write begins, if that
+    /// write is not durable yet. The synced data in this sector is lost too, and so are the unsynced
+    /// changes of all other files. The checker `durability` reports the loss of synced data.
+    pub fn set_destroys_sectors(&self, destroys: bool) {
+        self.lock().destroys_sectors = destroys;
+    }
+
     /// Returns the total length of all files that have a name or are open, in bytes.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
@@ -283,7 +300,7 @@ impl State {
         self.is_mounted = false;
         self.locks.clear();
         self.inodes.values_mut().for_each(|inode| inode.handles = 0);
-        self.faults.cut_after = None;
+        (self.faults.cut_after, self.faults.names_are_hidden) = (None, false);
         let cut = self.faults.cut.take();
         if cut == Some(Crash::PowerLost) || crash == Crash::PowerLost {
             self.lose_power();

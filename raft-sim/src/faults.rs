@@ -55,10 +55,16 @@ pub struct Faults {
     pub membership: bool,
     /// Leaders are asked to transfer their leadership.
     pub transfers: bool,
+    /// Nodes are backed up at any time. After the run, up to three new clusters are restored from
+    /// the backups, and meet the other faults too. Damaged copies of the backups must be refused.
+    pub restores: bool,
+    /// In some runs, all nodes start automatically. They crash and lose disks during the founding, and
+    /// no operator adds them again after a lost disk.
+    pub automatic_starts: bool,
 }
 
-/// The names of the kinds of faults, as users type them on the command line. `bit-rot` and
-/// `old-copies` are not in this array, because programs may depend on its length.
+/// The names of the kinds of faults, as users type them on the command line. `bit-rot`,
+/// `old-copies` and `restores` are not in this array, because programs may depend on its length.
 pub const KINDS: [&str; 12] = [
     "kills",
     "power-losses",
@@ -76,13 +82,15 @@ pub const KINDS: [&str; 12] = [
 
 pub(crate) const BIT_ROT: &str = "bit-rot";
 pub(crate) const OLD_COPIES: &str = "old-copies";
+pub(crate) const AUTOMATIC_STARTS: &str = "automatic-starts";
+pub(crate) const RESTORES: &str = "restores";
 
 /// Why a choice of faults is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FaultsError {
     /// There is no kind of fault with this name.
-    #[error("there is no kind of fault named {name:?}; choose from: {}, {BIT_ROT}, {OLD_COPIES}, all, none", KINDS.join(", "))]
+    #[error("there is no kind of fault named {name:?}; choose from: {}, {BIT_ROT}, {OLD_COPIES}, {RESTORES}, {AUTOMATIC_STARTS}, all, none", KINDS.join(", "))]
     Unknown {
         /// The unknown name.
         name: String,
@@ -117,6 +125,8 @@ impl Faults {
             wiped_disks: false,
             membership: false,
             transfers: false,
+            restores: false,
+            automatic_starts: false,
         }
     }
 
@@ -138,11 +148,13 @@ impl Faults {
             wiped_disks: true,
             membership: true,
             transfers: true,
+            restores: true,
+            automatic_starts: true,
         }
     }
 
     /// Parses a comma-separated list of kinds. It may contain the names in [`KINDS`], `bit-rot`,
-    /// `old-copies`, `all` and `none`.
+    /// `old-copies`, `restores`, `all` and `none`.
     ///
     /// # Errors
     /// The list contains an unknown name.
@@ -165,6 +177,8 @@ impl Faults {
                 "transfers" => faults.transfers = true,
                 BIT_ROT => faults.bit_rot = true,
                 OLD_COPIES => faults.old_copies = true,
+                RESTORES => faults.restores = true,
+                AUTOMATIC_STARTS => faults.automatic_starts = true,
                 "clock-drift" => faults.clock_drift_ppm = Faults::all().clock_drift_ppm,
                 unknown => return Err(FaultsError::Unknown { name: unknown.to_owned() }),
             }
@@ -192,7 +206,12 @@ impl Faults {
         let names: Vec<&str> = KINDS
             .into_iter()
             .zip(on)
-            .chain([(BIT_ROT, self.bit_rot), (OLD_COPIES, self.old_copies)])
+            .chain([
+                (BIT_ROT, self.bit_rot),
+                (OLD_COPIES, self.old_copies),
+                (RESTORES, self.restores),
+                (AUTOMATIC_STARTS, self.automatic_starts),
+            ])
             .filter(|(_, on)| *on)
             .map(|(name, _)| name)
             .collect();

@@ -1,12 +1,16 @@
 //! [`Nemesis`] carries out the faults of a plan, and ends them.
 //!
 //! - `active.rs`: the faults that are in effect.
+//! - `directories.rs`: deletes or replaces the data directory of a running node.
+//! - `founding.rs`: crashes and wipes during an automatic founding.
 //! - `old_copies.rs`: restarts nodes from old copies of their disks.
 //! - `operator.rs`: membership changes, leadership transfers, and the repair of nodes that lost
 //!   their disks.
 
 mod active;
 mod answers;
+mod directories;
+mod founding;
 mod old_copies;
 mod operator;
 

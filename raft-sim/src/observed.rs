@@ -1,10 +1,12 @@
 //! Wrappers around a node's state machine and storage, which report what the node applies, reads
 //! and writes.
 
+mod database;
 mod ledger;
 mod machine;
 mod storage;
 
+pub(crate) use self::database::{DATABASE_FAILED, Database, SaveFile};
 pub(crate) use self::ledger::Ledger;
 pub use self::ledger::Told;
 pub use self::machine::ObservedMachine;

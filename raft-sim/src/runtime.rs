@@ -2,7 +2,7 @@
 //! process's own clock. True time is the virtual time of the executor.
 
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -10,6 +10,9 @@ use raft_rsm::Runtime;
 
 use crate::executor::{Executor, ProcessId};
 use crate::random::Random;
+
+/// The date at which each run begins, as the time since 1970.
+pub(crate) const WALL_ORIGIN: Duration = Duration::from_secs(1_800_000_000);
 
 const MILLION: u128 = 1_000_000;
 
@@ -91,6 +94,10 @@ impl Runtime for ProcessRuntime {
 
     fn now(&self) -> Duration {
         self.clock.at(self.executor.now())
+    }
+
+    fn wall_time(&self) -> SystemTime {
+        UNIX_EPOCH + WALL_ORIGIN + self.executor.now()
     }
 
     fn counts_suspension(&self) -> bool {

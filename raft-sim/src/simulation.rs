@@ -3,6 +3,7 @@
 
 mod drive;
 mod limits;
+mod restores;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,6 +17,7 @@ use futures::future::join_all;
 use raft_rsm::{ClientOptions, StateMachine, Status};
 
 use self::limits::budgets;
+use self::restores::Restores;
 use crate::checkers::linearizability::{STEPS_MAX, Undecided, Verdict, check_with};
 use crate::checkers::stale::StaleReads;
 use crate::checkers::{self, Checker, LINEARIZABILITY, SAME_STATE, STALE_READS, WORKLOAD};
@@ -244,7 +246,12 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         let is_watching = is_watching(self.watched_by)?;
         let mut checkers = checkers::all(budgets(&plan.setups), OPERATION_MAX);
         checkers.retain(|checker| is_watching(checker.name()));
+        let trace = self.trace.clone();
         let run = Run::new(plan, checkers, Arc::clone(&self.machine), self.trace, self.timeline);
+        // A run that goes on after a violation has no data from which a restore could be judged.
+        let restores = (checkers::NAMES.iter().all(|name| is_watching(name)))
+            .then(|| Restores::begin(&run, plan, &self.machine, &self.bounds.faults, trace))
+            .flatten();
         plant(&run.cluster);
         let workload = Arc::new(self.workload);
         let model = workload.model(&self.machine);
@@ -256,10 +263,15 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
             executor: run.executor.clone(),
             listener: Arc::clone(&run.recorder) as _,
         });
+        if self.bounds.draws_settings {
+            run.cluster.draw_databases();
+        }
         if self.bounds.faults.bit_rot {
             run.cluster.begin_rot();
         }
         let nemesis = run.nemesis(plan);
+        let random = Random::new(plan.seed).fork("automatic start");
+        nemesis.draw_automatic_start(random, &self.bounds.faults, plan.duration);
         if self.bounds.faults.old_copies {
             nemesis.restore_old_copies(Random::new(plan.seed).fork("old copies"), plan.duration);
         }
@@ -308,6 +320,9 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
             {
                 run.violate(WORKLOAD, problem);
             }
+        }
+        if let Some(restores) = restores.filter(|_| !run.recorder.is_violated()) {
+            restores.carry_out(&run, plan);
         }
         run.end(plan, undecided, workload.counts())
     }

@@ -30,6 +30,10 @@ impl Blobs {
         // The name of a new file is durable only after a sync of its directory.
         #[cfg(unix)]
         std::fs::File::open(path.with_file_name("."))?.sync_all()?;
+        Blobs::new(database)
+    }
+
+    pub(crate) fn new(database: Database) -> Result<Blobs, Error> {
         let changes = database.begin_write()?;
         changes.open_table(BLOBS)?;
         let saved = changes.open_table(BOOKMARK)?.get(())?.map(|saved| saved.value().to_vec());

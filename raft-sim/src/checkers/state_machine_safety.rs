@@ -10,6 +10,7 @@ use raft_rsm::raft_core::{LogIndex, NodeId, Term};
 
 use super::{Checker, View};
 use crate::event::{Digest, Event};
+use crate::observed::DATABASE_FAILED;
 
 /// Compares the entries that the nodes apply, across restarts.
 #[derive(Debug, Default)]
@@ -97,8 +98,13 @@ impl Checker for StateMachineSafety {
             Event::Stopped { node, reason: reason @ StopReason::Diverged { .. }, .. } => {
                 Err(format!("node {node} has stopped: {reason}"))
             }
-            // The state machine has failed, or the node cannot read its log. No fault of the
-            // simulator can cause that.
+            Event::Stopped { reason: StopReason::Machine { problem }, .. }
+                if problem.contains(DATABASE_FAILED) =>
+            {
+                Ok(())
+            }
+            // The state machine has failed, or the node cannot read its log. No other fault of
+            // the simulator can cause that.
             Event::Stopped {
                 node,
                 reason:

@@ -6,6 +6,7 @@ use raft_rsm::raft_core::{Incarnation, NodeId};
 
 use super::Cluster;
 use crate::event::{Crash, Event};
+use crate::random::Random;
 
 /// How a node starts again after it lost its disk. Each data directory of a node has its own random
 /// ID, the [`Incarnation`].
@@ -36,7 +37,13 @@ impl<M: StateMachine> Cluster<M> {
         self.lose_disk(id, incarnation.map_or(Lost::Noticed, Lost::Unnoticed));
     }
 
+    /// Returns random numbers for a decision about a node at this moment.
+    pub(crate) fn random_of(&self, id: NodeId, purpose: &str) -> Random {
+        self.shared.random.fork(&format!("{purpose} {id} {:?}", self.now()))
+    }
+
     fn lose_disk(&self, id: NodeId, lost: Lost) {
+        self.remember_address(id);
         self.crash(id, Crash::PowerLost);
         self.disk(id).wipe();
         if let Some(node) = self.nodes().get_mut(&id) {

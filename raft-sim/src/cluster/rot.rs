@@ -72,6 +72,12 @@ impl<M: StateMachine> Cluster<M> {
             && self.shared.random.fork(&format!("rot {id} {}", node.lives)).chance(CHANCE)
         {
             node.rot.flip = node.disk.flip();
+            // The library does not repair the database of a state machine.
+            if let Some(flip) =
+                node.rot.flip.take_if(|flip| flip.to_string().ends_with("/database"))
+            {
+                node.disk.undo(&flip);
+            }
         }
     }
 

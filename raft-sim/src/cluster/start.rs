@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use raft_rsm::raft_core::{Configuration, Incarnation, NodeId};
 use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
 use raft_rsm::transport::Connector;
-use raft_rsm::{Begin, ClusterId, Raft, Runtime, StateMachine, Storage, with_causes};
+use raft_rsm::{Automatic, Begin, ClusterId, Raft, Runtime, StateMachine, Storage, with_causes};
 
 use super::{Cluster, NodeSetup, Ready};
 use crate::disk::Disk;
@@ -18,11 +18,11 @@ use crate::observed::{ObservedMachine, ObservedStorage, Observer};
 /// The data directory of every node. Each node has its own disk.
 pub(super) const DATA: &str = "/data";
 
-const CLUSTER: ClusterId = ClusterId(0x51a1);
+pub(crate) const CLUSTER: ClusterId = ClusterId(0x51a1);
 
 /// A node with a damaged disk asks the others for their status. In the network, it is then the client
 /// with this number plus its id.
-const FIRST_CLIENT: u64 = 1_000_000;
+pub(super) const FIRST_CLIENT: u64 = 1_000_000;
 
 pub(super) struct Start {
     pub(super) id: NodeId,
@@ -45,16 +45,19 @@ impl Start {
         let shared = &cluster.shared;
         let id = self.id;
         let others = shared.network.connector_to(FIRST_CLIENT.saturating_add(id.0), &cluster.ids());
+        let automatic = self.automatic(cluster).filter(|_| self.incarnation.is_none());
         cluster.rot_before_start(id);
         let storage = loop {
-            let opened = self.storage(&*others).await;
+            let opened = self.storage(&*others, automatic.as_ref()).await;
             if !cluster.rot_after_start(id, opened.is_ok()) {
                 break opened?;
             }
         };
+        let identity = storage.identity();
+        cluster.check_one_cluster(identity);
         if let Some(node) = cluster.nodes().get_mut(&id) {
             node.has_data = true;
-            node.incarnation = Some(storage.identity().incarnation);
+            node.incarnation = Some(identity.incarnation);
         }
         let (process, looking) = (self.process, cluster.clone());
         let look = Arc::new(move || {
@@ -69,23 +72,38 @@ impl Start {
             Arc::new(ObservedStorage::new(Arc::new(storage), observer.clone()));
         let machine = Arc::new(Mutex::new((shared.machine)()));
         let observed = ObservedMachine::new(Arc::clone(&machine), observer);
+        let observed = cluster
+            .with_database(observed, &self.setup.options, &self.disk, storage.log_bytes() > 0)
+            .map_err(|error| format!("cannot open the database: {error}"))?;
         let transport = shared.network.transport(id, self.process);
         let (options, runtime) = (self.setup.options, self.runtime);
         let started =
             Raft::start_with_connector(options, observed, storage, transport, runtime, others);
         let replica = started.await.map_err(|error| with_causes(&error))?;
+        if let Some(automatic) = automatic {
+            automatic.keep_place(replica.clone(), identity);
+        }
         Ok(Ready { replica, machine })
     }
 
     /// Opens the data directory, or creates it at the first start. If a crash interrupted the first
     /// start, this method creates the directory again, as an operator would do. If the directory
     /// turns out to be complete, this method opens it.
-    async fn storage(&self, others: &dyn Connector) -> Result<FileStorage, String> {
+    async fn storage(
+        &self,
+        others: &dyn Connector,
+        automatic: Option<&Automatic>,
+    ) -> Result<FileStorage, String> {
         let mut options = FileStorageOptions::new(DATA, CLUSTER, self.id);
         options.segment_bytes = self.setup.segment_bytes;
         options.preallocate_bytes = self.setup.preallocate_bytes;
         let (fs, runtime) = (self.disk.mount(), Arc::clone(&self.runtime));
-        if !self.has_data {
+        if let Some(automatic) = automatic {
+            options.cluster = None;
+            if let Some(created) = self.create(automatic, options.clone(), Arc::clone(&fs)).await? {
+                return Ok(created);
+            }
+        } else if !self.has_data {
             let runtime: Arc<dyn Runtime> = match self.incarnation {
                 Some(incarnation) => Arc::new(Draws { runtime: Arc::clone(&runtime), incarnation }),
                 None => Arc::clone(&runtime),

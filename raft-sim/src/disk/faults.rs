@@ -81,6 +81,8 @@ pub(super) struct Faults {
     /// The crash that interrupted the process. All later operations of the process fail.
     pub(super) cut: Option<Crash>,
     pub(super) capacity_bytes: Option<u64>,
+    /// See [`Disk::hide_names`](super::Disk::hide_names).
+    pub(super) names_are_hidden: bool,
     pub(super) speed: Speed,
     pub(super) stuck_until: Option<Duration>,
 }
@@ -135,6 +137,9 @@ impl State {
         }
         if self.faults.cut.is_some() {
             return Err(cut_off());
+        }
+        if self.faults.names_are_hidden && operation.needs_path() {
+            return Err(io::ErrorKind::NotFound.into());
         }
         if operation.is_change()
             && let Some((left, crash)) = &mut self.faults.cut_after

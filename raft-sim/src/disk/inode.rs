@@ -73,6 +73,14 @@ impl Inode {
         self.pending.is_empty() && self.durable.is_none()
     }
 
+    /// Returns the offset of the oldest write that is not durable.
+    pub(super) fn first_unsynced_write(&self) -> Option<usize> {
+        self.pending.iter().find_map(|undo| match undo.change {
+            Extent::Write { offset, .. } => Some(offset),
+            Extent::SetLength(_) => None,
+        })
+    }
+
     pub(super) fn write(&mut self, offset: usize, data: &[u8]) {
         if data.is_empty() {
             return;

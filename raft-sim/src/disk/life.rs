@@ -247,6 +247,7 @@ impl State {
         let free = usize::try_from(self.free_bytes()).unwrap_or(usize::MAX);
         let file = self.inodes.get_mut(&inode).ok_or(io::ErrorKind::NotFound)?;
         self.counters.writes += 1;
+        self.last_written = inode;
         let room = file.bytes().len().saturating_add(free);
         let fits = data.len().min(room.saturating_sub(offset));
         file.write(offset, &data[..fits]);
@@ -341,6 +342,10 @@ impl File for OpenFile {
             file.set_length(length);
             Ok(())
         })
+    }
+
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        self.mount.operate(Operation::Open, |state| Ok(state.file(path)? == self.inode))
     }
 
     fn len_bytes(&self) -> io::Result<u64> {

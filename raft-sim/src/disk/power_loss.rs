@@ -10,13 +10,23 @@ use crate::random::Random;
 /// The size of a sector. A disk usually writes a sector completely or not at all.
 const SECTOR_BYTES: usize = 512;
 
+/// The size of a sector that a power loss can destroy. Most disks rewrite this many bytes at least.
+const PHYSICAL_SECTOR_BYTES: usize = 4096;
+
 impl State {
     /// Draws which unsynced changes survive a power loss. The surviving changes become durable.
     pub(super) fn lose_power(&mut self) {
         self.counters.power_losses += 1;
         let lie = self.telling.as_ref().map(|telling| telling.lie);
-        for inode in self.inodes.values_mut() {
+        for (id, inode) in &mut self.inodes {
+            if self.destroys_sectors && *id != self.last_written {
+                inode.take_back();
+            }
+            let interrupted = inode.first_unsynced_write().filter(|_| self.destroys_sectors);
             lose_changes(inode, lie, &mut self.random, &mut self.counters);
+            if let Some(offset) = interrupted {
+                destroy_sector(inode, offset, &mut self.random);
+            }
         }
         for directory in self.directories.values_mut() {
             directory.lose(|change| {
@@ -47,6 +57,16 @@ impl State {
                 self.directories.remove(&path);
             }
         }
+    }
+}
+
+/// Fills the sector that contains `offset` with zeroes, or with another byte.
+fn destroy_sector(inode: &mut Inode, offset: usize, random: &mut Random) {
+    let offset = offset - offset % PHYSICAL_SECTOR_BYTES;
+    let length = inode.bytes().len().saturating_sub(offset).min(PHYSICAL_SECTOR_BYTES);
+    if length > 0 {
+        let data = vec![*random.choose(&[0, 0xa5]); length];
+        inode.apply_durably(&Change::Write { offset, data });
     }
 }
 

@@ -170,7 +170,7 @@ impl<M: StateMachine> MachineModel<M> {
         match request.decode::<M>()? {
             Decoded::Command(command) => {
                 let response = machine.apply(&CONTEXT, command);
-                Ok((image(&machine)?, encode(&response)?))
+                Ok((image(&mut machine)?, encode(&response)?))
             }
             Decoded::Query(query) => Ok((state.clone(), encode(&machine.query(query))?)),
         }
@@ -191,7 +191,7 @@ impl<M: StateMachine> MachineModel<M> {
                     return Ok(true);
                 }
             }
-            if image(&machine)? != image(&other)? {
+            if image(&mut machine)? != image(&mut other)? {
                 return Ok(true);
             }
         }
@@ -201,6 +201,7 @@ impl<M: StateMachine> MachineModel<M> {
     fn restored(&self, state: &Image) -> Result<M, Failure> {
         let mut machine = (self.machine)();
         machine.restore(&mut &*state.0).map_err(Failure::Image)?;
+        save(&mut machine).map_err(Failure::Image)?;
         Ok(machine)
     }
 }
@@ -234,7 +235,7 @@ impl<M: StateMachine> Model for MachineModel<M> {
     fn initial(&self) -> Image {
         // If the machine cannot write its image, the state is an empty image. The first step then
         // fails, and the report gives the reason.
-        image(&(self.machine)()).unwrap_or_else(|_| Image(Bytes::new()))
+        image(&mut (self.machine)()).unwrap_or_else(|_| Image(Bytes::new()))
     }
 
     fn step(&self, state: &Image, input: &Request, output: Option<&Bytes>) -> Option<Image> {
@@ -305,7 +306,17 @@ impl<M: StateMachine> Debug for MachineModel<M> {
     }
 }
 
-fn image<M: StateMachine>(machine: &M) -> Result<Image, Failure> {
+/// Saves a machine that has a database of its own. Such a machine expects a save before each snapshot,
+/// and after each restore.
+pub(crate) fn save<M: StateMachine>(machine: &mut M) -> io::Result<()> {
+    match machine.saved_bookmark() {
+        Some(_) => machine.save_with_bookmark(b"simulated"),
+        None => Ok(()),
+    }
+}
+
+fn image<M: StateMachine>(machine: &mut M) -> Result<Image, Failure> {
+    save(machine).map_err(Failure::Image)?;
     let mut bytes = Vec::new();
     machine.snapshot().write_to(&mut bytes).map_err(Failure::Image)?;
     Ok(Image(bytes.into()))

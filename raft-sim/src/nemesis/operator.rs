@@ -163,6 +163,8 @@ impl<M: StateMachine> Nemesis<M> {
             cluster.sleep(LOOKS_EACH.min(end.saturating_sub(cluster.now()))).await;
         };
         self.operator().wiped.insert((id, is_voter));
+        cluster.remember_address(id);
+        self.lose_directory(id, end).await;
         cluster.wipe(id);
         let nemesis = self.clone();
         let task = async move { nemesis.readmit(id, is_voter).await };
@@ -203,8 +205,13 @@ impl<M: StateMachine> Nemesis<M> {
     /// - Any other node has the same configuration too, or its log is too old to win an election.
     fn settled(&self) -> Option<Configuration> {
         let cluster = &self.cluster;
+        // An automatic node has no data until it is added.
+        let members = self.committed()?;
+        let is_outside = |id: &NodeId| cluster.is_waiting(*id) && !members.contains(*id);
         let statuses: Option<Vec<Status>> =
-            cluster.ids().into_iter().map(|id| cluster.status(id)).collect();
+            (cluster.ids().into_iter().filter(|id| !is_outside(id)))
+                .map(|id| cluster.status(id))
+                .collect();
         let statuses = statuses?;
         let (_, leader) = self.leading()?;
         let leader = leader.status();
@@ -224,7 +231,7 @@ impl<M: StateMachine> Nemesis<M> {
 
     /// Gives a node that lost its disk its earlier role back, with its new incarnation. A former
     /// voter first becomes a learner.
-    async fn readmit(&self, id: NodeId, as_voter: bool) {
+    pub(super) async fn readmit(&self, id: NodeId, as_voter: bool) {
         while !self.try_to_readmit(id, as_voter).await {
             self.cluster.sleep(LOOKS_EACH).await;
         }
@@ -254,6 +261,10 @@ impl<M: StateMachine> Nemesis<M> {
         } else {
             MembershipChange::AddLearner(member)
         };
+        if self.cluster.is_automatic() {
+            // The node asks for its place by itself.
+            return false;
+        }
         self.operator().changing += 1;
         self.ask(replica, change).await;
         self.operator().changing -= 1;

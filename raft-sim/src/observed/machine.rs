@@ -8,8 +8,11 @@ use raft_rsm::raft_core::{EntryId, LogIndex};
 use raft_rsm::wire::encode_command;
 use raft_rsm::{Admission, Context, SnapshotView, StateMachine};
 
-use super::Observer;
+use super::{Database, Observer};
 use crate::event::{Digest, Event};
+use crate::model::machine::save;
+
+const RESTART: &str = "restart from a bookmark";
 
 /// A user's state machine that reports to an [`Observer`] what it applies and restores. The inner
 /// machine is shared, so that the simulator can read its state between two steps.
@@ -17,18 +20,37 @@ use crate::event::{Digest, Event};
 pub struct ObservedMachine<M> {
     machine: Arc<Mutex<M>>,
     observer: Observer,
+    /// Without a database, the node treats every machine like one in memory.
+    database: Option<Database>,
 }
 
 impl<M> ObservedMachine<M> {
     /// Wraps `machine`.
     #[must_use]
     pub fn new(machine: Arc<Mutex<M>>, observer: Observer) -> ObservedMachine<M> {
-        ObservedMachine { machine, observer }
+        ObservedMachine { machine, observer, database: None }
     }
 
     fn machine(&self) -> MutexGuard<'_, M> {
         // A panic in the state machine ends the run, so a poisoned lock does no harm.
         self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<M: StateMachine> ObservedMachine<M> {
+    pub(crate) fn has_own_database(&self) -> bool {
+        self.machine().saved_bookmark().is_some()
+    }
+
+    /// Continues from the state in `database`, and saves there.
+    pub(crate) fn with_database(self, mut database: Database) -> io::Result<ObservedMachine<M>> {
+        database.load(&mut *self.machine())?;
+        Ok(ObservedMachine { database: Some(database), ..self })
+    }
+
+    /// Does a save that the machine expects, unless the node does it.
+    fn save_without_node(&self) -> io::Result<()> {
+        if self.database.is_some() { Ok(()) } else { save(&mut *self.machine()) }
     }
 }
 
@@ -71,6 +93,10 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         self.machine().advance(context);
     }
 
+    fn recovered(&mut self, context: &Context) {
+        self.machine().recovered(context);
+    }
+
     fn due(&self) -> Option<Duration> {
         self.machine().due()
     }
@@ -88,21 +114,33 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        // Each start of a node gets a new machine, so the node treats a machine with a database like
-        // one in memory. Such a machine still expects a save before a snapshot.
-        let mut machine = self.machine();
-        if machine.saved_bookmark().is_some()
-            && let Err(error) = machine.save_with_bookmark(&[])
-        {
+        if let Err(error) = self.save_without_node() {
             return Box::new(move |_: &mut dyn io::Write| Err(io::Error::other(error.to_string())));
         }
-        machine.snapshot()
+        self.machine().snapshot()
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
         self.machine().restore(image)?;
+        self.save_without_node()?;
         let last = *self.observer.opened();
         self.observer.tell(Event::Restored { node: self.observer.node, last });
         Ok(())
+    }
+
+    fn saved_bookmark(&self) -> Option<Vec<u8>> {
+        let (database, node) = (self.database.as_ref()?, self.observer.node);
+        if let Some(last) = database.last() {
+            self.observer
+                .tell(Event::Fault { kind: RESTART, what: format!("node {node}, {last}") });
+            self.observer.tell(Event::FaultEnded { kind: RESTART });
+            self.observer.tell(Event::Restored { node, last });
+        }
+        Some(database.bookmark.clone())
+    }
+
+    fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()> {
+        let database = self.database.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        database.save(&mut *self.machine(), bookmark)
     }
 }

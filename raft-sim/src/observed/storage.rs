@@ -47,23 +47,23 @@ impl ObservedStorage {
             id: *id,
             reset: reset.as_ref().map(|meta| meta.last),
             compact: compact.as_ref().map(|meta| meta.last),
-            entries: entries.iter().map(summary).collect(),
+            entries: entries.iter().map(Self::summary).collect(),
             hard_state: *hard_state,
         }
     }
-}
 
-fn summary(entry: &Entry) -> EntrySummary {
-    let payload = match &entry.payload {
-        Payload::Empty => Digest(0),
-        Payload::Command(bytes) => Digest::of(bytes),
-        // The debug format contains all members, so different configurations have different
-        // digests.
-        Payload::Configuration(configuration) => {
-            Digest::of(format!("{configuration:?}").as_bytes())
-        }
-    };
-    EntrySummary { id: entry.id, payload }
+    pub(crate) fn summary(entry: &Entry) -> EntrySummary {
+        let payload = match &entry.payload {
+            Payload::Empty => Digest(0),
+            Payload::Command(bytes) => Digest::of(bytes),
+            // The debug format contains all members, so different configurations have different
+            // digests.
+            Payload::Configuration(configuration) => {
+                Digest::of(format!("{configuration:?}").as_bytes())
+            }
+        };
+        EntrySummary { id: entry.id, payload }
+    }
 }
 
 #[async_trait]
@@ -79,7 +79,7 @@ impl Storage for ObservedStorage {
         if let Some(lost) = lost {
             let (node, start) = (self.observer.node, restored.start.last);
             let kept = self.inner.read(start.index.next(), restored.terms.last().index, usize::MAX);
-            let entries = kept.await?.iter().flatten().map(summary).collect();
+            let entries = kept.await?.iter().flatten().map(Self::summary).collect();
             self.observer.tell(Event::Repairing { node, lost, start, entries });
         }
         self.started(&restored);
@@ -103,6 +103,10 @@ impl Storage for ObservedStorage {
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
         self.inner.read(first, last, bytes_max).await
+    }
+
+    async fn check(&self) -> Result<(), StorageError> {
+        self.inner.check().await
     }
 
     async fn room_bytes(&self) -> Option<u64> {

@@ -73,7 +73,9 @@ pub(super) fn select(
     }
     // A time limit expires at an arbitrary event.
     if is_last_event_wrong && checker != "liveness" {
-        selection.suspect(last, "The checker reports the violation at this event.");
+        let known = selection.steps.get(&last).map_or(String::new(), |step| step.note.clone());
+        let note = format!("{known} The checker reports the violation at this event.");
+        selection.suspect(last, note.trim_start());
     }
     let mut steps: Vec<_> = selection.steps.into_iter().collect();
     steps.sort_by_key(|(_, step)| step.is_suspect);

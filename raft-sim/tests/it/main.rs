@@ -5,6 +5,7 @@ mod bad_input;
 #[path = "../../../kv-example/tests/it/chromium.rs"]
 #[expect(dead_code, reason = "the tests of the examples use the other functions")]
 mod chromium;
+mod databases;
 mod determinism;
 mod planted;
 mod scenarios;

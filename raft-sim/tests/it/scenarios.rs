@@ -7,6 +7,8 @@
 //! | `ledger.rs` | a state machine that keeps all commands, for the Raft scenarios |
 //! | `election.rs`, `log.rs`, `persistence.rs`, `figure8.rs`, `snapshots.rs` | Raft |
 //! | `counter.rs`, `rsm.rs` | a replicated counter and its clients |
+//! | `databases.rs` | the saves and snapshots of a machine with a database |
+//! | `sectors.rs` | a power failure that destroys the last sector of a log |
 //! | `failover.rs`, `idle.rs` | the time without a leader, and the traffic of an idle cluster |
 //! | `log_time.rs` | timeouts in log time, which expire at the same entry on all nodes |
 //! | `switches.rs`, `pauses.rs` | nodes with different settings, paused nodes, and clocks that differ |
@@ -16,6 +18,7 @@
 //! runs each scenario with all seeds of the range.
 
 mod counter;
+mod databases;
 mod election;
 mod failover;
 mod figure8;
@@ -26,6 +29,7 @@ mod log_time;
 mod pauses;
 mod persistence;
 mod rsm;
+mod sectors;
 mod snapshots;
 mod stand;
 mod switches;

@@ -10,7 +10,19 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 24] = [
+const KINDS: [&str; 36] = [
+    "backup (refused)",
+    "automatic start",
+    "crash during founding",
+    "wipe during founding",
+    "backup",
+    "restore",
+    "restore (cut backup)",
+    "restore (repeated)",
+    "deleted directory",
+    "replaced directory",
+    "restart from a bookmark",
+    "program without the database",
     "bit rot (harmless)",
     "bit rot (refused)",
     "bit rot (repaired)",

@@ -96,7 +96,7 @@ impl<'h, M: StateMachine> Replay<'h, M> {
             }
             self.apply(*version, entry)?;
             // As in a node that restarts: this shows whether the snapshot contains the whole state.
-            self.copy = self.model.restored(&image(&self.copy)?)?;
+            self.copy = self.model.restored(&image(&mut self.copy)?)?;
         }
         Ok(self.explain_until(Duration::MAX)?.unwrap_or(Verdict::Linearizable))
     }

@@ -110,7 +110,9 @@ fn steps_show_applied_command_of_failed_operation() {
 #[test]
 fn steps_show_earlier_answer_that_another_call_gets() {
     let planted = network_that_lies(network::Lie::AnswersOfAnotherCall);
-    let page = pages(planted, &["linearizability"]).next().unwrap();
+    // In some runs, the call whose answer is repeated has not ended yet.
+    let mut pages = pages(planted, &["linearizability"]).take(4);
+    let page = pages.find(|page| page.contains("gets the same answer")).unwrap();
     assert_steps("swapped", &page, &["the same answer", "explains this answer"]);
 }
 

@@ -1,0 +1,179 @@
+//! Starts the nodes of a run automatically, with the real code of `ServeOptions::auto`.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use raft_rsm::raft_core::{Incarnation, NodeId};
+use raft_rsm::storage::fs::FileSystem;
+use raft_rsm::storage::{FileStorage, FileStorageOptions};
+use raft_rsm::transport::{BindError, CallError, Connector, IdentifyError};
+use raft_rsm::{
+    Automatic, Client, ClientOptions, ClusterId, Identity, Ports, Runtime, StateMachine, Transport,
+    with_causes,
+};
+
+use super::Cluster;
+use super::start::{DATA, FIRST_CLIENT, Start};
+use crate::executor::ProcessId;
+
+/// The listed address of a node is this text, followed by its id.
+const HOST: &str = "node:";
+
+/// The longest wait for one answer, as with the default options.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// The state of a run whose nodes start automatically.
+#[derive(Default)]
+pub(super) struct Foundings {
+    /// The cluster of each data directory that a node has opened.
+    clusters: BTreeMap<Incarnation, ClusterId>,
+    /// The address that each node had in the configuration when it lost its disk.
+    addresses: BTreeMap<NodeId, String>,
+}
+
+impl<M: StateMachine> Cluster<M> {
+    /// Lets all nodes start automatically. Call this before the first node starts.
+    pub(crate) fn start_automatically(&self) {
+        *self.foundings() = Some(Foundings::default());
+    }
+
+    pub(crate) fn is_automatic(&self) -> bool {
+        self.foundings().is_some()
+    }
+
+    /// Returns whether the node runs automatically, and has no data yet.
+    pub(crate) fn is_waiting(&self, id: NodeId) -> bool {
+        let is_empty =
+            self.nodes().get(&id).is_some_and(|node| node.life.is_some() && !node.has_data);
+        is_empty && self.is_automatic()
+    }
+
+    /// Returns the nodes with which the cluster begins.
+    pub(crate) fn listed(&self) -> Vec<NodeId> {
+        self.nodes().iter().filter(|(_, node)| !node.setup.is_spare).map(|(id, _)| *id).collect()
+    }
+
+    /// Lets a node start with its present address and a complete list after the loss of its disk.
+    pub(crate) fn remember_address(&self, id: NodeId) {
+        let Some(leader) = self.leader().and_then(|leader| self.status(leader)) else { return };
+        let member = leader.configuration.member(id);
+        if let Some(foundings) = &mut *self.foundings() {
+            let address = member.map_or(format!("{HOST}{id}"), |member| member.address.clone());
+            foundings.addresses.insert(id, address);
+        }
+    }
+
+    /// Records a data directory that a node has opened.
+    ///
+    /// # Panics
+    /// Panics if another node has data of another cluster. The run reports this as a violation.
+    pub(super) fn check_one_cluster(&self, own: Identity) {
+        let others: Vec<_> =
+            self.nodes().iter().filter_map(|(id, node)| Some((*id, node.incarnation?))).collect();
+        let mut foundings = self.foundings();
+        let Some(Foundings { clusters, .. }) = &mut *foundings else { return };
+        clusters.insert(own.incarnation, own.cluster);
+        for (other, incarnation) in others {
+            let theirs = clusters.get(&incarnation).copied().unwrap_or(own.cluster);
+            assert!(theirs == own.cluster, "nodes {other} and {} are in two clusters", own.node);
+        }
+    }
+
+    fn foundings(&self) -> MutexGuard<'_, Option<Foundings>> {
+        Mutex::lock(&self.shared.foundings).unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Start {
+    /// Returns the automatic start of this node, if the run has automatic starts.
+    pub(super) fn automatic<M: StateMachine>(&self, cluster: &Cluster<M>) -> Option<Automatic> {
+        let moved = cluster.foundings().as_ref()?.addresses.get(&self.id).cloned();
+        // All first members may have left, so a node that starts later needs the other nodes too.
+        let is_later = moved.is_some() || self.setup.is_spare;
+        let listed = if is_later { cluster.ids() } else { cluster.listed() };
+        let list: Vec<_> = listed.iter().map(|id| format!("{id}={HOST}{id}")).collect();
+        let (id, process, runtime) = (self.id, self.process, Arc::clone(&self.runtime));
+        Some(Automatic {
+            cluster: list.join(",").parse().ok()?,
+            address: moved.or_else(|| Some(format!("{HOST}{id}"))),
+            patience: PATIENCE,
+            ports: Arc::new(NodePorts { cluster: cluster.clone(), id, process, runtime }),
+            runtime: Arc::clone(&self.runtime),
+        })
+    }
+
+    /// Waits for the cluster and creates the data directory. Returns `None` if the node has data.
+    pub(super) async fn create(
+        &self,
+        automatic: &Automatic,
+        options: FileStorageOptions,
+        fs: Arc<dyn FileSystem>,
+    ) -> Result<Option<FileStorage>, String> {
+        // The operator provides the empty directory.
+        match fs.create_dir(Path::new(DATA)) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                return Err(error.to_string());
+            }
+            Ok(()) | Err(_) => fs.sync_dir(Path::new("/")).map_err(|error| error.to_string())?,
+        }
+        automatic.create(options, fs, &drop).await.map_err(|error| with_causes(&error))
+    }
+}
+
+struct NodePorts<M: StateMachine> {
+    cluster: Cluster<M>,
+    id: NodeId,
+    process: ProcessId,
+    runtime: Arc<dyn Runtime>,
+}
+
+#[async_trait]
+impl<M: StateMachine> Ports for NodePorts<M> {
+    fn connector(&self, _: Option<ClusterId>) -> Arc<dyn Connector> {
+        let client = FIRST_CLIENT.saturating_add(self.id.0);
+        let calls = self.cluster.network().connector_to(client, &self.cluster.ids());
+        let mut options = ClientOptions::default();
+        (options.deadline, options.call_timeout) = (PATIENCE, PATIENCE);
+        let client = Client::new(Arc::clone(&calls), Arc::clone(&self.runtime), options);
+        Arc::new(Identifying { cluster: self.cluster.clone(), calls, client })
+    }
+
+    async fn listen(&self, _: Identity) -> Result<Arc<dyn Transport>, BindError> {
+        Ok(self.cluster.network().transport(self.id, self.process))
+    }
+}
+
+/// A connector that identifies a node by its status, because the simulated network has no handshake.
+struct Identifying<M: StateMachine> {
+    cluster: Cluster<M>,
+    calls: Arc<dyn Connector>,
+    client: Client<M>,
+}
+
+#[async_trait]
+impl<M: StateMachine> Connector for Identifying<M> {
+    async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
+        self.calls.call(to, request, wait).await
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        self.calls.nodes()
+    }
+
+    async fn identify(&self, address: &str, _: Duration) -> Result<Identity, IdentifyError> {
+        let error = |reason: String| IdentifyError { address: address.to_owned(), reason };
+        let node = address.strip_prefix(HOST).and_then(|id| id.parse().ok()).map(NodeId);
+        let node = node.ok_or_else(|| error("the address is unknown".to_owned()))?;
+        let status = self.client.status(node).await.map_err(|failed| error(failed.to_string()))?;
+        let incarnation = status.incarnation;
+        let foundings = self.cluster.foundings();
+        let cluster = foundings.as_ref().and_then(|all| all.clusters.get(&incarnation).copied());
+        let cluster = cluster.ok_or_else(|| error("its cluster is unknown".to_owned()))?;
+        Ok(Identity { cluster, node, incarnation })
+    }
+}

@@ -1,0 +1,63 @@
+//! An operator deletes or replaces the data directory of a running node.
+//!
+//! The node must stop by itself. The operator then treats it like a node that has lost its disk.
+
+use std::time::Duration;
+
+use raft_rsm::StateMachine;
+use raft_rsm::raft_core::NodeId;
+
+use super::Nemesis;
+use super::operator::LOOKS_EACH;
+use crate::checkers::UNNOTICED_DIRECTORY;
+use crate::event::{Crash, Event};
+
+/// How long a node may run without its directory. Pauses do not count.
+const NOTICE_WITHIN: Duration = Duration::from_millis(1500);
+
+impl<M: StateMachine> Nemesis<M> {
+    /// By chance, deletes or replaces the directory of a node whose disk is about to be wiped. Returns
+    /// when the node has stopped, or at the time `end`. The caller must then wipe the disk at once.
+    pub(super) async fn lose_directory(&self, id: NodeId, end: Duration) {
+        let disk = self.cluster.disk(id);
+        let kind = match self.cluster.random_of(id, "directory").index(3) {
+            0 => {
+                disk.hide_names();
+                "deleted directory"
+            }
+            1 => {
+                disk.replace_files_by_copies();
+                "replaced directory"
+            }
+            _ => return,
+        };
+        self.active().down.add(id);
+        self.expect_stop(id, kind, end).await;
+        self.active().down.remove(&id);
+    }
+
+    /// Reports the fault `kind`, and waits until the present life of the node ends. At the time
+    /// `end`, the operator kills a node that still runs.
+    async fn expect_stop(&self, id: NodeId, kind: &'static str, end: Duration) {
+        let cluster = &self.cluster;
+        self.tell(Event::Fault { kind, what: format!("node {id}") });
+        let (life, mut ran_for) = (cluster.life(id), Duration::ZERO);
+        while cluster.life(id) == life && cluster.now() < end {
+            if !self.active().paused.contains(&id)
+                && cluster.status(id).is_some_and(|status| status.running)
+            {
+                if ran_for > NOTICE_WITHIN {
+                    let what = format!("node {id} has run for {ran_for:?} with a {kind}");
+                    self.tell(Event::Fault { kind: UNNOTICED_DIRECTORY, what });
+                    break;
+                }
+                ran_for += LOOKS_EACH;
+            }
+            cluster.sleep(LOOKS_EACH.min(end.saturating_sub(cluster.now()))).await;
+        }
+        if cluster.life(id) == life {
+            cluster.crash(id, Crash::Killed);
+        }
+        self.tell(Event::FaultEnded { kind });
+    }
+}

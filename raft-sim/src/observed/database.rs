@@ -1,0 +1,68 @@
+//! A [`Database`] keeps the saved state of any machine on the simulated disk of its node.
+//!
+//! A save stores the bookmark with an image of the machine. Each start of a node creates a new
+//! machine, which is restored from this image before the node sees it.
+
+use std::io;
+
+use raft_rsm::StateMachine;
+use raft_rsm::raft_core::{EntryId, SnapshotMeta};
+
+use crate::model::machine::save;
+
+/// The text of the error with which a save reports a fault of the simulated disk.
+pub(crate) const DATABASE_FAILED: &str = "the disk of the database has failed";
+
+/// Replaces the content of the database's file.
+pub(crate) type SaveFile = Box<dyn Fn(Vec<u8>) -> io::Result<()> + Send + Sync>;
+
+impl std::fmt::Debug for Database {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Database").finish_non_exhaustive()
+    }
+}
+
+pub(crate) struct Database {
+    file: SaveFile,
+    /// Whether the node is promised a way back to a program without a database. `None` if the
+    /// database is new.
+    pub(crate) may_return: Option<bool>,
+    pub(super) bookmark: Vec<u8>,
+    /// The saved state, until a machine is restored from it.
+    image: Vec<u8>,
+}
+
+impl Database {
+    pub(crate) fn open((file, content): (SaveFile, Vec<u8>)) -> io::Result<Database> {
+        let (may_return, bookmark, image) = match content.is_empty() {
+            true => Default::default(),
+            false => postcard::from_bytes(&content).map_err(io::Error::other)?,
+        };
+        Ok(Database { file, may_return, bookmark, image })
+    }
+
+    /// Gives a new machine the saved state.
+    pub(super) fn load<M: StateMachine>(&mut self, machine: &mut M) -> io::Result<()> {
+        if self.bookmark.is_empty() {
+            return Ok(());
+        }
+        machine.restore(&mut &*std::mem::take(&mut self.image))?;
+        save(machine)
+    }
+
+    pub(super) fn save<M: StateMachine>(&self, machine: &mut M, bookmark: &[u8]) -> io::Result<()> {
+        save(machine)?;
+        let mut image = Vec::new();
+        machine.snapshot().write_to(&mut image)?;
+        let content = postcard::to_allocvec(&(self.may_return, bookmark, image));
+        let saved = (self.file)(content.map_err(io::Error::other)?);
+        saved.map_err(|error| io::Error::other(format!("{DATABASE_FAILED}: {error}")))
+    }
+
+    /// Returns the last entry that the saved state contained when the database was opened.
+    pub(super) fn last(&self) -> Option<EntryId> {
+        // A bookmark begins with a checksum.
+        let after_checksum = self.bookmark.get(size_of::<u32>()..)?;
+        Some(postcard::take_from_bytes::<SnapshotMeta>(after_checksum).ok()?.0.last)
+    }
+}

@@ -1,0 +1,264 @@
+//! Backs up nodes during a run, and afterwards restores new clusters from these backups.
+//!
+//! A restore undoes acknowledged writes, so a restored cluster is a run of its own, with its own
+//! checkers. It begins as one node with any id, grows to the size of the first cluster, and meets a
+//! part of the same faults. Its client sends commands of the first run again. It is backed up too, so
+//! a later restore may use the same backup, a newer one or an older one.
+//!
+//! - `backup.rs`: makes, damages and restores a backup.
+//! - `lineage.rs`: the entries that a cluster has inherited, and the checks of its state and indexes.
+
+mod backup;
+mod lineage;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::{join, select};
+use raft_rsm::raft_core::{LogIndex, NodeId};
+use raft_rsm::{ClientOptions, StateMachine};
+
+use self::backup::Backup;
+use self::lineage::Lineage;
+use super::limits::budgets;
+use super::{Failure, OPERATION_MAX, OVERTIME_MAX, RECOVERED_WITHIN, Run, catch_up};
+use crate::checkers::{self, LEADER_WITHIN};
+use crate::cluster::Cluster;
+use crate::event::{Event, Listener};
+use crate::executor::WORLD;
+use crate::faults::{Beside, Change, Fault, Faults, Planned};
+use crate::nemesis::Nemesis;
+use crate::plan::Plan;
+use crate::random::Random;
+use crate::recorder::TraceTo;
+use crate::runtime::WALL_ORIGIN;
+use crate::workload::Factory;
+
+/// The share of the runs that have backups and restores.
+const SHARE: f64 = 0.25;
+
+/// The longest time for which a restored cluster meets faults.
+const DURATION_MAX: Duration = Duration::from_secs(6);
+
+/// The number of commands that a restored cluster gets while it meets faults.
+const COMMANDS: u32 = 20;
+
+/// How long the operator waits for a snapshot, and between the additions of two voters.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// The name of a checker, and the violation that it reports.
+type Found = (String, String);
+
+/// The backups of a run, and all that is needed to restore them.
+pub(super) struct Restores<M> {
+    machine: Factory<M>,
+    faults: Faults,
+    trace: Option<TraceTo>,
+    random: Random,
+    /// The backups so far, each with the place of its cluster in `lineages`.
+    backups: Arc<Mutex<Vec<(usize, Backup)>>>,
+    /// One for each cluster that has ended.
+    lineages: Vec<Lineage>,
+}
+
+impl<M: StateMachine> Restores<M> {
+    /// Returns `None` if the run has no restores. Otherwise starts the backups.
+    pub(super) fn begin(
+        run: &Run<M>,
+        plan: &Plan,
+        machine: &Factory<M>,
+        faults: &Faults,
+        trace: Option<TraceTo>,
+    ) -> Option<Restores<M>> {
+        let mut random = Random::new(plan.seed).fork("restores");
+        if !faults.restores || !random.chance(SHARE) {
+            return None;
+        }
+        let (machine, faults) = (Arc::clone(machine), faults.clone());
+        let (backups, lineages) = (Arc::default(), Vec::new());
+        let restores = Restores { machine, faults, trace, random, backups, lineages };
+        restores.start_backups(run, plan);
+        Some(restores)
+    }
+
+    /// Starts two tasks, each of which backs up any node at any time.
+    fn start_backups(&self, run: &Run<M>, plan: &Plan) {
+        let place = self.lineages.len();
+        for number in 0..2 {
+            let mut random = self.random.fork(&format!("backup {number} of {place}"));
+            let (cluster, recorder) = (run.cluster.clone(), Arc::clone(&run.recorder));
+            let (backups, until) = (Arc::clone(&self.backups), plan.duration);
+            let task = async move {
+                cluster.sleep(random.duration(&(Duration::ZERO..until))).await;
+                let node = *random.choose(&cluster.ids());
+                // The backup of a machine with a database needs a snapshot.
+                if let Some(replica) = cluster.replica(node).filter(|_| random.chance(0.5)) {
+                    select(replica.snapshot().boxed(), cluster.sleep(PATIENCE)).await;
+                }
+                let (kind, what) = match Backup::of(&cluster, node) {
+                    Ok(Ok(backup)) => {
+                        let what = format!("node {node}, up to {}", backup.last);
+                        backups
+                            .lock()
+                            .unwrap_or_else(PoisonError::into_inner)
+                            .push((place, backup));
+                        ("backup", what)
+                    }
+                    Ok(Err(refusal)) => ("backup (refused)", format!("node {node}: {refusal}")),
+                    Err((checker, problem)) => {
+                        return recorder.violate(cluster.now(), &checker, problem);
+                    }
+                };
+                tell(&*recorder, cluster.now(), kind, what);
+            };
+            run.executor.spawn(WORLD, "fault", task.boxed());
+        }
+    }
+
+    /// Restores up to three clusters, one after the other. Call it when `run` has ended.
+    pub(super) fn carry_out(mut self, run: &Run<M>, plan: &Plan) {
+        self.lineages.push(Lineage::first(run.cluster.log()));
+        let mut elapsed = run.executor.now();
+        for number in 0..=self.random.index(3) {
+            let backups = self.backups.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let Some((place, backup)) = backups.get(self.random.index(backups.len())) else {
+                return;
+            };
+            let tell = |kind, what| tell(&*run.recorder, run.executor.now(), kind, what);
+            let kind = if number == 0 { "restore" } else { "restore (repeated)" };
+            let restored = backup.refuses_damage(&mut self.random).and_then(|damage| {
+                tell("restore (cut backup)", damage);
+                self.restore(plan, *place, backup, &mut elapsed)
+            });
+            match restored {
+                Ok(what) => tell(kind, what),
+                Err((checker, problem)) => {
+                    let problem = format!("restore {} of the run: {problem}", number + 1);
+                    return run.violate(&checker, problem);
+                }
+            }
+        }
+    }
+
+    /// Restores a cluster, runs it and describes it. `elapsed` is the time of all clusters so far.
+    fn restore(
+        &mut self,
+        first: &Plan,
+        place: usize,
+        backup: &Backup,
+        elapsed: &mut Duration,
+    ) -> Result<String, Found> {
+        let node = self.random.choose(&first.setups).options.core.id;
+        let plan = self.plan(first, node);
+        let wall_time = WALL_ORIGIN + *elapsed;
+        let mut lineage = self.lineages[place].restored(backup, wall_time);
+        let checkers = checkers::all(budgets(&plan.setups), OPERATION_MAX);
+        let checkers = checkers.into_iter().map(|checker| lineage.adapt(checker, backup)).collect();
+        let trace = self.trace.clone().map(|trace| -> TraceTo {
+            let number = self.lineages.len();
+            Arc::new(move |line| trace(&format!("restore {number}: {line}")))
+        });
+        let run = Run::new(&plan, checkers, Arc::clone(&self.machine), trace, None);
+        run.cluster.draw_databases();
+        let events = backup.restore(&run.cluster, node, wall_time, &mut self.random)?;
+        events.into_iter().for_each(|event| run.recorder.event(Duration::ZERO, event));
+        self.start_backups(&run, &plan);
+        let nemesis = run.nemesis(&plan);
+        if self.faults.bit_rot {
+            run.cluster.begin_rot();
+        }
+        if self.faults.old_copies {
+            nemesis.restore_old_copies(Random::new(plan.seed).fork("old copies"), plan.duration);
+        }
+        let commands = self.lineages[0].commands(&mut self.random, COMMANDS);
+        let story = story(plan.clone(), run.cluster.clone(), nemesis, commands);
+        let late = plan.duration + OVERTIME_MAX;
+        run.drive(story, late, || "the restored cluster does not recover".to_owned());
+        if !run.recorder.is_violated() {
+            run.recorder.finish(run.executor.now());
+        }
+        let (log, difference) = (run.cluster.log(), run.cluster.told_differently());
+        let report = run.end(&plan, None, BTreeMap::new()).map_err(|failure| match failure {
+            Failure::Violated(found) => (found.violation.checker, found.violation.problem),
+            Failure::Plan(error) => (checkers::WORKLOAD.to_owned(), error.to_string()),
+        })?;
+        *elapsed += report.virtual_time;
+        let greatest = self.lineages.iter().map(Lineage::greatest).max().unwrap_or(LogIndex::ZERO);
+        let checked =
+            difference.map_or_else(|| lineage.end(log, backup, greatest, &self.machine), Err);
+        checked.map_err(|problem| (checkers::SAME_STATE.to_owned(), problem))?;
+        self.lineages.push(lineage);
+        Ok(format!(
+            "as node {node}, from cluster {place} up to {}, digest {}",
+            backup.last, report.digest
+        ))
+    }
+
+    /// Returns the plan of a cluster in which only `node` has data. Its faults are those of some
+    /// seconds of the `first` plan.
+    fn plan(&mut self, first: &Plan, node: NodeId) -> Plan {
+        let duration = first.duration.min(DURATION_MAX);
+        let from = self.random.duration(&(Duration::ZERO..first.duration - duration));
+        let mut plan = Plan { seed: self.random.next(), duration, ..first.clone() };
+        plan.faults.retain(|planned| planned.at >= from);
+        plan.faults.iter_mut().for_each(|planned| planned.at -= from);
+        let numbers = first.faults.iter().map(|planned| planned.number + 1).max().unwrap_or(0)..;
+        let mut at = Duration::ZERO;
+        for number in numbers.take(first.members() - 1) {
+            at += PATIENCE;
+            let (pick, beside) = (self.random.next(), Beside::Nothing);
+            let fault = Fault::Membership { change: Change::AddVoter, pick, beside };
+            plan.faults.push(Planned { number, at, lasts: PATIENCE, fault });
+        }
+        plan.faults.sort_by_key(|planned| planned.at);
+        for setup in &mut plan.setups {
+            setup.is_spare = setup.options.core.id != node;
+            // The backup may have any version in force.
+            setup.options.version_max = u32::MAX;
+        }
+        plan
+    }
+}
+
+fn tell(listener: &dyn Listener, now: Duration, kind: &'static str, what: String) {
+    listener.event(now, Event::Fault { kind, what });
+    listener.event(now, Event::FaultEnded { kind });
+}
+
+/// The run of a restored cluster. It ends only after a command is
+/// answered without faults.
+async fn story<M: StateMachine>(
+    plan: Plan,
+    cluster: Cluster<M>,
+    nemesis: Nemesis<M>,
+    commands: Vec<Bytes>,
+) {
+    cluster.start_all();
+    let client = cluster.client(0, ClientOptions::default());
+    let propose = |command: &Bytes| {
+        let proposed = postcard::from_bytes(command).map(|command| client.propose(&command));
+        let proposed = proposed.ok();
+        async move { Some(proposed?.await.is_ok()) }
+    };
+    let work = async {
+        for command in &commands {
+            cluster.sleep(plan.duration / (2 * COMMANDS)).await;
+            if cluster.now() < plan.duration {
+                select(propose(command).boxed(), cluster.sleep(2 * PATIENCE)).await;
+            }
+        }
+    };
+    join(nemesis.schedule(&plan.faults, plan.duration), work).await;
+    nemesis.heal();
+    join(cluster.sleep(LEADER_WITHIN), nemesis.shut_down_others(LEADER_WITHIN)).await;
+    nemesis.recover(RECOVERED_WITHIN).await;
+    while let Some(command) = commands.first()
+        && propose(command).await == Some(false)
+    {
+        cluster.sleep(PATIENCE).await;
+    }
+    catch_up(&cluster).await;
+}

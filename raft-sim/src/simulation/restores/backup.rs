@@ -1,0 +1,204 @@
+//! Makes, damages and restores a backup, with the library's own functions on simulated disks.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use raft_rsm::raft_core::{EntryId, HardState, LogIndex, NodeId, WriteId};
+use raft_rsm::storage::fs::FileSystem;
+use raft_rsm::storage::{Inspection, Recovery, StorageError};
+use raft_rsm::{ClusterId, Runtime, StateMachine, with_causes};
+
+use super::Found;
+use crate::cluster::{CLUSTER, Cluster};
+use crate::disk::Disk;
+use crate::event::{Crash, Event};
+use crate::observed::ObservedStorage;
+use crate::random::Random;
+
+/// The data directory on the disk of each node, and the place of a backup on its own disk.
+const DATA: &str = "/data";
+
+/// The files of a directory, by their paths.
+type Files = BTreeMap<PathBuf, Vec<u8>>;
+
+#[derive(Clone)]
+pub(super) struct Backup {
+    files: Files,
+    /// The last entry of the backup.
+    pub(super) last: EntryId,
+    /// The last index that its snapshot covers.
+    pub(super) snapshot: LogIndex,
+    /// The node knew the entries up to this index to be committed, and had them on its disk.
+    pub(super) commit: LogIndex,
+}
+
+impl Backup {
+    /// Backs up a node, which may be running. The inner error is a refusal of the library.
+    pub(super) fn of<M: StateMachine>(
+        cluster: &Cluster<M>,
+        node: NodeId,
+    ) -> Result<Result<Backup, StorageError>, Found> {
+        let target = Disk::new(Random::new(0));
+        let copy = match copy(&files_of(&cluster.disk(node)), target.mount()) {
+            Ok(copy) => copy,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        let last = copy.last();
+        let status =
+            cluster.status(node).filter(|own| own.incarnation == copy.identity.incarnation);
+        let commit = status.map_or(LogIndex::ZERO, |status| status.commit.min(status.durable));
+        if last.index < commit {
+            return Err(lost(format!(
+                "node {node} had entry {commit} on its disk, but its backup ends at {last}"
+            )));
+        }
+        let snapshot = copy.snapshot.map_or(LogIndex::ZERO, |file| file.last.index);
+        let commit = copy.state.map_or(commit, |state| commit.max(state.hard_state.commit));
+        Ok(Ok(Backup { files: files_of(&target), last, snapshot, commit }))
+    }
+
+    /// Damages a copy of the backup as a broken transfer does, and checks that it is not restored.
+    /// Returns a description of the damage.
+    pub(super) fn refuses_damage(&self, random: &mut Random) -> Result<String, Found> {
+        let mut files = self.files.clone();
+        files.retain(|_, bytes| !bytes.is_empty());
+        let mut order: Vec<PathBuf> = files.keys().cloned().collect();
+        random.shuffle(&mut order);
+        // The first file is cut or changed. The next ones are missing, like the rest of an archive.
+        order.truncate(1 + random.index(order.len()));
+        let (first, missing) = (&order[0], &order[1..]);
+        files.retain(|path, _| !missing.contains(path));
+        let bytes = files.entry(first.clone()).or_default();
+        let at = random.index(bytes.len());
+        match random.chance(0.8) {
+            true => bytes.truncate(at),
+            false => bytes[at] ^= 1 << random.index(8),
+        }
+        let damage = format!("{} at byte {at}, without {missing:?}", first.display());
+        match copy(&files, Disk::new(Random::new(0)).mount()) {
+            Ok(_) => Err(lost(format!("a backup is restored despite its damage: {damage}"))),
+            Err(_) => Ok(damage),
+        }
+    }
+
+    /// Restores the backup on the disk of `node`, whose power may fail meanwhile. Returns the events
+    /// that tell the checkers which log the node has.
+    pub(super) fn restore<M: StateMachine>(
+        &self,
+        cluster: &Cluster<M>,
+        node: NodeId,
+        wall_time: Duration,
+        random: &mut Random,
+    ) -> Result<Vec<Event>, Found> {
+        let disk = cluster.disk(node);
+        disk.cut_within_work(u32::try_from(random.index(100)).unwrap_or(0), Crash::PowerLost);
+        let mut attempt = || self.restore_on(&disk, node, wall_time, random.next());
+        let mut restored = attempt();
+        if disk.was_cut().is_some() {
+            disk.wipe();
+            restored = attempt();
+        }
+        // A restored directory is durable.
+        disk.end_life(Crash::PowerLost);
+        restored.map_err(|error| {
+            lost(format!("a whole backup is not restored: {}", with_causes(&*error)))
+        })
+    }
+
+    fn restore_on(
+        &self,
+        disk: &Disk,
+        node: NodeId,
+        wall_time: Duration,
+        seed: u64,
+    ) -> Result<Vec<Event>, Box<dyn std::error::Error>> {
+        let fs = disk.mount();
+        copy(&self.files, Arc::clone(&fs))?;
+        let runtime =
+            Arc::new(Inline { wall_time, random: Mutex::new((Some(CLUSTER), Random::new(seed))) });
+        let members = format!("{node}=restored:1").parse()?;
+        let recover = async {
+            Recovery::open(DATA, fs, runtime).await?.begin_cluster_as(node, &members).await
+        };
+        recover.now_or_never().ok_or("the recovery waits")??;
+
+        let found = copy(&files_of(disk), Disk::new(Random::new(0)).mount())?;
+        let start = found.state.as_ref().ok_or("it has no log")?.start.last;
+        let entries = found.entries(start.index.next(), found.last().index, usize::MAX)?;
+        let (id, entries) =
+            (WriteId(0), entries.iter().flatten().map(ObservedStorage::summary).collect());
+        Ok(vec![
+            Event::Started {
+                node,
+                hard_state: HardState::default(),
+                start,
+                last: start,
+                runs: Vec::new(),
+            },
+            Event::WriteBegan { node, id, reset: None, compact: None, entries, hard_state: None },
+            Event::WriteEnded { node, id, error: None },
+            Event::Crashed { node, crash: Crash::Killed },
+        ])
+    }
+}
+
+fn lost(problem: String) -> Found {
+    ("durability".to_owned(), problem)
+}
+
+fn files_of(disk: &Disk) -> Files {
+    let paths = disk.files().into_iter().filter(|path| path.starts_with(DATA));
+    paths.filter_map(|path| disk.read_file(&path).map(|bytes| (path, bytes))).collect()
+}
+
+/// Backs up the directory that has these files to the same path in `target`.
+fn copy(files: &Files, target: Arc<dyn FileSystem>) -> Result<Inspection, StorageError> {
+    let (source, dir) = (Disk::new(Random::new(0)).mount(), Path::new(DATA));
+    let write = |(path, bytes): (&PathBuf, &Vec<u8>)| -> io::Result<()> {
+        // The directories may exist already.
+        let _ = (source.create_dir(dir), path.parent().map(|parent| source.create_dir(parent)));
+        source.create(path)?.write_at(bytes, 0)
+    };
+    let failed = |source| StorageError::Io { action: "fill", path: dir.to_owned(), source };
+    files.iter().try_for_each(write).map_err(failed)?;
+    Inspection::back_up_between(source, dir, target, dir)
+}
+
+/// The runtime of the operator's tool, which does all work at once.
+struct Inline {
+    /// The time since 1970.
+    wall_time: Duration,
+    /// The first random number, and the generator of the later ones.
+    random: Mutex<(Option<ClusterId>, Random)>,
+}
+
+impl Runtime for Inline {
+    fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
+
+    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+
+    fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+        async {}.boxed()
+    }
+
+    fn now(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn wall_time(&self) -> SystemTime {
+        UNIX_EPOCH + self.wall_time
+    }
+
+    /// The first number becomes the id of the cluster, which the simulated nodes expect.
+    fn random(&self) -> u64 {
+        let (cluster, random) = &mut *self.random.lock().unwrap_or_else(PoisonError::into_inner);
+        cluster.take().map_or_else(|| random.next(), |cluster| cluster.0)
+    }
+}

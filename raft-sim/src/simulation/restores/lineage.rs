@@ -1,0 +1,181 @@
+//! The entries that a cluster has applied or inherited, and the checks of a restored cluster:
+//!
+//! - It has all entries that the node of the backup knew to be committed.
+//! - It answers like a single copy of the machine that gets the inherited entries, and then the new ones.
+//! - Its indexes are greater than those of all earlier clusters.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_rsm::raft_core::{EntryId, LogIndex};
+use raft_rsm::testing::while_in_force;
+use raft_rsm::{Context, StateMachine};
+
+use super::backup::Backup;
+use crate::checkers::{Checker, View};
+use crate::event::{Digest, Event};
+use crate::observed::Told;
+use crate::random::Random;
+use crate::workload::Factory;
+
+/// An entry, with the version of the state machine that was in force.
+type Applied = (u32, Told<Bytes>);
+
+pub(super) struct Lineage {
+    /// In the order of the log, from its beginning.
+    entries: Vec<Applied>,
+    skips: Skips,
+}
+
+/// For each restore: the log index of the entry that skips, and the index that the machine sees there
+/// afterwards.
+#[derive(Clone, Default)]
+struct Skips(Vec<(LogIndex, LogIndex)>);
+
+impl Skips {
+    /// Returns the log index of the entry whose [`Context::index`] is `seen`.
+    fn in_log(&self, seen: LogIndex) -> LogIndex {
+        let skip = self.0.iter().rfind(|(_, to)| seen > *to);
+        skip.map_or(seen, |(at, to)| LogIndex(at.0 + (seen.0 - to.0)))
+    }
+
+    /// Returns the log index at which the latest restored cluster begins.
+    fn begin(&self) -> LogIndex {
+        self.0.last().map_or(LogIndex::ZERO, |(at, _)| *at)
+    }
+}
+
+impl Lineage {
+    pub(super) fn first(entries: Vec<Applied>) -> Lineage {
+        Lineage { entries, skips: Skips::default() }
+    }
+
+    /// Returns the lineage of a cluster that is restored at `wall_time` from a backup of this one.
+    pub(super) fn restored(&self, backup: &Backup, wall_time: Duration) -> Lineage {
+        let mut skips = self.skips.clone();
+        skips.0.retain(|(at, _)| *at <= backup.last.index);
+        let is_kept = |(_, told): &&Applied| {
+            self.skips.in_log(told.context.index) <= backup.commit.max(backup.snapshot)
+        };
+        let entries = self.entries.iter().filter(is_kept).cloned().collect();
+        // The new configuration comes before the entry that skips.
+        let to = LogIndex(u64::try_from(wall_time.as_micros()).unwrap_or(u64::MAX));
+        skips.0.push((backup.last.index.next().next(), to));
+        Lineage { entries, skips }
+    }
+
+    /// Returns the greatest index that a machine has seen.
+    pub(super) fn greatest(&self) -> LogIndex {
+        self.entries.last().map_or(LogIndex::ZERO, |(_, told)| told.context.index)
+    }
+
+    /// Draws `count` of the applied commands, unless there are none.
+    pub(super) fn commands(&self, random: &mut Random, count: u32) -> Vec<Bytes> {
+        let all: Vec<_> =
+            self.entries.iter().filter_map(|(_, told)| told.command.as_ref()).collect();
+        (0..count).filter_map(|_| Some(all.get(random.index(all.len()))?.0.clone())).collect()
+    }
+
+    /// Returns a checker that works in the restored cluster.
+    pub(super) fn adapt(&self, checker: Box<dyn Checker>, backup: &Backup) -> Box<dyn Checker> {
+        Box::new(InLog { checker, skips: self.skips.clone(), snapshot: backup.snapshot })
+    }
+
+    /// Adds and checks the `log` that the restored cluster has applied. `greatest` is the greatest index
+    /// of all earlier clusters.
+    pub(super) fn end<M: StateMachine>(
+        &mut self,
+        mut log: Vec<Applied>,
+        backup: &Backup,
+        greatest: LogIndex,
+        machine: &Factory<M>,
+    ) -> Result<(), String> {
+        let in_log = |(_, told): &Applied| self.skips.in_log(told.context.index);
+        let new = log.iter().find(|entry| in_log(entry) > self.skips.begin());
+        if let Some((_, Told { context: Context { index, .. }, .. })) = new
+            && *index <= greatest
+        {
+            return Err(format!("the index {index} is not above {greatest} of an earlier cluster"));
+        }
+        let covered = self.entries.partition_point(|entry| in_log(entry) <= backup.snapshot);
+        let content = |(version, told): &Applied| (*version, told.context, told.command.clone());
+        let early = log.partition_point(|entry| in_log(entry) <= backup.snapshot);
+        for entry in log.drain(..early) {
+            if !self.entries[..covered].iter().any(|kept| content(kept) == content(&entry)) {
+                return Err(format!(
+                    "entry {} differs from that of the backup",
+                    entry.1.context.index
+                ));
+            }
+        }
+        let mut pairs = self.entries[covered..].iter().enumerate();
+        if let Some((_, (_, told))) =
+            pairs.find(|(at, kept)| log.get(*at).map(content) != Some(content(kept)))
+        {
+            return Err(format!(
+                "the committed entry {} of the backup is lost",
+                told.context.index
+            ));
+        }
+        self.entries.truncate(covered);
+        self.entries.extend(log);
+        self.replay(machine())
+    }
+
+    fn replay<M: StateMachine>(&self, mut copy: M) -> Result<(), String> {
+        for (version, Told { context, command, .. }) in &self.entries {
+            let at = self.skips.in_log(context.index);
+            let agrees = while_in_force(*version, || {
+                copy.advance(context);
+                if let Some((_, to)) = self.skips.0.iter().find(|(skips_at, _)| *skips_at == at) {
+                    copy.recovered(&Context { index: *to, ..*context });
+                }
+                let Some((command, response)) = command else { return true };
+                let apply = |command| Digest::of_value(&copy.apply(context, command));
+                postcard::from_bytes(command).map(apply) == Ok(*response)
+            });
+            if !agrees {
+                return Err(format!(
+                    "a single copy of the machine answers the command at {} otherwise than the restored cluster",
+                    context.index
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Shows a checker the log indexes of applied commands, as in a cluster that was never restored.
+struct InLog {
+    checker: Box<dyn Checker>,
+    skips: Skips,
+    /// The last index that the snapshot of the backup covers.
+    snapshot: LogIndex,
+}
+
+impl Checker for InLog {
+    fn name(&self) -> &'static str {
+        self.checker.name()
+    }
+
+    fn observe(&mut self, now: Duration, before: &View, event: &Event) -> Result<(), String> {
+        let Event::Applied { node, id, command, response } = *event else {
+            return self.checker.observe(now, before, event);
+        };
+        let id = EntryId::new(id.term, self.skips.in_log(id.index));
+        // The first node never applies these entries, but a new node may get them from its log.
+        // `Lineage::end` compares them with those of the earlier cluster.
+        if id.index <= self.snapshot {
+            return Ok(());
+        }
+        // No client of this cluster has sent the inherited commands.
+        if id.index < self.skips.begin() && self.name() == "exactly once" {
+            return Ok(());
+        }
+        self.checker.observe(now, before, &Event::Applied { node, id, command, response })
+    }
+
+    fn finish(&mut self, now: Duration, end: &View) -> Result<(), String> {
+        self.checker.finish(now, end)
+    }
+}

@@ -1,0 +1,35 @@
+//! The state machine of the example `own_database` of `raft-rsm`, which keeps its state in redb.
+
+#[path = "../../../raft-rsm/examples/own_database/blobs.rs"]
+#[expect(dead_code, reason = "the simulator needs no file")]
+mod blobs;
+
+use std::time::Duration;
+
+use raft_sim::{Operation, Random, Requests, Simulation};
+use redb::backends::InMemoryBackend;
+
+use self::blobs::Blobs;
+
+fn blobs() -> Blobs {
+    let database = redb::Database::builder().create_with_backend(InMemoryBackend::new());
+    Blobs::new(database.unwrap()).unwrap()
+}
+
+fn draw(random: &mut Random) -> Operation<String, u64> {
+    match random.chance(0.7) {
+        true => Operation::Command(format!("{:100}", random.within(0..u64::MAX))),
+        false => Operation::Query(random.within(0..20)),
+    }
+}
+
+#[test]
+fn machine_with_redb_passes_and_restarts_from_bookmarks() {
+    let restarts = |seed| {
+        let simulation = Simulation::new(seed).operations(40).duration(Duration::from_secs(15));
+        let report = simulation.machine(blobs).workload(Requests::new(draw)).run();
+        let report = report.unwrap_or_else(|failure| panic!("{failure}"));
+        report.counts.faults.get("restart from a bookmark").copied().unwrap_or(0)
+    };
+    assert!((0..12).map(restarts).sum::<u64>() > 0);
+}
