@@ -1,10 +1,25 @@
 //! The status of a node as JSON. The command line and HTTP use the same format.
 
+use raft_dashboard::labels::tls_warnings;
 #[doc(inline)]
 pub use raft_dashboard::labels::{ROLES, refused, role};
 use raft_rsm::raft_core::EntryId;
 use raft_rsm::{Status, TableStatus};
 use serde_json::{Value, json};
+
+use crate::stdio::one_line;
+
+/// Returns the warnings that concern one node alone.
+pub(crate) fn warnings(status: &Status) -> Vec<String> {
+    let id = status.id;
+    let forgetful = status.forgetful.iter().map(|member| {
+        format!("node {id} has noticed that node {member} forgot acknowledged entries; do not start nodes from old copies of their disks")
+    });
+    forgetful
+        .chain(status.disk_full.then(|| format!("the disk of node {id} is full")))
+        .chain(tls_warnings(status).iter().map(|text| format!("node {id} {}", one_line(text))))
+        .collect()
+}
 
 /// Returns the status of a reachable node. `address` is where the other nodes reach it.
 #[must_use]

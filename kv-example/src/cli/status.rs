@@ -1,6 +1,5 @@
 //! The command `status`: shows the state of each node.
 
-use raft_dashboard::labels::tls_warnings;
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::{ClientError, Cluster, ClusterId, Status, TableStatus};
 use serde_json::{Value, json};
@@ -9,8 +8,8 @@ use super::StatusArgs;
 use super::view::{Survey, Warning, freshest, log_end_cell, reason};
 use crate::failure::Failure;
 use crate::output::{self, print_line};
-use crate::report::{refused, role, status_json};
-use crate::stdio::{one_line, tell};
+use crate::report::{refused, role, status_json, warnings};
+use crate::stdio::tell;
 
 struct Row<'a> {
     id: NodeId,
@@ -64,18 +63,6 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
         }
     }
     Ok(())
-}
-
-/// Returns the warnings that concern one node alone.
-fn warnings(status: &Status) -> Vec<String> {
-    let id = status.id;
-    let forgetful = status.forgetful.iter().map(|member| {
-        format!("node {id} has noticed that node {member} forgot acknowledged entries; do not start nodes from old copies of their disks")
-    });
-    forgetful
-        .chain(status.disk_full.then(|| format!("the disk of node {id} is full")))
-        .chain(tls_warnings(status).iter().map(|text| format!("node {id} {}", one_line(text))))
-        .collect()
 }
 
 /// Returns a row for each node in `cluster`, and for each member that is not in `cluster`.

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::Node;
 use super::error::{HttpError, json_response};
 use super::routes::{NoParameters, Parameters};
-use crate::report::status_json;
+use crate::report::{status_json, warnings};
 use crate::store::Query;
 
 /// If the state machine takes longer than this to answer a query, the node is not ready.
@@ -23,7 +23,10 @@ pub(super) async fn status(State(node): State<Arc<Node>>, _: Parameters<NoParame
     let status = node.raft.status();
     let member = status.configuration.member(status.id);
     let address = member.map_or("-", |member| &*member.address);
-    json_response(StatusCode::OK, &status_json(address, &status))
+    let mut object = status_json(address, &status);
+    object["warnings"] = json!(warnings(&status));
+    object["cluster"] = json!(node.raft.cluster_id().map(|cluster| cluster.to_string()));
+    json_response(StatusCode::OK, &object)
 }
 
 /// Succeeds as long as the process runs.

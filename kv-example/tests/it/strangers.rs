@@ -66,8 +66,9 @@ fn status_warns_of_two_clusters_with_one_id() {
     // The nodes 1 and 2 start a second cluster with the list of the first one, and so with its id.
     // They must not reach node 3 meanwhile.
     first.kill(3);
+    first.lose(1);
+    first.lose(2);
     for id in [1, 2] {
-        first.lose(id);
         first.restart_with(id, &["--init"]);
     }
     let two = first.members.rsplit_once(',').unwrap().0.to_owned();

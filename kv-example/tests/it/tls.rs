@@ -314,11 +314,11 @@ fn node_in_transition_serves_both_and_says_so() {
     cluster.restart_with(1, &["--tls", &certs.path("node1"), "--tls-accept-plain"]);
     certs.run(&cluster, "read", &["get", "k"]).ok();
     client::get(cluster.http(1), "/v1/kv/k").is(200);
-    let status = cluster.run(&["status"]).ok();
-    assert!(
-        status.text().contains("optional") && status.stderr.contains("and has 1 now"),
-        "{status:?}"
-    );
+    // The node may still count the connection on which the client has asked for its cluster.
+    let status = eventually("one plain connection", || {
+        Some(cluster.run(&["status"]).ok()).filter(|status| status.stderr.contains("and has 1 now"))
+    });
+    assert!(status.text().contains("optional"), "{status:?}");
 }
 
 /// Without openssl on the `PATH`, this test does nothing.

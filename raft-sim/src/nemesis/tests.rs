@@ -284,7 +284,7 @@ fn no_membership_change_while_wiped_node_is_readmitted() {
     let during = change(Change::Any, Beside::Nothing);
     let faults = vec![planned(0, 2000..4000, wiped), planned(1, 2500..2600, during)];
     let (_, events) = run_with(2, faults, MS * 5000, vec![]);
-    assert_eq!(kinds(&events), ["wiped disk"]);
+    assert_eq!(kinds(&events), ["wiped disk", "replaced directory"]);
 }
 
 #[test]
