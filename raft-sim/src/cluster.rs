@@ -21,7 +21,7 @@ mod upgrades;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -101,6 +101,8 @@ struct Shared<M: StateMachine> {
     in_force: AtomicU32,
     bits_rot: AtomicBool,
     databases: OnceLock<Databases>,
+    /// See [`Cluster::requested_snapshots_end`].
+    snapshot_kept_until_seconds: AtomicU64,
     /// `None` unless the nodes start automatically.
     foundings: Mutex<Option<Foundings>>,
     nodes: Mutex<BTreeMap<NodeId, Node<M>>>,
@@ -200,6 +202,7 @@ impl<M: StateMachine> Cluster<M> {
             in_force,
             bits_rot,
             databases: OnceLock::new(),
+            snapshot_kept_until_seconds: AtomicU64::new(0),
             foundings: Mutex::default(),
             nodes,
         };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use raft_core::{EntryId, NodeId};
+use raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use crate::client::status_of;
 use crate::runtime::blocking;
@@ -40,10 +40,13 @@ pub(super) async fn open(
         move || repair::open(&options, &fs, &runtime).map_err(StorageError::at_start)
     };
     let opened = blocking(&*runtime, "open storage", work).await;
-    let damage = match opened.map_err(|_| StorageError::Stopped)?? {
+    let mut damage = match opened.map_err(|_| StorageError::Stopped)?? {
         Opened::Intact(storage) => return Ok(storage),
         Opened::Damaged(damage) => damage,
     };
+    // Even an empty log begins with a configuration, which the repair may remove. Without it, a node
+    // votes only while it lacks an entry.
+    damage.last = damage.last.max(EntryId::new(Term(1), LogIndex(1)));
     let (own, last) = (damage.identity(), damage.last);
     connector.learn(&damage.members);
     let mut others = connector.nodes();

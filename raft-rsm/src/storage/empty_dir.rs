@@ -11,7 +11,7 @@ use std::sync::Arc;
 use raft_core::{Configuration, Incarnation, NodeId};
 
 use super::data_dir::{refuse_foreign, take_lock};
-use super::fs::{FileSystem, Lock};
+use super::fs::{File, FileSystem, Lock};
 use super::{FileStorage, FileStorageOptions, StorageError};
 use crate::runtime::{Runtime, blocking};
 
@@ -82,20 +82,38 @@ fn keep(
     node: NodeId,
     drawn: Incarnation,
 ) -> io::Result<Incarnation> {
-    let file = match fs.open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create(path)?,
-        opened => opened?,
-    };
     let text_of = |incarnation: Incarnation| format!("{incarnation} {incarnation} {node}\n");
     let mut text = text_of(drawn).into_bytes();
-    let len = file.read_at(&mut text, 0)?;
+    let len = match fs.open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
+        opened => read_all(&*opened?, &mut text)?,
+    };
     let digits = text.get(..16).and_then(|digits| str::from_utf8(digits).ok());
     let stored = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(Incarnation);
     let stored = stored.filter(|stored| text.get(..len) == Some(text_of(*stored).as_bytes()));
-    // The text is written again, because the sync of an earlier process may have failed.
     let incarnation = stored.unwrap_or(drawn);
+    // The text is written again, because the sync of an earlier process may have failed. It goes into
+    // a new file, because a power failure could tear a write into the old one.
+    let temporary = path.with_extension("tmp");
+    let file = match fs.open(&temporary) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => fs.create(&temporary)?,
+        opened => opened?,
+    };
     file.write_at(text_of(incarnation).as_bytes(), 0)?;
-    file.sync().map(|()| incarnation)
+    file.sync()?;
+    fs.rename(&temporary, path).map(|()| incarnation)
+}
+
+/// Fills `data` from the start of the file, and returns the number of bytes that the file had for it.
+fn read_all(file: &dyn File, data: &mut [u8]) -> io::Result<usize> {
+    let mut len = 0;
+    while len < data.len() {
+        match file.read_at(&mut data[len..], len as u64)? {
+            0 => break,
+            read => len += read,
+        }
+    }
+    Ok(len)
 }
 
 /// Removes the hidden file from a directory with data. `rm -r DIR/*` would leave this file, and the

@@ -6,8 +6,9 @@
 use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use raft_rsm::{Options, StateMachine};
+use raft_rsm::{NodeId, Options, StateMachine};
 
 use super::Cluster;
 use super::start::DATA;
@@ -16,6 +17,9 @@ use crate::event::Event;
 use crate::observed::{Database, ObservedMachine};
 
 const WITHOUT: &str = "program without the database";
+
+/// A node keeps a requested snapshot for a minute of its own clock, after it has written it.
+const REQUESTED_KEPT: Duration = Duration::from_secs(70);
 
 /// The programs of a run that have a database.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -31,6 +35,22 @@ impl<M: StateMachine> Cluster<M> {
         let choices = [None, None, None, Some(Databases::All), Some(Databases::Newest)];
         if let Some(databases) = *self.shared.random.fork("databases").choose(&choices) {
             self.shared.databases.get_or_init(|| databases);
+        }
+    }
+
+    /// Records that an operator has asked this node for a snapshot.
+    pub(crate) fn snapshot_is_requested(&self, id: NodeId) {
+        if self.disk(id).read_file(&Path::new(DATA).join("database")).is_some() {
+            let until = self.now().saturating_add(REQUESTED_KEPT).as_secs();
+            self.shared.snapshot_kept_until_seconds.fetch_max(until, Ordering::Relaxed);
+        }
+    }
+
+    /// Waits until no node with a database keeps a requested snapshot. Its log grows until then.
+    pub(crate) async fn requested_snapshots_end(&self) {
+        let until = self.shared.snapshot_kept_until_seconds.load(Ordering::Relaxed);
+        if let Some(left) = Duration::from_secs(until).checked_sub(self.now()) {
+            self.sleep(left).await;
         }
     }
 

@@ -96,6 +96,7 @@ impl<M: StateMachine> Restores<M> {
                 let node = *random.choose(&cluster.ids());
                 // The backup of a machine with a database needs a snapshot.
                 if let Some(replica) = cluster.replica(node).filter(|_| random.chance(0.5)) {
+                    cluster.snapshot_is_requested(node);
                     select(replica.snapshot().boxed(), cluster.sleep(PATIENCE)).await;
                 }
                 let (kind, what) = match Backup::of(&cluster, node) {

@@ -48,6 +48,16 @@ impl Bookmark {
         }
         Ok(Bookmark(Some((meta, header, sessions))))
     }
+
+    /// Raises the commit index of `log` to the entry of the bookmark, which was applied and so is
+    /// committed. The stored commit index can lag. The node could then take no snapshot for a follower
+    /// until a further commit, which may need that follower.
+    pub(crate) fn raise_commit(&self, log: &mut Restored) {
+        if let Some((meta, ..)) = self.0.as_ref().filter(|(meta, ..)| log.terms.contains(meta.last))
+        {
+            log.hard_state.commit = log.hard_state.commit.max(meta.last.index);
+        }
+    }
 }
 
 /// Reads the part that bookmarks and the images of snapshots have in common.

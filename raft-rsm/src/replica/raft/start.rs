@@ -113,13 +113,16 @@ impl<M: StateMachine> Starting<M> {
     ) -> Result<(), StartError> {
         let (raft, options) = (&self.raft, self.options.clone());
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
-        let (restored, lost) = storage.load_partial().await?;
+        let (mut restored, lost) = storage.load_partial().await?;
         let snapshot = restored.snapshot.clone();
         let own_version = M::version().min(options.version_max);
         let bookmark = machine
             .saved_bookmark()
             .map(|saved| Bookmark::open(&saved, own_version, &restored, lost));
         let bookmark = bookmark.transpose().map_err(|problem| StartError::Database { problem })?;
+        if let Some(bookmark) = &bookmark {
+            bookmark.raise_commit(&mut restored);
+        }
         let mut core = options.core.clone();
         // The random number makes replicas draw different election timeouts even if they were
         // started with the same options.

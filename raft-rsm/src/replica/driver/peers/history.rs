@@ -149,7 +149,14 @@ impl History {
         let learns = |configuration: &Configuration| {
             configuration.learners().iter().filter_map(named).any(|learner| learner == self.own)
         };
-        let stays_learner = learns(theirs) && (learns(&self.configuration) || !self.is_member);
+        // All voters may have changed while this node was away. A cluster that has it as a learner is
+        // its own, unless the node is one of several voters and knows no other member of that cluster.
+        let members = self.configuration.members().into_iter().filter_map(named);
+        let shares_member = members.filter(|one| *one != self.own).any(|one| names(theirs, one));
+        let is_voter = self.is_member
+            && self.configuration.voters().len() > 1
+            && self.configuration.is_voter_as(self.own.0, self.own.1);
+        let stays_learner = learns(theirs) && (!is_voter || shares_member);
         if self.related.contains(&peer) || self.shares_voter(theirs) || stays_learner {
             self.suspects.remove(&peer.0);
             // A node of a second founding may have got this configuration before it could tell the

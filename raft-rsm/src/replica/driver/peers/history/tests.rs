@@ -76,6 +76,17 @@ fn follower_that_missed_replacements_accepts_new_leader() {
 }
 
 #[test]
+fn former_voter_accepts_its_cluster_as_a_learner() {
+    let with_known_learner = members(&[40], &[20, 30]);
+    assert_eq!(survivor().judge(&status(40, &with_known_learner)), Relation::Witness);
+    let after_sole_voter = members(&[40], &[30]);
+    assert_eq!(
+        history(&members(&[30], &[])).judge(&status(40, &after_sole_voter)),
+        Relation::Witness
+    );
+}
+
+#[test]
 fn removed_voter_vouches_for_its_successors() {
     let (mut history, now) = (survivor(), members(&[40, 50], &[3]));
     assert_eq!(history.judge(&status(20, &now)), Relation::Witness);
