@@ -140,7 +140,10 @@ impl Nodes {
                     && voter["incarnation"] == node["incarnation"]
             };
             let are_all = status.len() == ids.len() && voters.len() == ids.len();
-            (are_all && status.iter().zip(voters).all(is_named)).then_some(())
+            let are_named = are_all && status.iter().zip(voters).all(is_named);
+            // A joint configuration still needs a majority of the old voters, without the new node.
+            let table = String::from_utf8(self.run(&["members"]).stdout).ok()?;
+            (are_named && table.contains("voter") && !table.contains("joint")).then_some(())
         });
         let mut clusters: BTreeSet<_> = ids.iter().map(|id| self.cluster_id(*id)).collect();
         assert_eq!(clusters.len(), 1, "{clusters:?}");
