@@ -301,6 +301,7 @@ impl State {
         self.locks.clear();
         self.inodes.values_mut().for_each(|inode| inode.handles = 0);
         (self.faults.cut_after, self.faults.names_are_hidden) = (None, false);
+        self.faults.files_are_replaced = false;
         let cut = self.faults.cut.take();
         if cut == Some(Crash::PowerLost) || crash == Crash::PowerLost {
             self.lose_power();

@@ -28,7 +28,13 @@ impl Disk {
             }
             *directory = Directory::new(names);
         }
+        state.faults.files_are_replaced = true;
         state.drop_unreachable();
+    }
+
+    /// Returns whether copies have replaced the files of the running process.
+    pub(crate) fn files_are_replaced(&self) -> bool {
+        self.lock().faults.files_are_replaced
     }
 }
 

@@ -51,6 +51,8 @@ impl Backup {
         let last = copy.last();
         let status =
             cluster.status(node).filter(|own| own.incarnation == copy.identity.incarnation);
+        // Until the node notices a replacement, it writes to files that have no name.
+        let status = status.filter(|_| !cluster.disk(node).files_are_replaced());
         let commit = status.map_or(LogIndex::ZERO, |status| status.commit.min(status.durable));
         if last.index < commit {
             return Err(lost(format!(
