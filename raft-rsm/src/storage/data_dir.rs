@@ -144,6 +144,11 @@ impl DataDir {
         for name in [LOG, SNAPSHOTS] {
             empty_dir(fs, &path.join(name))?;
         }
+        // The mark of an earlier attempt can name a record that the new log does not have.
+        let mark = path.join(MARK);
+        if fs.open(&mark).is_ok() {
+            fs.remove(&mark).map_err(StorageError::io("remove", &mark))?;
+        }
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         fill(path)?;
         name_temporary(fs, path)?;

@@ -2,12 +2,15 @@
 
 use std::fmt;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId, Restored, SnapshotMeta, Write};
+use raft_core::{
+    Configuration, Entry, EntryId, HardState, LogIndex, NodeId, Payload, Restored, SnapshotMeta,
+    Term, Write, WriteId,
+};
 
 use super::data_dir::{self, DataDir, Owner};
 use super::fs::{File, FileSystem};
@@ -150,7 +153,7 @@ impl Inner {
 
 /// Opens the log of a data directory. `replay` is the log, if the caller has read it already.
 pub(super) fn open_log(
-    dir: &DataDir,
+    (dir, owner): (&Path, &Owner),
     replay: Option<Replay>,
     options: &FileStorageOptions,
     fs: &Arc<dyn FileSystem>,
@@ -158,9 +161,19 @@ pub(super) fn open_log(
 ) -> Result<Wal, StorageError> {
     let FileStorageOptions { segment_bytes, preallocate_bytes, .. } = *options;
     let options = WalOptions { segment_bytes, preallocate_bytes };
-    let path = dir.path.join(data_dir::LOG);
-    let replay = replay.map_or_else(|| Replay::read(fs.as_ref(), &path, &dir.owner), Ok)?;
-    Wal::open(Arc::clone(fs), Arc::clone(runtime), path, dir.owner.clone(), options, replay)
+    let path = dir.join(data_dir::LOG);
+    let replay = replay.map_or_else(|| Replay::read(fs.as_ref(), &path, owner), Ok)?;
+    Wal::open(Arc::clone(fs), Arc::clone(runtime), path, owner.clone(), options, replay)
+}
+
+/// Returns the write with which all founders begin their logs. They all start in its term, so no
+/// leader creates another entry with its id.
+fn first_write(configuration: Configuration) -> Write {
+    let id = EntryId::new(Term(1), LogIndex(1));
+    let entries =
+        [Entry { id, payload: Payload::Configuration(configuration) }].into_iter().collect();
+    let hard_state = Some(HardState { term: id.term, ..HardState::default() });
+    Write { id: WriteId(0), reset: None, compact: None, entries, hard_state }
 }
 
 impl FileStorage {
@@ -182,7 +195,11 @@ impl FileStorage {
         FileStorage::create_as(options, None, configuration, fs, runtime).await
     }
 
-    /// Does the same as [`FileStorage::create`]. The node gets `incarnation`, unless that is `None`.
+    /// Does the same as [`FileStorage::create`]. A node that starts automatically has an
+    /// `incarnation` already.
+    ///
+    /// The first configuration of such a node is also its first entry. It names all incarnations, so
+    /// no leader would append it, and a node that loses it could not get it back.
     pub(super) async fn create_as(
         options: FileStorageOptions,
         incarnation: Option<Incarnation>,
@@ -195,14 +212,19 @@ impl FileStorage {
                 let problem = "a new data directory needs the id of a cluster, and none is given";
                 return Err(StorageError::refused(&options.dir, problem.to_owned()));
             };
+            let founds = incarnation.is_some() && !configuration.voters().is_empty();
+            let first = founds.then(|| first_write(configuration.clone()));
             let identity = Identity {
                 cluster,
                 node: options.node,
                 incarnation: incarnation.unwrap_or_else(|| Incarnation(runtime.random())),
             };
-            DataDir::create(fs, &options.dir, Owner::of(identity), |dir| {
+            let owner = Owner::of(identity);
+            DataDir::create(&**fs, &options.dir, owner.clone(), |dir| {
                 let state = LogState::first_start(configuration);
-                Wal::create(fs, runtime, &dir.join(data_dir::LOG), &identity, &state)
+                Wal::create(&**fs, &**runtime, &dir.join(data_dir::LOG), &identity, &state)?;
+                let Some(first) = first else { return Ok(()) };
+                open_log((dir, &owner), None, options, fs, runtime)?.write(&first)
             })
         })
         .await
@@ -253,7 +275,7 @@ impl FileStorage {
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, StorageError> {
         FileStorage::start(options, fs, runtime, |options, fs, _| {
-            DataDir::open(fs, &options.dir, options.cluster, options.node)
+            DataDir::open(&**fs, &options.dir, options.cluster, options.node)
         })
         .await
     }
@@ -264,15 +286,15 @@ impl FileStorage {
         runtime: Arc<dyn Runtime>,
         dir: impl FnOnce(
             &FileStorageOptions,
-            &dyn FileSystem,
-            &dyn Runtime,
+            &Arc<dyn FileSystem>,
+            &Arc<dyn Runtime>,
         ) -> Result<DataDir, StorageError>
         + Send
         + 'static,
     ) -> Result<FileStorage, StorageError> {
         let beside = runtime.clone();
         let work = move || {
-            let mut dir = dir(&options, fs.as_ref(), beside.as_ref())?;
+            let mut dir = dir(&options, &fs, &beside)?;
             repair::resume(&mut dir, &options, &fs, &beside)?;
             FileStorage::of(dir, None, &options, &fs, &beside)
         };
@@ -288,7 +310,7 @@ impl FileStorage {
         fs: &Arc<dyn FileSystem>,
         runtime: &Arc<dyn Runtime>,
     ) -> Result<FileStorage, StorageError> {
-        let wal = open_log(&dir, replay, options, fs, runtime)?;
+        let wal = open_log((&dir.path, &dir.owner), replay, options, fs, runtime)?;
         let (lost, dir) = (Mutex::new(dir.owner.lost), Arc::new(dir));
         let snapshots = Arc::new(Snapshots::open(Arc::clone(fs), Arc::clone(&dir))?);
         let reserve = Arc::new(Reserve::new(

@@ -226,7 +226,8 @@ impl Recovery {
         file_list::remove(self.fs.as_ref(), &self.dir.path)?;
         self.survey.remove_damage(self.fs.as_ref(), self.runtime.as_ref(), &self.dir)?;
         let options = FileStorageOptions::new(&self.dir.path, None, identity.node);
-        let log = open_log(&self.dir, None, &options, &self.fs, &self.runtime)?;
+        let log =
+            open_log((&self.dir.path, &self.dir.owner), None, &options, &self.fs, &self.runtime)?;
         let snapshot = self.survey.snapshot.as_ref().map(|meta| meta.last);
         let skipped =
             skip::so_far(self.fs.as_ref(), &self.dir.path, snapshot, &log.reader, last.index)?;

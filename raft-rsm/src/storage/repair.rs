@@ -136,7 +136,7 @@ pub(super) fn resume(
     let Some(term) = dir.owner.repair_term else { return Ok(()) };
     let survey = Survey::of(fs.as_ref(), &dir.path, &dir.owner)?;
     survey.remove_damage(fs.as_ref(), runtime.as_ref(), dir)?;
-    let log = open_log(dir, None, options, fs, runtime)?;
+    let log = open_log((&dir.path, &dir.owner), None, options, fs, runtime)?;
     let hard_state = Some(HardState { term, vote: None, ..log.state()?.hard_state });
     let entries = Entries::new();
     log.write(&Write { id: WriteId(0), reset: None, compact: None, entries, hard_state })?;

@@ -130,9 +130,7 @@ impl View {
             Event::WriteBegan { node: id, .. }
             | Event::WriteEnded { node: id, .. }
             | Event::Repairing { node: id, .. } => {
-                if let Some(node) = self.nodes.get_mut(id) {
-                    node.stored.observe(event);
-                }
+                self.nodes.entry(*id).or_insert_with(NodeView::new).stored.observe(event);
             }
             Event::Configured { node, incarnation, configuration, .. } => {
                 if let Some(node) = self.nodes.get_mut(node) {

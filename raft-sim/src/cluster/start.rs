@@ -55,10 +55,6 @@ impl Start {
         };
         let identity = storage.identity();
         cluster.check_one_cluster(identity);
-        if let Some(node) = cluster.nodes().get_mut(&id) {
-            node.has_data = true;
-            node.incarnation = Some(identity.incarnation);
-        }
         let (process, looking) = (self.process, cluster.clone());
         let look = Arc::new(move || {
             looking.look(id, process);
@@ -68,8 +64,14 @@ impl Start {
             let ledger = Arc::clone(&shared.ledger);
             Observer::new(id, shared.executor.clone(), listener, look, ledger)
         };
-        let storage: Arc<dyn Storage> =
-            Arc::new(ObservedStorage::new(Arc::new(storage), observer.clone()));
+        let storage = Arc::new(ObservedStorage::new(Arc::new(storage), observer.clone()));
+        if !self.has_data && automatic.is_some() {
+            storage.report_first_entries().await.map_err(|error| with_causes(&error))?;
+        }
+        if let Some(node) = cluster.nodes().get_mut(&id) {
+            node.has_data = true;
+            node.incarnation = Some(identity.incarnation);
+        }
         let machine = Arc::new(Mutex::new((shared.machine)()));
         let observed = ObservedMachine::new(Arc::clone(&machine), observer);
         let observed = cluster

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use raft_rsm::Storage;
-use raft_rsm::raft_core::{Entry, EntryId, LogIndex, Payload, Restored, SnapshotMeta, Write};
+use raft_rsm::raft_core::{
+    Entry, EntryId, LogIndex, Payload, Restored, SnapshotMeta, Write, WriteId,
+};
 use raft_rsm::storage::{SnapshotReader, SnapshotWriter, StorageError};
 
 use super::Observer;
@@ -28,6 +30,26 @@ impl ObservedStorage {
     #[must_use]
     pub fn new(inner: Arc<dyn Storage>, observer: Observer) -> ObservedStorage {
         ObservedStorage { inner, observer }
+    }
+
+    /// Reports the entries with which a new log was created, as if the node had written them.
+    pub(crate) async fn report_first_entries(&self) -> Result<(), StorageError> {
+        let Restored { hard_state, terms, .. } = self.inner.load().await?;
+        if terms.last() == EntryId::ZERO {
+            return Ok(());
+        }
+        let entries = self.inner.read(LogIndex(1), terms.last().index, usize::MAX).await?;
+        let (node, id) = (self.observer.node, WriteId(0));
+        self.observer.tell(Event::WriteBegan {
+            node,
+            id,
+            reset: Some(EntryId::ZERO),
+            compact: None,
+            entries: entries.iter().flatten().map(Self::summary).collect(),
+            hard_state: Some(hard_state),
+        });
+        self.observer.tell(Event::WriteEnded { node, id, error: None });
+        Ok(())
     }
 
     fn started(&self, restored: &Restored) {
