@@ -179,9 +179,12 @@ impl Node {
 
     /// Whether this node is the only voter, and the configuration that says so is committed. Before
     /// it is committed, the leader that proposed the configuration may still lead. Lost entries
-    /// may have added other voters.
+    /// may have added other voters. So may forgotten ones, if the node hears a leader.
     fn has_no_other_leader(&self) -> bool {
-        self.is_sole_voter() && self.configuration_is_committed() && self.lost().is_none()
+        self.is_sole_voter()
+            && self.configuration_is_committed()
+            && self.lost().is_none()
+            && self.leader.is_none()
     }
 
     /// Restarts the election timer with a random timeout of one to two times
@@ -465,8 +468,8 @@ impl Node {
     /// forgotten nothing, and the cluster needs its vote if the new incarnation never becomes a
     /// voter.
     fn has_joined(&self) -> bool {
-        if self.lost().is_some() {
-            // The configuration that admitted this node may be among the lost entries. The vote
+        if self.lost().is_some() || !self.vote_limits.allow_log(self.log.last()) {
+            // The configuration that admitted this node may be among the missing entries. The vote
             // counts only if the candidate's configuration means this incarnation.
             return true;
         }
@@ -609,6 +612,9 @@ impl Node {
         }
         self.role = RoleState::Follower;
         self.leader = Some(from);
+        if self.election_timeout.is_zero() {
+            self.reset_election_timer();
+        }
         true
     }
 }

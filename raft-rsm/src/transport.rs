@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::listen::listen;
 pub use self::net::counters::TransportCounters;
+#[doc(hidden)]
+pub use self::net::runs::Runs;
 pub use self::options::{BindError, TcpLimits, TcpOptions};
 pub use self::tcp::{TcpConnector, TcpTransport};
 #[cfg(feature = "tls")]

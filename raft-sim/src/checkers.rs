@@ -28,7 +28,6 @@ pub use self::election_safety::ElectionSafety;
 pub use self::exactly_once::ExactlyOnce;
 pub use self::leader_append_only::LeaderAppendOnly;
 pub use self::leader_completeness::LeaderCompleteness;
-pub(crate) use self::liveness::UNNOTICED_DIRECTORY;
 pub use self::liveness::{LEADER_WITHIN, Liveness};
 pub use self::log_matching::LogMatching;
 pub use self::state_machine_safety::StateMachineSafety;

@@ -8,16 +8,23 @@
 //! - `rot.rs`: flips bits on the disks of nodes that start again.
 //! - `upgrades.rs`: chooses the version of the program at each start of a node.
 //! - `databases.rs`: decides whether the state of a node is in a database.
+//! - `ports.rs`: the transport and the connector of a node.
+//! - `foreign.rs`: nodes of other clusters, and copies. `choice.rs`: clients that meet them.
+//! - `witnesses.rs`: watches the start of an old copy.
 //! - `own_process.rs`: proposals and reads without the network, made by a service that runs in the
 //!   same process as the node.
 
 mod automatic;
+mod choice;
 mod databases;
+mod foreign;
 mod operator;
 mod own_process;
+mod ports;
 mod rot;
 mod start;
 mod upgrades;
+mod witnesses;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -35,6 +42,7 @@ use raft_rsm::{Client, ClientOptions, Options, Raft, Runtime, StateMachine, Stat
 use self::automatic::Foundings;
 use self::databases::Databases;
 use self::operator::Lost;
+use self::ports::Ports;
 use self::rot::Rot;
 pub(crate) use self::start::CLUSTER;
 use self::start::Start;
@@ -105,6 +113,7 @@ struct Shared<M: StateMachine> {
     snapshot_kept_until_seconds: AtomicU64,
     /// `None` unless the nodes start automatically.
     foundings: Mutex<Option<Foundings>>,
+    ports: Mutex<Ports>,
     nodes: Mutex<BTreeMap<NodeId, Node<M>>>,
 }
 
@@ -204,6 +213,7 @@ impl<M: StateMachine> Cluster<M> {
             databases: OnceLock::new(),
             snapshot_kept_until_seconds: AtomicU64::new(0),
             foundings: Mutex::default(),
+            ports: Mutex::default(),
             nodes,
         };
         Cluster { shared: Arc::new(shared) }
@@ -306,8 +316,7 @@ impl<M: StateMachine> Cluster<M> {
     /// Returns a client that at first knows only `nodes`.
     #[must_use]
     pub fn client_of(&self, number: u64, nodes: &[NodeId], options: ClientOptions) -> Client<M> {
-        let connector = self.shared.network.connector_to(number, nodes);
-        Client::new(connector, self.world_runtime(number), options)
+        Client::new(self.client_connector(number, nodes), self.world_runtime(number), options)
     }
 
     /// Returns the runtime of a client. A client is never killed, and its clock has no drift.

@@ -44,8 +44,8 @@ pub struct Faults {
     /// one that stops nodes. The node repairs its data, one node at a time. If it refuses to start
     /// instead, the simulator restores the bit.
     pub bit_rot: bool,
-    /// A node restarts from an old copy of its disk, one node at a time. This happens only while all
-    /// nodes run, and a majority without this node has its entries.
+    /// A node restarts from an old copy of its disk, one node at a time. The node verifies its start
+    /// where the manual asks for it.
     pub old_copies: bool,
     /// Nodes lose their disks, one node at a time. Each such node starts with a new, empty data
     /// directory and is added as a member again.
@@ -61,10 +61,13 @@ pub struct Faults {
     /// In some runs, all nodes start automatically. They crash and lose disks during the founding, and
     /// no operator adds them again after a lost disk.
     pub automatic_starts: bool,
+    /// Processes that do not belong to the cluster run beside it: a node of another cluster at a
+    /// listed address, a second founding with the same cluster id, copies of all nodes, and clones.
+    pub foreign_nodes: bool,
 }
 
-/// The names of the kinds of faults, as users type them on the command line. `bit-rot`,
-/// `old-copies` and `restores` are not in this array, because programs may depend on its length.
+/// The names of most kinds of faults, as users type them on the command line. Programs may depend on
+/// the length of this array, so it does not grow. [`Faults::names`] knows all kinds.
 pub const KINDS: [&str; 12] = [
     "kills",
     "power-losses",
@@ -80,17 +83,12 @@ pub const KINDS: [&str; 12] = [
     "transfers",
 ];
 
-pub(crate) const BIT_ROT: &str = "bit-rot";
-pub(crate) const OLD_COPIES: &str = "old-copies";
-pub(crate) const AUTOMATIC_STARTS: &str = "automatic-starts";
-pub(crate) const RESTORES: &str = "restores";
-
 /// Why a choice of faults is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum FaultsError {
     /// There is no kind of fault with this name.
-    #[error("there is no kind of fault named {name:?}; choose from: {}, {BIT_ROT}, {OLD_COPIES}, {RESTORES}, {AUTOMATIC_STARTS}, all, none", KINDS.join(", "))]
+    #[error("there is no kind of fault named {name:?}; choose from: {}, all, none", Faults::all().names().join(", "))]
     Unknown {
         /// The unknown name.
         name: String,
@@ -127,6 +125,7 @@ impl Faults {
             transfers: false,
             restores: false,
             automatic_starts: false,
+            foreign_nodes: false,
         }
     }
 
@@ -150,11 +149,12 @@ impl Faults {
             transfers: true,
             restores: true,
             automatic_starts: true,
+            foreign_nodes: true,
         }
     }
 
-    /// Parses a comma-separated list of kinds. It may contain the names in [`KINDS`], `bit-rot`,
-    /// `old-copies`, `restores`, `all` and `none`.
+    /// Parses a comma-separated list of kinds. It may contain the [names](Faults::names) of
+    /// [`Faults::all`], `all` and `none`.
     ///
     /// # Errors
     /// The list contains an unknown name.
@@ -175,10 +175,11 @@ impl Faults {
                 "wiped-disks" => faults.wiped_disks = true,
                 "membership" => faults.membership = true,
                 "transfers" => faults.transfers = true,
-                BIT_ROT => faults.bit_rot = true,
-                OLD_COPIES => faults.old_copies = true,
-                RESTORES => faults.restores = true,
-                AUTOMATIC_STARTS => faults.automatic_starts = true,
+                "bit-rot" => faults.bit_rot = true,
+                "old-copies" => faults.old_copies = true,
+                "restores" => faults.restores = true,
+                "automatic-starts" => faults.automatic_starts = true,
+                "foreign-nodes" => faults.foreign_nodes = true,
                 "clock-drift" => faults.clock_drift_ppm = Faults::all().clock_drift_ppm,
                 unknown => return Err(FaultsError::Unknown { name: unknown.to_owned() }),
             }
@@ -207,10 +208,11 @@ impl Faults {
             .into_iter()
             .zip(on)
             .chain([
-                (BIT_ROT, self.bit_rot),
-                (OLD_COPIES, self.old_copies),
-                (RESTORES, self.restores),
-                (AUTOMATIC_STARTS, self.automatic_starts),
+                ("bit-rot", self.bit_rot),
+                ("old-copies", self.old_copies),
+                ("restores", self.restores),
+                ("automatic-starts", self.automatic_starts),
+                ("foreign-nodes", self.foreign_nodes),
             ])
             .filter(|(_, on)| *on)
             .map(|(name, _)| name)

@@ -2,17 +2,22 @@
 //!
 //! - `active.rs`: the faults that are in effect.
 //! - `directories.rs`: deletes or replaces the data directory of a running node.
+//! - `foreign.rs`, `clones.rs`: processes that do not belong to the cluster.
 //! - `founding.rs`: crashes and wipes during an automatic founding.
 //! - `old_copies.rs`: restarts nodes from old copies of their disks.
 //! - `operator.rs`: membership changes, leadership transfers, and the repair of nodes that lost
 //!   their disks.
+//! - `slips.rs`: membership changes that the leader must refuse.
 
 mod active;
 mod answers;
+mod clones;
 mod directories;
+mod foreign;
 mod founding;
 mod old_copies;
 mod operator;
+mod slips;
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,7 +30,7 @@ use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
 use self::active::Active;
-use self::operator::Operator;
+use self::operator::{LOOKS_EACH, Operator};
 use crate::cluster::Cluster;
 use crate::disk::Speed;
 use crate::event::{Crash, Event, Listener, Site};
@@ -174,6 +179,7 @@ impl<M: StateMachine> Nemesis<M> {
             Fault::WipedDisk { node } => self.wipe(self.pick(*node), lasts).await,
             Fault::Membership { change, pick, beside } => {
                 self.change(*change, *pick, *beside, lasts).await;
+                self.slip_after_change(*pick, until);
             }
             Fault::Transfer { to } => {
                 self.transfer(*to);
@@ -199,10 +205,7 @@ impl<M: StateMachine> Nemesis<M> {
         cluster.sleep(lasts / 2).await;
         ids.iter().for_each(|id| cluster.crash(*id, crash));
         cluster.sleep(lasts / 2).await;
-        for id in ids {
-            self.active().down.remove(id);
-            self.start(*id);
-        }
+        ids.iter().for_each(|id| self.let_start(*id));
     }
 
     /// Restarts one node after the other. Stops at the time `until`, even if some nodes were not
@@ -221,6 +224,28 @@ impl<M: StateMachine> Nemesis<M> {
             self.start(id);
             cluster.sleep(ROLLING_PAUSE.min(until.saturating_sub(cluster.now()))).await;
         }
+    }
+
+    /// Kills a node, which stays down until [`Nemesis::let_start`].
+    fn keep_down(&self, id: NodeId) {
+        self.active().down.add(id);
+        self.cluster.crash(id, Crash::Killed);
+    }
+
+    fn let_start(&self, id: NodeId) {
+        self.active().down.remove(&id);
+        self.start(id);
+    }
+
+    /// Waits until `found` returns a value. Returns `None` at the time `until`.
+    async fn when<T>(&self, until: Duration, found: impl Fn() -> Option<T>) -> Option<T> {
+        while self.cluster.now() < until {
+            if let Some(found) = found() {
+                return Some(found);
+            }
+            self.cluster.sleep(LOOKS_EACH).await;
+        }
+        None
     }
 
     /// Starts a node, unless another fault keeps it down.
@@ -440,6 +465,12 @@ impl<M: StateMachine> Nemesis<M> {
 
     fn active(&self) -> MutexGuard<'_, Active> {
         self.active.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Reports a fault without a duration.
+    fn tell_fault(&self, kind: &'static str, what: String) {
+        self.tell(Event::Fault { kind, what });
+        self.tell(Event::FaultEnded { kind });
     }
 
     fn tell(&self, event: Event) {

@@ -70,6 +70,14 @@ impl Recorder {
         self
     }
 
+    /// Adds the lines that `lines` returns to the trace, if the run has one.
+    pub(crate) fn trace(&self, lines: impl FnOnce() -> Vec<String>) {
+        let trace = self.lock().trace.clone();
+        if let Some(trace) = trace {
+            lines().iter().for_each(|line| trace(line));
+        }
+    }
+
     /// Returns the first violation, if there was one.
     #[must_use]
     pub fn violation(&self) -> Option<Violation> {
@@ -154,6 +162,10 @@ impl Inner {
     }
 }
 
+/// The kind of the [`Event::Fault`] that reports a mistake of the operator which the library should
+/// have noticed. The end of the faults would hide the harm from the checkers.
+pub(crate) const UNNOTICED: &str = "unnoticed mistake";
+
 impl Listener for Recorder {
     fn event(&self, now: Duration, event: Event) {
         let mut guard = self.lock();
@@ -176,6 +188,9 @@ impl Listener for Recorder {
             }
         }
         inner.checkers = checkers;
+        if let Event::Fault { kind: UNNOTICED, what } = &event {
+            inner.violate(now, "noticed mistakes", what.clone());
+        }
         if let Some(timeline) = &inner.timeline {
             timeline.record(now, &inner.view, &event);
             if let Some(violation) = &inner.violation {

@@ -55,6 +55,11 @@ impl StateMachine for Registers {
     /// The version and value of the register, if it was ever written.
     type Answer = Option<(u64, Vec<u8>)>;
 
+    /// Version 2 adds nothing. With it, a node of version 1 can be too old for its cluster.
+    fn version() -> u32 {
+        2
+    }
+
     fn apply(&mut self, _: &Context, write: Write) -> Written {
         let Write { register, version, value } = write;
         let current = self.registers.get(&register).map_or(0, |register| register.version);

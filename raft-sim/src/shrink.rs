@@ -71,6 +71,7 @@ pub fn shrink<W: Workload>(
         // Each fault that is left out changes which bits flip later.
         search.attempt(|bounds| bounds.faults.bit_rot = false);
         search.attempt(|bounds| bounds.faults.old_copies = false);
+        search.attempt(|bounds| bounds.faults.foreign_nodes = false);
         search.attempt(|bounds| bounds.faults.restores = false);
         search.attempt(|bounds| bounds.faults.automatic_starts = false);
         search.fewer_faults();

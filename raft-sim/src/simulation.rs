@@ -275,6 +275,9 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         if self.bounds.faults.old_copies {
             nemesis.restore_old_copies(Random::new(plan.seed).fork("old copies"), plan.duration);
         }
+        if self.bounds.faults.foreign_nodes {
+            nemesis.draw_foreign_nodes(Random::new(plan.seed).fork("foreign nodes"), plan.duration);
+        }
         let story = story(
             plan.clone(),
             run.cluster.clone(),
@@ -445,6 +448,7 @@ impl<M: StateMachine> Run<M> {
         for id in self.cluster.ids() {
             self.cluster.crash(id, crate::event::Crash::Killed);
         }
+        self.cluster.close_ports();
         self.cluster.network().clear();
         self.executor.clear();
     }
@@ -475,6 +479,10 @@ impl<M: StateMachine> Run<M> {
             undecided,
         };
         let violation = self.recorder.violation();
+        if violation.is_some() {
+            let state = |id| crate::trace::state(id, self.cluster.status(id).as_ref());
+            self.recorder.trace(|| self.cluster.ids().into_iter().map(state).collect());
+        }
         self.end_all();
         match violation {
             None => Ok(report),

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use raft_rsm::raft_core::{Configuration, EntryId, Member, Role};
+use raft_rsm::Status;
+use raft_rsm::raft_core::{Configuration, EntryId, Member, NodeId, Role};
 
 use crate::event::{
     CallOutcome, Crash, Event, HandOver, OWN_PROCESS, OperationOutcome, RequestKind,
@@ -160,6 +161,23 @@ pub fn members(configuration: &Configuration) -> String {
     if !configuration.learners().is_empty() {
         text.push_str(&format!(" learners [{}]", names(configuration.learners())));
     }
+    text
+}
+
+/// Describes a node at the end of a run that has failed.
+pub(crate) fn state(id: NodeId, status: Option<&Status>) -> String {
+    let Some(status) = status else { return format!("at the end, node {id} has no status") };
+    let Status { role, term, last, commit, applied, configuration, .. } = status;
+    let mut text = format!(
+        "at the end, node {id} is {role:?} in term {term}, log up to {last}, commit {commit}, applied {applied}, {}",
+        members(configuration)
+    );
+    if configuration.member(id).is_some_and(|own| !own.is(id, status.incarnation)) {
+        text.push_str(", replaces another incarnation");
+    }
+    text.extend(status.lost.map(|lost| format!(", has lost entries up to {lost}")));
+    text.extend(status.forgetful.iter().map(|node| format!(", node {node} is forgetful")));
+    text.extend(status.waits_for.iter().map(|what| format!(", waits for {what}")));
     text
 }
 

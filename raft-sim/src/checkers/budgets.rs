@@ -9,7 +9,7 @@ use raft_rsm::raft_core::{Configuration, Message, NodeId, Term};
 use raft_rsm::transport::Packet;
 
 use super::{Checker, View};
-use crate::event::{CallId, Event, ParcelId, RequestKind};
+use crate::event::{CallId, Event, Operation, ParcelId, RequestKind};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -183,6 +183,10 @@ impl Causes {
             // The leader asks a member for its incarnation with a heartbeat.
             Event::Configured { node, leads: Some(_), .. } => {
                 self.reached.entry(*node).or_default().push_back(now);
+            }
+            // The leader has asked up to twice whether a majority answers.
+            Event::Operated { operation: Operation::Membership, .. } => {
+                self.reached.values_mut().for_each(|reached| reached.extend([now; 2]));
             }
             Event::Paused { node } => _ = self.paused.insert(*node, now),
             Event::Resumed { node } => {

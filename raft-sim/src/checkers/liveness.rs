@@ -14,9 +14,6 @@ use crate::event::Event;
 /// faults have ended, unless a node catches up meanwhile.
 pub const LEADER_WITHIN: Duration = Duration::from_secs(5);
 
-/// The kind of the fault that says that a node runs on although its data directory is gone.
-pub(crate) const UNNOTICED_DIRECTORY: &str = "unnoticed directory";
-
 /// Checks how long clients wait, and how long the cluster has no leader.
 #[derive(Debug)]
 pub struct Liveness {
@@ -110,7 +107,6 @@ impl Checker for Liveness {
             Event::OperationEnded { client, answered, outcome } => {
                 self.ended(*client, *answered, outcome)?;
             }
-            Event::Fault { kind: UNNOTICED_DIRECTORY, what } => return Err(what.clone()),
             Event::Healed => {
                 (self.healed_at, self.healed_commit) = (Some(now), before.commit());
                 (self.catching_up_at, self.led_since) = (None, false);

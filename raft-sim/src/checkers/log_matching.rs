@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_rsm::raft_core::EntryId;
+use raft_rsm::raft_core::{EntryId, LogIndex};
 
 use super::{Checker, View};
 use crate::event::{Digest, EntrySummary, Event};
@@ -45,6 +45,15 @@ impl Checker for LogMatching {
     }
 
     fn observe(&mut self, _: Duration, before: &View, event: &Event) -> Result<(), String> {
+        // The founder can lose its disk before another node has any entry. The next founding has
+        // another first entry.
+        if let Event::Wiped { node } = event
+            && before
+                .nodes()
+                .all(|(id, other)| id == *node || other.stored.log.end() == LogIndex::ZERO)
+        {
+            self.entries.clear();
+        }
         let Event::WriteBegan { node, reset, entries, .. } = event else { return Ok(()) };
         let Some(first) = entries.first() else { return Ok(()) };
         let at = first.id.index.previous();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Parser;
 
-use crate::faults::{AUTOMATIC_STARTS, BIT_ROT, Faults, KINDS, OLD_COPIES, RESTORES};
+use crate::faults::Faults;
 use crate::plan::Bounds;
 
 /// Simulates whole Raft clusters in virtual time: real nodes on a simulated network and simulated
@@ -94,8 +94,8 @@ Exit codes: 0 no violation, 1 a violation was found, 2 invalid arguments.";
 
 fn faults_help() -> String {
     format!(
-        "Kinds of faults that can happen, separated by commas, or all, or none. The kinds: {}, {BIT_ROT}, {OLD_COPIES}, {RESTORES}, {AUTOMATIC_STARTS}",
-        KINDS.join(", ")
+        "Kinds of faults that can happen, separated by commas, or all, or none. The kinds: {}",
+        Faults::all().names().join(", ")
     )
 }
 

@@ -18,14 +18,20 @@ use raft_rsm::{
 };
 
 use super::Cluster;
-use super::start::{DATA, FIRST_CLIENT, Start};
+use super::foreign::OTHER_CLUSTER;
+use super::start::{DATA, Start};
 use crate::executor::ProcessId;
 
 /// The listed address of a node is this text, followed by its id.
-const HOST: &str = "node:";
+pub(super) const HOST: &str = "node:";
 
 /// The longest wait for one answer, as with the default options.
 const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Returns the node that is listed with this address.
+pub(super) fn node_at(address: &str) -> Option<NodeId> {
+    address.strip_prefix(HOST)?.parse().ok().map(NodeId)
+}
 
 /// The state of a run whose nodes start automatically.
 #[derive(Default)]
@@ -78,6 +84,7 @@ impl<M: StateMachine> Cluster<M> {
         let mut foundings = self.foundings();
         let Some(Foundings { clusters, .. }) = &mut *foundings else { return };
         clusters.insert(own.incarnation, own.cluster);
+        assert!(own.cluster != OTHER_CLUSTER, "node {} has joined another cluster", own.node);
         for (other, incarnation) in others {
             let theirs = clusters.get(&incarnation).copied().unwrap_or(own.cluster);
             assert!(theirs == own.cluster, "nodes {other} and {} are in two clusters", own.node);
@@ -134,13 +141,17 @@ struct NodePorts<M: StateMachine> {
 
 #[async_trait]
 impl<M: StateMachine> Ports for NodePorts<M> {
-    fn connector(&self, _: Option<ClusterId>) -> Arc<dyn Connector> {
-        let client = FIRST_CLIENT.saturating_add(self.id.0);
-        let calls = self.cluster.network().connector_to(client, &self.cluster.ids());
+    fn connector(&self, only: Option<ClusterId>) -> Arc<dyn Connector> {
+        let calls = self.cluster.connector_of(self.id);
         let mut options = ClientOptions::default();
         (options.deadline, options.call_timeout) = (PATIENCE, PATIENCE);
         let client = Client::new(Arc::clone(&calls), Arc::clone(&self.runtime), options);
-        Arc::new(Identifying { cluster: self.cluster.clone(), calls, client })
+        Arc::new(Identifying {
+            cluster: self.cluster.clone(),
+            calls,
+            client,
+            is_restricted: only.is_some(),
+        })
     }
 
     async fn listen(&self, _: Identity) -> Result<Arc<dyn Transport>, BindError> {
@@ -153,12 +164,17 @@ struct Identifying<M: StateMachine> {
     cluster: Cluster<M>,
     calls: Arc<dyn Connector>,
     client: Client<M>,
+    /// Whether the connector calls no nodes of other clusters.
+    is_restricted: bool,
 }
 
 #[async_trait]
 impl<M: StateMachine> Connector for Identifying<M> {
     async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
-        self.calls.call(to, request, wait).await
+        match self.cluster.other_cluster_at(to).filter(|_| !self.is_restricted) {
+            Some(foreign) => self.cluster.call(foreign, request, wait).await,
+            None => self.calls.call(to, request, wait).await,
+        }
     }
 
     fn nodes(&self) -> Vec<NodeId> {
@@ -167,8 +183,10 @@ impl<M: StateMachine> Connector for Identifying<M> {
 
     async fn identify(&self, address: &str, _: Duration) -> Result<Identity, IdentifyError> {
         let error = |reason: String| IdentifyError { address: address.to_owned(), reason };
-        let node = address.strip_prefix(HOST).and_then(|id| id.parse().ok()).map(NodeId);
-        let node = node.ok_or_else(|| error("the address is unknown".to_owned()))?;
+        let node = node_at(address).ok_or_else(|| error("the address is unknown".to_owned()))?;
+        if let Some(foreign) = self.cluster.other_cluster_at(node) {
+            return Ok(foreign.identity);
+        }
         let status = self.client.status(node).await.map_err(|failed| error(failed.to_string()))?;
         let incarnation = status.incarnation;
         let foundings = self.cluster.foundings();

@@ -1,12 +1,13 @@
 //! Methods of [`Cluster`] that wipe a node's disk, count the starts of a node, and record whether
 //! the operator requested a leadership transfer.
 
-use raft_rsm::StateMachine;
 use raft_rsm::raft_core::{Incarnation, NodeId};
+use raft_rsm::{Identity, StateMachine};
 
 use super::Cluster;
 use crate::event::{Crash, Event};
 use crate::random::Random;
+use crate::recorder::UNNOTICED;
 
 /// How a node starts again after it lost its disk. Each data directory of a node has its own random
 /// ID, the [`Incarnation`].
@@ -35,6 +36,18 @@ impl<M: StateMachine> Cluster<M> {
     pub fn wipe_unnoticed(&self, id: NodeId) {
         let incarnation = self.nodes().get(&id).and_then(|node| node.incarnation);
         self.lose_disk(id, incarnation.map_or(Lost::Noticed, Lost::Unnoticed));
+    }
+
+    /// Ends the run with a violation, because the library has not noticed a mistake.
+    pub(crate) fn report_unnoticed(&self, what: String) {
+        self.tell(Event::Fault { kind: UNNOTICED, what });
+    }
+
+    /// Returns the identity and the [life](Cluster::life) of a node that listens.
+    pub(crate) fn listening(&self, id: NodeId) -> Option<(Identity, u64)> {
+        let (identity, process) =
+            self.ports().nodes.get(&id).map(|it| (it.identity, it.process))?;
+        Some((identity, self.life(id)?)).filter(|_| self.process(id) == Some(process))
     }
 
     /// Returns random numbers for a decision about a node at this moment.

@@ -45,6 +45,12 @@ fn is_under_repair(disk: &Disk) -> bool {
     identity.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"lost "))
 }
 
+impl<M: StateMachine> Node<M> {
+    fn is_damaged(&self) -> bool {
+        self.rot.flip.is_some() || is_under_repair(&self.disk)
+    }
+}
+
 impl<M: StateMachine> Cluster<M> {
     pub(crate) fn begin_rot(&self) {
         self.shared.bits_rot.store(true, Ordering::Relaxed);
@@ -60,12 +66,16 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
+    /// Whether a disk has a flipped bit, or is under repair.
+    pub(crate) fn has_damaged_disk(&self) -> bool {
+        self.nodes().values().any(Node::is_damaged)
+    }
+
     /// Flips a bit by chance, unless the disk of another node is damaged.
     pub(super) fn rot_before_start(&self, id: NodeId) {
         let mut nodes = self.nodes();
-        let is_damaged = |node: &Node<M>| node.rot.flip.is_some() || is_under_repair(&node.disk);
         if self.shared.bits_rot.load(Ordering::Relaxed)
-            && !nodes.iter().any(|(other, node)| *other != id && is_damaged(node))
+            && !nodes.iter().any(|(other, node)| *other != id && node.is_damaged())
             && let Some(node) = nodes.get_mut(&id)
             && node.has_data
             && !node.rot.mark_is_lost

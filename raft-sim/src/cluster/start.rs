@@ -20,8 +20,8 @@ pub(super) const DATA: &str = "/data";
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x51a1);
 
-/// A node with a damaged disk asks the others for their status. In the network, it is then the client
-/// with this number plus its id.
+/// A node asks the others for their status. In the network, it is then the client with this number
+/// plus its id.
 pub(super) const FIRST_CLIENT: u64 = 1_000_000;
 
 pub(super) struct Start {
@@ -44,7 +44,7 @@ impl Start {
     ) -> Result<Ready<M>, String> {
         let shared = &cluster.shared;
         let id = self.id;
-        let others = shared.network.connector_to(FIRST_CLIENT.saturating_add(id.0), &cluster.ids());
+        let others = cluster.connector_of(id);
         let automatic = self.automatic(cluster).filter(|_| self.incarnation.is_none());
         cluster.rot_before_start(id);
         let storage = loop {
@@ -77,7 +77,7 @@ impl Start {
         let observed = cluster
             .with_database(observed, &self.setup.options, &self.disk, storage.log_bytes() > 0)
             .map_err(|error| format!("cannot open the database: {error}"))?;
-        let transport = shared.network.transport(id, self.process);
+        let transport = cluster.transport_of(identity, self.process);
         let (options, runtime) = (self.setup.options, self.runtime);
         let started =
             Raft::start_with_connector(options, observed, storage, transport, runtime, others);

@@ -23,6 +23,8 @@ pub(super) struct Versions {
     /// Whether the node was not a member when a version came into force. The cluster did not wait
     /// for this node, so the node may be too old when it becomes a member.
     was_outside: bool,
+    /// The version that the node offers in its next life, although a later one is in force.
+    mistaken: Option<u32>,
 }
 
 impl<M: StateMachine> Cluster<M> {
@@ -35,6 +37,22 @@ impl<M: StateMachine> Cluster<M> {
             older.extend((node.versions.now < M::version()).then_some(*id));
         }
         older.into_iter().for_each(|id| self.crash(id, Crash::Killed));
+    }
+
+    /// Restarts a node with a program that is too old for the version in force. Returns the number
+    /// of this life, as [`Cluster::lives`] counts it.
+    pub(crate) fn restart_with_version(&self, id: NodeId, version: u32) -> u64 {
+        self.crash(id, Crash::Killed);
+        if let Some(node) = self.nodes().get_mut(&id) {
+            (node.versions.mistaken, node.versions.was_outside) = (Some(version), true);
+        }
+        self.start(id);
+        self.lives(id)
+    }
+
+    /// Returns how many times a node was started, whether it runs or not.
+    pub(crate) fn lives(&self, id: NodeId) -> u64 {
+        self.nodes().get(&id).map_or(0, |node| node.lives)
     }
 
     /// Records the version that a node reports as being in force.
@@ -59,7 +77,9 @@ impl<M: StateMachine> Node<M> {
     pub(super) fn install(&mut self, random: &mut Random, in_force: u32) {
         let newest = M::version();
         let limit = &mut self.setup.options.version_max;
-        if *limit < u32::MAX {
+        if let Some(version) = self.versions.mistaken.take() {
+            *limit = version;
+        } else if *limit < u32::MAX {
             let before = (*limit).min(newest);
             let drawn = match random.index(4) {
                 _ if self.lives <= 1 => before,
@@ -77,7 +97,7 @@ impl<M: StateMachine> Node<M> {
     /// at the moment when the newer one came into force, or joined with an older one. The node then
     /// gets the newest program.
     fn returned_too_late(&mut self, reason: &StopReason) -> bool {
-        let Versions { offered, now, was_outside } = self.versions;
+        let Versions { offered, now, was_outside, mistaken: _ } = self.versions;
         let offer = format!("this node offers only version {now}");
         let lacks_version =
             matches!(reason, StopReason::Unreadable { problem } if problem.contains(&offer));

@@ -9,7 +9,6 @@ use raft_rsm::raft_core::NodeId;
 
 use super::Nemesis;
 use super::operator::LOOKS_EACH;
-use crate::checkers::UNNOTICED_DIRECTORY;
 use crate::event::{Crash, Event};
 
 /// How long a node may run without its directory. Pauses do not count.
@@ -48,7 +47,7 @@ impl<M: StateMachine> Nemesis<M> {
             {
                 if ran_for > NOTICE_WITHIN {
                     let what = format!("node {id} has run for {ran_for:?} with a {kind}");
-                    self.tell(Event::Fault { kind: UNNOTICED_DIRECTORY, what });
+                    cluster.report_unnoticed(what);
                     break;
                 }
                 ran_for += LOOKS_EACH;

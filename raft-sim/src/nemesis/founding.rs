@@ -10,7 +10,7 @@ use futures::future::join_all;
 use raft_rsm::StateMachine;
 
 use super::Nemesis;
-use crate::event::{Crash, Event};
+use crate::event::Crash;
 use crate::executor::WORLD;
 use crate::faults::Faults;
 use crate::random::Random;
@@ -76,10 +76,5 @@ impl<M: StateMachine> Nemesis<M> {
             join_all(minority.into_iter().map(|id| nemesis.readmit(id, true))).await;
         };
         self.cluster.executor().spawn(WORLD, "fault", task.boxed());
-    }
-
-    fn tell_fault(&self, kind: &'static str, what: String) {
-        self.tell(Event::Fault { kind, what });
-        self.tell(Event::FaultEnded { kind });
     }
 }

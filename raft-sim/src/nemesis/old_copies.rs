@@ -1,13 +1,11 @@
-//! Restarts nodes from old copies of their disks.
+//! Restarts nodes from old copies of their disks, of any age and during any other fault.
 //!
-//! A node cannot tell an old copy from a long downtime until it hears its leader, and other faults
-//! can delay this for any time. So a copy is restored only when the node could also lose its disk,
-//! and a majority without the node has its entries. All other faults go on afterwards.
+//! The checkers demand safety in every run. The manual promises it in three cases: see [`Start`].
 
 use std::time::Duration;
 
 use futures::FutureExt;
-use raft_rsm::raft_core::{EntryId, NodeId};
+use raft_rsm::raft_core::{Configuration, EntryId, Member, NodeId};
 use raft_rsm::{StateMachine, Status};
 
 use super::Nemesis;
@@ -16,7 +14,16 @@ use crate::event::{Crash, Event};
 use crate::executor::WORLD;
 use crate::random::Random;
 
-const KIND: &str = "old copy";
+/// The reason why the start from an old copy is safe.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Start {
+    /// The node verifies its start.
+    Verified,
+    /// The other members answer in time. Otherwise the start becomes a verified one.
+    Witnessed,
+    /// A majority without the node has its entries, so any node may be silent.
+    Dispensable,
+}
 
 impl<M: StateMachine> Nemesis<M> {
     /// Starts a task that copies and restores disks until the time `until`.
@@ -26,7 +33,9 @@ impl<M: StateMachine> Nemesis<M> {
             let ids = nemesis.cluster.ids();
             while let Some(id) = ids.get(random.index(ids.len())) {
                 let age = random.duration(&(LOOKS_EACH..LOOKS_EACH * 2 + until / 2));
-                if nemesis.copy_and_restore(*id, age, until).await.is_none() {
+                let start =
+                    *random.choose(&[Start::Verified, Start::Witnessed, Start::Dispensable]);
+                if nemesis.copy_and_restore(*id, age, start, until).await.is_none() {
                     return;
                 }
             }
@@ -35,64 +44,136 @@ impl<M: StateMachine> Nemesis<M> {
     }
 
     /// Returns `None` if the time is over.
-    async fn copy_and_restore(&self, node: NodeId, age: Duration, until: Duration) -> Option<()> {
+    async fn copy_and_restore(
+        &self,
+        node: NodeId,
+        age: Duration,
+        mut start: Start,
+        until: Duration,
+    ) -> Option<()> {
         let cluster = &self.cluster;
-        let before = self.when_dispensable(node, until).await?;
+        let status = || match start {
+            Start::Dispensable => self.dispensable(node),
+            Start::Verified | Start::Witnessed => cluster.status(node),
+        };
+        let before = self.when(until, status).await?;
         let copy = cluster.disk(node).copy();
         self.tell(Event::OldCopy { node, is_restored: false });
         cluster.sleep(age).await;
-        let now = self.when_dispensable(node, until).await?;
-        if now.configuration != before.configuration || !now.configuration.contains(node) {
+        // In a cluster of three, the loss of data on a second disk would be a loss of the majority.
+        let others_are_intact = || self.operator().wiped.is_empty() && !cluster.has_damaged_disk();
+        let now = self.when(until, || status().filter(|_| others_are_intact())).await?;
+        // A copy of the only voter is a copy of the majority.
+        if now.incarnation != before.incarnation
+            || votes_alone(&now.configuration, node)
+            || self.verifies_start(node)
+        {
             return Some(());
         }
-        let what = format!("node {node}, from entry {} back to {}", now.last, before.last);
-        self.tell(Event::Fault { kind: KIND, what });
+        // A node that takes itself for the only voter needs no message to do harm.
+        if votes_alone(&before.configuration, node) || before.durable < before.last.index {
+            start = Start::Verified;
+        } else if start == Start::Dispensable
+            && (now.configuration != before.configuration || !now.configuration.contains(node))
+        {
+            start = Start::Witnessed;
+        }
+        let kind = if start == Start::Verified { "old copy (verified start)" } else { "old copy" };
+        self.tell_fault(kind, format!("node {node}, from entry {} to {}", now.last, before.last));
         cluster.crash(node, Crash::Killed);
         cluster.disk(node).restore(copy);
         self.tell(Event::OldCopy { node, is_restored: true });
-        self.tell(Event::FaultEnded { kind: KIND });
+        match start {
+            Start::Verified => self.verify_start(node, true),
+            Start::Witnessed => cluster.watch_old_copy(node, &now.configuration),
+            Start::Dispensable => {}
+        }
         self.start(node);
-
         // As after a lost disk, the operator changes no members until the node has caught up.
         self.operator().wiped.insert((node, true));
-        let has_caught_up =
-            |status: Status| status.lost.is_none() && durable_last(&status) >= now.last;
-        while !cluster.status(node).is_some_and(has_caught_up) {
-            cluster.sleep(LOOKS_EACH).await;
-        }
+        self.await_recovery(now).await;
         self.operator().wiped.remove(&(node, true));
         Some(())
     }
 
-    /// Waits until the cluster does not depend on the node's disk, and returns the node's status.
-    async fn when_dispensable(&self, node: NodeId, until: Duration) -> Option<Status> {
-        while self.cluster.now() < until {
-            if let Some(status) = self.dispensable(node) {
-                return Some(status);
+    /// Waits until the node has all that it had with the status `before`. A node that is no member
+    /// gets no entries, so it verifies each start until it is one again.
+    async fn await_recovery(&self, before: Status) {
+        let (cluster, node) = (&self.cluster, before.id);
+        while !self.has_recovered(&before) {
+            let is_outside = self.committed().is_some_and(|members| !members.contains(node));
+            if cluster.lacks_witnesses(node) || (is_outside && !self.verifies_start(node)) {
+                let was_running = cluster.life(node).is_some();
+                cluster.crash(node, Crash::Killed);
+                self.verify_start(node, true);
+                if was_running {
+                    self.start(node);
+                }
             }
-            self.cluster.sleep(LOOKS_EACH).await;
+            if is_outside {
+                break;
+            }
+            cluster.sleep(LOOKS_EACH).await;
         }
-        None
+        let nemesis = self.clone();
+        let task = async move {
+            while !nemesis.has_recovered(&before) {
+                nemesis.cluster.sleep(LOOKS_EACH).await;
+            }
+            nemesis.verify_start(node, false);
+        };
+        cluster.executor().spawn(WORLD, "operator", task.boxed());
     }
 
+    /// Whether the node's disk again has the entries of `before`, and its forgotten votes no longer
+    /// matter.
+    fn has_recovered(&self, before: &Status) -> bool {
+        let Some(own) = self.cluster.status(before.id) else { return false };
+        let is_latest = |member: &&Member| {
+            self.cluster.status(member.id).is_some_and(|other| other.term <= own.last.term)
+        };
+        let is_in_latest_term =
+            || own.leader.is_some() && own.configuration.members().iter().all(is_latest);
+        own.incarnation != before.incarnation
+            || (own.lost.is_none()
+                && own.durable == own.last.index
+                && own.last >= before.last
+                && (own.last.term >= before.term || is_in_latest_term()))
+    }
+
+    fn verify_start(&self, node: NodeId, verifies: bool) {
+        self.cluster.stop_watching(node);
+        self.cluster.set_up(node, |setup| setup.options.verify_start = verifies);
+    }
+
+    fn verifies_start(&self, node: NodeId) -> bool {
+        let mut verifies = false;
+        self.cluster.set_up(node, |setup| verifies = setup.options.verify_start);
+        verifies
+    }
+
+    /// Returns the status of the node, if the cluster does not depend on its disk.
     fn dispensable(&self, node: NodeId) -> Option<Status> {
         self.may_wipe(node)?;
         let own = self.cluster.status(node)?;
-        let voters: Vec<_> = own
-            .configuration
-            .voters()
-            .iter()
-            .filter_map(|voter| self.cluster.status(voter.id))
-            .collect();
-        let holders =
-            voters.iter().filter(|voter| voter.id != node && durable_last(voter) >= own.last);
+        let voters = own.configuration.voters().iter();
+        let voters: Vec<_> = voters.filter_map(|voter| self.cluster.status(voter.id)).collect();
+        let holds = |voter: &&Status| {
+            voter.id != node && EntryId::new(voter.last.term, voter.durable) >= own.last
+        };
         let is_calm = |status: &Status| status.lost.is_none() && status.term == own.last.term;
-        let is_covered = holders.count() * 2 > voters.len() && own.durable == own.last.index;
-        let is_dispensable = is_covered && is_calm(&own) && voters.iter().all(is_calm);
+        let is_covered = voters.iter().filter(holds).count() * 2 > voters.len();
+        let is_dispensable = is_covered
+            && own.durable == own.last.index
+            && is_calm(&own)
+            && voters.iter().all(is_calm);
         (is_dispensable || !own.configuration.contains(node)).then_some(own)
     }
 }
 
-fn durable_last(status: &Status) -> EntryId {
-    EntryId::new(status.last.term, status.durable)
+/// Whether the node is the only voter of the old or the new members.
+fn votes_alone(configuration: &Configuration, node: NodeId) -> bool {
+    [configuration.voters(), configuration.outgoing()]
+        .iter()
+        .any(|voters| matches!(voters, [sole] if sole.id == node))
 }

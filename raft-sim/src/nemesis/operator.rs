@@ -47,6 +47,13 @@ impl<M: StateMachine> Nemesis<M> {
         self.operator().wiped.is_empty() && self.leading().is_some()
     }
 
+    /// Returns whether all membership changes are answered, and every node that lost its disk has
+    /// regained its earlier role.
+    pub(super) fn is_idle(&self) -> bool {
+        let operator = self.operator();
+        operator.changing == 0 && operator.wiped.is_empty()
+    }
+
     /// Asks the leader to change the members, and returns after the time `lasts`. The request
     /// itself continues until the leader answers.
     pub(super) async fn change(&self, change: Change, pick: u64, beside: Beside, lasts: Duration) {
@@ -72,7 +79,7 @@ impl<M: StateMachine> Nemesis<M> {
     }
 
     /// Starts a task that requests these changes at the same time and waits for the answers.
-    fn ask_to_change(&self, wishes: Vec<(Replica<M>, MembershipChange)>) {
+    pub(super) fn ask_to_change(&self, wishes: Vec<(Replica<M>, MembershipChange)>) {
         self.operator().changing += 1;
         let nemesis = self.clone();
         let task = async move {
@@ -171,19 +178,16 @@ impl<M: StateMachine> Nemesis<M> {
         cluster.executor().spawn(WORLD, "operator", task.boxed());
         self.active().down.add(id);
         cluster.sleep(end.saturating_sub(cluster.now()) / 2).await;
-        self.active().down.remove(&id);
-        self.start(id);
+        self.let_start(id);
         cluster.sleep(end.saturating_sub(cluster.now())).await;
     }
 
     /// Checks whether the node can lose its disk at this moment. If so, returns whether the node is
     /// a voter. Otherwise returns `None`.
     pub(super) fn may_wipe(&self, id: NodeId) -> Option<bool> {
-        let operator = self.operator();
-        if operator.changing > 0 || !operator.wiped.is_empty() {
+        if !self.is_idle() {
             return None;
         }
-        drop(operator);
         let settled = self.settled()?;
         let status = self.cluster.status(id)?;
         let is_itself = |member: &Member| member.incarnation == Some(status.incarnation);
@@ -278,11 +282,7 @@ impl<M: StateMachine> Nemesis<M> {
     pub(crate) async fn recover(&self, within: Duration) {
         let until = self.cluster.now().saturating_add(within);
         while self.cluster.now() < until {
-            let is_idle = {
-                let operator = self.operator();
-                operator.changing == 0 && operator.wiped.is_empty()
-            };
-            if let Some(configuration) = self.committed().filter(|_| is_idle) {
+            if let Some(configuration) = self.committed().filter(|_| self.is_idle()) {
                 // A membership change may have added a node that the operator had shut down.
                 configuration.members().iter().for_each(|member| self.start(member.id));
                 let version = self.leading().map(|(_, leader)| leader.status().version);
@@ -333,7 +333,7 @@ impl<M: StateMachine> Nemesis<M> {
         (is_committed && !leader.configuration.is_joint()).then_some(leader.configuration)
     }
 
-    fn leading(&self) -> Option<(NodeId, Replica<M>)> {
+    pub(super) fn leading(&self) -> Option<(NodeId, Replica<M>)> {
         let leader = self.cluster.leader()?;
         Some((leader, self.cluster.replica(leader)?))
     }

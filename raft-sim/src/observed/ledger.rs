@@ -66,6 +66,12 @@ impl Ledger {
         }
     }
 
+    /// Returns the index of the first command that a state machine has applied.
+    pub(crate) fn first_command(&self) -> Option<LogIndex> {
+        let has_command = |(_, told): &&(u32, Told<Bytes>)| told.command.is_some();
+        self.lock().entries.values().find(has_command).map(|(_, told)| told.context.index)
+    }
+
     /// Returns all entries, in log order.
     pub(crate) fn told<M: StateMachine>(&self) -> Vec<Told<M::Command>> {
         let inner = self.lock();

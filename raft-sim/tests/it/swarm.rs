@@ -10,7 +10,14 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 36] = [
+const KINDS: [&str; 43] = [
+    "foreign node",
+    "second founding",
+    "copied cluster",
+    "clone",
+    "wrong removal",
+    "old program",
+    "old copy (verified start)",
     "backup (refused)",
     "automatic start",
     "crash during founding",

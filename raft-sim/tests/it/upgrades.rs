@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::time::Duration;
 
-use raft_rsm::{Context, Since, SnapshotView, StateMachine};
+use raft_rsm::raft_core::{Member, NodeId};
+use raft_rsm::{Context, MembershipChange, MembershipError, Since, SnapshotView, StateMachine};
 use raft_sim::plan::Bounds;
-use raft_sim::{Failure, Operation, Random, Requests, Simulation};
+use raft_sim::{Cluster, Failure, NodeSetup, Operation, Random, Requests, Simulation};
 use serde::{Deserialize, Serialize};
 
 /// The number of pieces of each item.
@@ -115,7 +117,7 @@ fn draw(random: &mut Random) -> Operation<Command, u8> {
 }
 
 fn run(seed: u64, is_hasty: bool) -> Result<(), Failure> {
-    let bounds = Bounds { duration: std::time::Duration::from_secs(20), ..Bounds::default() };
+    let bounds = Bounds { duration: Duration::from_secs(20), ..Bounds::default() };
     let machine = move || Stock { is_hasty, ..Stock::default() };
     let mut simulation = Simulation::new(seed).bounds(bounds);
     if is_hasty {
@@ -136,4 +138,46 @@ fn upgrades_at_random_lose_and_contradict_nothing() {
 fn checker_reports_state_that_needs_version_not_in_force() {
     let violated = (0..60).find_map(|seed| run(seed, true).err()).expect("a violation").to_string();
     assert!(violated.contains("since version 2"), "{violated}");
+}
+
+/// Node 1 is the only voter, and version 3 is in force. Node 2 offers only version 2.
+async fn add_old_program(cluster: Cluster<Stock>, as_learner_first: bool) {
+    let second = Duration::from_secs(1);
+    cluster.sleep(3 * second).await;
+    let leader = cluster.replica(NodeId(1)).unwrap();
+    let member = || Member::new(NodeId(2), "");
+    if as_learner_first {
+        leader.change_membership(MembershipChange::AddLearner(member())).await.unwrap();
+        cluster.sleep(second).await;
+    }
+    let before = leader.status().configuration;
+    let error = leader.change_membership(MembershipChange::AddVoter(member())).await.unwrap_err();
+    let MembershipError::Invalid { problem } = error else { panic!("{error}") };
+    assert!(
+        problem.contains("version 3 of the state machine is in force, but node 2"),
+        "{problem}"
+    );
+    cluster.sleep(second).await;
+    assert_eq!(leader.status().commit, leader.status().last.index);
+    assert_eq!(leader.status().configuration, before);
+
+    cluster.crash(NodeId(2), raft_sim::event::Crash::Killed);
+    cluster.set_up(NodeId(2), |setup| setup.options.version_max = u32::MAX);
+    cluster.start(NodeId(2));
+    let added = leader.change_membership(MembershipChange::AddVoter(member())).await.unwrap();
+    assert!(added.is_voter(NodeId(2)));
+}
+
+#[test]
+fn old_program_becomes_a_voter_only_after_its_upgrade() {
+    let set_up = |setup: &mut NodeSetup| {
+        if setup.options.core.id == NodeId(2) {
+            (setup.is_spare, setup.options.version_max) = (true, 2);
+        }
+    };
+    for seed in 0..10 {
+        let simulation = Simulation::new(seed).nodes(2).machine(Stock::default);
+        let story = |cluster| add_old_program(cluster, seed % 2 == 1);
+        simulation.scenario(set_up, story).unwrap_or_else(|violated| panic!("{violated}"));
+    }
 }

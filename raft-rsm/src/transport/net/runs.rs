@@ -20,7 +20,7 @@ use super::batch::WriteBatch;
 use super::frame::{Frame, FrameKind};
 use crate::replica::watch::lock;
 use crate::transport::TcpLimits;
-use crate::{Incarnation, Runtime};
+use crate::{Identity, Incarnation, Runtime};
 
 /// How long a new run waits for the connections of another run to end. The connections of a killed
 /// process end at once, but the restarted process may be faster than their readers.
@@ -111,9 +111,10 @@ pub(crate) enum Cloned {
 
 type Key = (NodeId, Incarnation);
 
-/// The connected run of each peer, and the known clones.
+/// The connected run of each peer, and the known clones. The simulator uses this type, which is no
+/// part of the public interface.
 #[derive(Clone, Debug)]
-pub(crate) struct Runs {
+pub struct Runs {
     state: Arc<Mutex<State>>,
     /// A run that is connected for this long after another one has appeared is no dead process.
     overlap_max: Duration,
@@ -144,7 +145,7 @@ pub(crate) struct Connected {
 impl Runs {
     /// Creates the table of a node with these limits.
     #[must_use]
-    pub(crate) fn new(limits: &TcpLimits) -> Runs {
+    pub fn new(limits: &TcpLimits) -> Runs {
         let overlap_max = limits.silence_max.saturating_add(limits.write_timeout);
         Runs { state: Arc::default(), overlap_max }
     }
@@ -162,6 +163,15 @@ impl Runs {
             runtime.sleep(LOOK_AGAIN).await;
         }
         self.connect_at(process, runtime.now())
+    }
+
+    /// Counts a connection of a simulated process until the result is dropped. Returns `None` if the
+    /// process is refused.
+    #[must_use]
+    pub fn simulate(&self, of: Identity, run: u64, now: Duration) -> Option<Box<dyn Send>> {
+        let Identity { node, incarnation, .. } = of;
+        let process = Process { node, incarnation, run: Some(RunId(run)), address: String::new() };
+        Some(Box::new(self.connect_at(process, now).ok()?))
     }
 
     fn connect_at(&self, process: Process, now: Duration) -> Result<Connected, Box<Cloned>> {

@@ -1,0 +1,235 @@
+//! Starts real nodes that do not belong to the cluster, with the ids of its nodes.
+//!
+//! They report no events, so the checkers see only what they do to the cluster.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::FutureExt;
+use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId};
+use raft_rsm::storage::{FileStorage, FileStorageOptions};
+use raft_rsm::transport::{CallError, Connector, IdentifyError, Inbox, Packet, Service};
+use raft_rsm::{
+    Begin, ClusterId, Context, Identity, Options, Raft, Runtime, SnapshotView, StateMachine,
+    Status, Transport,
+};
+
+use super::ports::{Gate, unreachable};
+use super::start::{CLUSTER, DATA};
+use super::{Cluster, first_members};
+use crate::disk::Disk;
+use crate::executor::ProcessId;
+use crate::random::Random;
+use crate::runtime::{Clock, ProcessRuntime};
+
+/// The id of the cluster of a foreign node, unless it comes from a second founding.
+pub(super) const OTHER_CLUSTER: ClusterId = ClusterId(0xf0e1);
+
+/// The leader of a foreign cluster gets a command at this interval.
+const COMMAND_EACH: Duration = Duration::from_millis(100);
+
+/// The state machine of a foreign node.
+struct Stateless;
+
+impl StateMachine for Stateless {
+    type Command = ();
+    type Response = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: &Context, (): ()) {}
+
+    fn query(&self, (): ()) {}
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        Box::new(|_: &mut dyn io::Write| Ok(()))
+    }
+
+    fn restore(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The transport and the connector of a foreign node.
+struct Port<M: StateMachine> {
+    cluster: Cluster<M>,
+    identity: Identity,
+    process: ProcessId,
+}
+
+/// The connector of a copy, which asks only for its original.
+struct ToOriginal<M: StateMachine> {
+    cluster: Cluster<M>,
+    id: NodeId,
+}
+
+impl<M: StateMachine> Cluster<M> {
+    /// Returns the configuration with which the cluster was founded.
+    pub(crate) fn founders(&self) -> Configuration {
+        first_members(&self.nodes())
+    }
+
+    /// Starts the only voter of another cluster at the address of the node `id`, which must be down.
+    pub(crate) fn start_other_cluster(&self, id: NodeId, random: &Random) -> ProcessId {
+        self.start_foreign(id, OTHER_CLUSTER, Configuration::new([id], []), random)
+    }
+
+    /// Starts the node `id`, which must be down, as a founder again, on an empty disk.
+    pub(crate) fn found_again(&self, id: NodeId, random: &Random) -> ProcessId {
+        self.start_foreign(id, CLUSTER, self.founders(), random)
+    }
+
+    /// Sets whether the nodes of a second founding and those of the cluster reach each other.
+    pub(crate) fn connect_second_founding(&self, is_connected: bool) {
+        self.ports().second_is_connected = is_connected;
+    }
+
+    pub(crate) fn kill_foreign(&self, id: NodeId, process: ProcessId) {
+        let gate = self.ports().foreign.remove(&id);
+        drop(gate);
+        self.executor().kill(process);
+    }
+
+    /// Starts a copy of a node's disk at another address, from which it reaches its original. The
+    /// copy must refuse to run.
+    pub(crate) fn start_copy(&self, id: NodeId, random: &Random) {
+        let Some(status) = self.status(id) else { return };
+        let disk = Disk::new(random.fork("disk"));
+        disk.restore(self.disk(id).copy());
+        let (cluster, life) = (self.clone(), self.life(id));
+        let (process, runtime) = self.foreign_process(random);
+        let task = async move {
+            let Ok(list) = format!("{id}=copy:1").parse() else { return };
+            let files = FileStorageOptions::new(DATA, None, id);
+            let original = ToOriginal { cluster: cluster.clone(), id };
+            let opened = Begin::Again.storage(&list, files, &original, disk.mount(), runtime).await;
+            // A node that is no member of its own configuration has no address to ask.
+            let has_address =
+                status.configuration.contains(id) && status.durable == status.last.index;
+            if opened.is_ok() && has_address && cluster.life(id) == life {
+                cluster.report_unnoticed(format!("a copy of node {id} starts beside its original"));
+            }
+        };
+        self.executor().spawn(process, "copy", task.boxed());
+    }
+
+    fn start_foreign(
+        &self,
+        id: NodeId,
+        cluster_id: ClusterId,
+        members: Configuration,
+        random: &Random,
+    ) -> ProcessId {
+        let (cluster, (process, runtime)) = (self.clone(), self.foreign_process(random));
+        let fs = Disk::new(random.fork("disk")).mount();
+        let task = async move {
+            let files = FileStorageOptions::new(DATA, cluster_id, id);
+            let storage =
+                FileStorage::create(files, members, fs, Arc::clone(&runtime)).await.ok()?;
+            let port = Arc::new(Port { cluster, identity: storage.identity(), process });
+            let (options, storage) = (Options::new(id), Arc::new(storage));
+            let (transport, clock) = (Arc::clone(&port), Arc::clone(&runtime));
+            let node =
+                Raft::start_with_connector(options, Stateless, storage, transport, runtime, port);
+            let node = node.await.ok()?;
+            while node.status().running {
+                // Only the leader takes the command.
+                let _ = node.propose(()).await;
+                clock.sleep(COMMAND_EACH).await;
+            }
+            Some(())
+        };
+        self.executor().spawn(process, "foreign node", task.map(drop).boxed());
+        process
+    }
+
+    fn foreign_process(&self, random: &Random) -> (ProcessId, Arc<dyn Runtime>) {
+        let (executor, process) = (self.executor().clone(), self.executor().process());
+        let (random, work_time) = (random.fork("runtime"), Arc::new(|_: &str| Duration::ZERO));
+        (process, Arc::new(ProcessRuntime::new(executor, process, Clock::TRUE, random, work_time)))
+    }
+
+    /// Returns the node of another cluster at the address of the node `id`, if there is one.
+    pub(super) fn other_cluster_at(&self, id: NodeId) -> Option<Gate> {
+        self.ports().foreign.get(&id).filter(|gate| gate.identity.cluster == OTHER_CLUSTER).cloned()
+    }
+
+    /// Returns the node `second` of a second founding, if the node `id` of the cluster reaches it.
+    /// They do not meet in the case that the manual lists as undetectable.
+    pub(super) fn second_node(&self, id: NodeId, second: NodeId) -> Option<Gate> {
+        let gate = {
+            let ports = self.ports();
+            ports.foreign.get(&second).filter(|_| ports.second_is_connected)?.clone()
+        };
+        let Status { configuration, incarnation, commit, .. } = self.status(id)?;
+        let named = |id| configuration.member(id).map(|member| member.incarnation);
+        let can_tell = self.shared.ledger.first_command().is_some_and(|first| first <= commit)
+            && named(id) == Some(Some(incarnation))
+            && named(second).is_none_or(|named| named.is_some_and(|it| it != Incarnation::NOBODY));
+        (gate.identity.cluster == CLUSTER && can_tell && !self.are_apart(id, second))
+            .then_some(gate)
+    }
+}
+
+impl<M: StateMachine> Port<M> {
+    /// Returns the process that accepts a connection of this node at the address of the node `to`.
+    fn gate(&self, to: NodeId) -> Option<Gate> {
+        let (cluster, own) = (&self.cluster, self.identity);
+        let foreign = cluster.ports().foreign.get(&to).cloned();
+        let gate = foreign.or_else(|| {
+            cluster.second_node(to, own.node)?;
+            cluster.ports().nodes.get(&to).cloned()
+        });
+        gate.filter(|gate| gate.identity.cluster == own.cluster && !cluster.are_apart(own.node, to))
+    }
+}
+
+#[async_trait]
+impl<M: StateMachine> Transport for Port<M> {
+    fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
+        let gate = Gate { identity: self.identity, process: self.process, inbox, service };
+        let mut ports = self.cluster.ports();
+        ports.arrivals = ports.arrivals.map(|arrivals| arrivals + 1);
+        ports.foreign.insert(self.identity.node, gate);
+    }
+
+    fn set_peers(&self, _: &[Member]) {}
+
+    fn send(&self, packet: Packet) {
+        if let Some(gate) = self.gate(packet.to()) {
+            self.cluster.deliver(gate, packet);
+        }
+    }
+
+    async fn shutdown(&self) {}
+}
+
+#[async_trait]
+impl<M: StateMachine> Connector for Port<M> {
+    async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
+        self.cluster.call(self.gate(to).ok_or_else(|| unreachable(to))?, request, wait).await
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+}
+
+#[async_trait]
+impl<M: StateMachine> Connector for ToOriginal<M> {
+    async fn call(&self, to: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
+        Err(unreachable(to))
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+
+    async fn identify(&self, address: &str, _: Duration) -> Result<Identity, IdentifyError> {
+        let (address, reason) = (address.to_owned(), "it does not run".to_owned());
+        self.cluster.listening(self.id).map(|(own, _)| own).ok_or(IdentifyError { address, reason })
+    }
+}

@@ -1,0 +1,180 @@
+//! Wraps the transport and the connector of each node. The wrappers lead to the foreign nodes that
+//! listen at the addresses of the cluster, and let the operator watch the start of an old copy.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::channel::oneshot;
+use futures::future::{Either, select};
+use raft_rsm::raft_core::{Member, NodeId};
+use raft_rsm::transport::{CallError, Connector, Inbox, Packet, Reply, Service};
+use raft_rsm::{Identity, StateMachine, Transport};
+
+use super::Cluster;
+use super::start::FIRST_CLIENT;
+use super::witnesses::Witnesses;
+use crate::event::Site;
+use crate::executor::ProcessId;
+
+/// How long a packet or a request to or from a foreign node takes.
+pub(super) const LATENCY: Duration = Duration::from_micros(50);
+
+/// The receivers of a process.
+#[derive(Clone)]
+pub(super) struct Gate {
+    pub(super) identity: Identity,
+    pub(super) process: ProcessId,
+    pub(super) inbox: Arc<dyn Inbox>,
+    pub(super) service: Arc<dyn Service>,
+}
+
+#[derive(Default)]
+pub(super) struct Ports {
+    /// The latest life of each node of the cluster.
+    pub(super) nodes: BTreeMap<NodeId, Gate>,
+    /// The foreign node at the address of each node that has one.
+    pub(super) foreign: BTreeMap<NodeId, Gate>,
+    /// How many foreign nodes have started. `None` in a run whose clients compare no clusters.
+    pub(super) arrivals: Option<u64>,
+    /// Whether the nodes of a second founding reach the cluster.
+    pub(super) second_is_connected: bool,
+    pub(super) old_copies: BTreeMap<NodeId, Witnesses>,
+}
+
+struct NodeTransport<M: StateMachine> {
+    cluster: Cluster<M>,
+    identity: Identity,
+    process: ProcessId,
+    inner: Arc<dyn Transport>,
+}
+
+struct NodeConnector<M: StateMachine> {
+    cluster: Cluster<M>,
+    id: NodeId,
+    inner: Arc<dyn Connector>,
+}
+
+impl<M: StateMachine> Cluster<M> {
+    pub(super) fn transport_of(
+        &self,
+        identity: Identity,
+        process: ProcessId,
+    ) -> Arc<dyn Transport> {
+        let inner = self.network().transport(identity.node, process);
+        Arc::new(NodeTransport { cluster: self.clone(), identity, process, inner })
+    }
+
+    /// Returns the connector with which a node asks the other nodes.
+    pub(super) fn connector_of(&self, id: NodeId) -> Arc<dyn Connector> {
+        let inner = self.network().connector_to(FIRST_CLIENT.saturating_add(id.0), &self.ids());
+        Arc::new(NodeConnector { cluster: self.clone(), id, inner })
+    }
+
+    /// Drops all receivers, which refer to the cluster.
+    pub(crate) fn close_ports(&self) {
+        let ports = std::mem::take(&mut *self.ports());
+        drop(ports);
+    }
+
+    /// Whether a link between the two nodes is cut, so that they cannot connect.
+    pub(crate) fn are_apart(&self, one: NodeId, other: NodeId) -> bool {
+        let (one, other, network) = (Site::Node(one), Site::Node(other), self.network());
+        one != other && (network.is_cut(one, other) || network.is_cut(other, one))
+    }
+
+    pub(super) fn deliver(&self, Gate { process, inbox, .. }: Gate, packet: Packet) {
+        let deliver = Box::new(move || inbox.deliver(packet));
+        self.executor().work_after(process, "deliver", LATENCY, deliver);
+    }
+
+    pub(super) async fn call(
+        &self,
+        Gate { identity, process, service, .. }: Gate,
+        request: Bytes,
+        wait: Duration,
+    ) -> Result<Bytes, CallError> {
+        let (sender, answer) = oneshot::channel();
+        let reply = Reply::new(move |answer| _ = sender.send(answer));
+        let call = Box::new(move || service.call(request, reply));
+        self.executor().work_after(process, "deliver", LATENCY, call);
+        match select(answer, self.sleep(wait)).await {
+            Either::Left((Ok(Some(answer)), _)) => Ok(answer),
+            Either::Left(_) | Either::Right(_) => Err(CallError::MaybeSent {
+                to: identity.node,
+                reason: "it gave no answer".to_owned(),
+            }),
+        }
+    }
+
+    pub(super) fn ports(&self) -> MutexGuard<'_, Ports> {
+        Mutex::lock(&self.shared.ports).unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(super) fn unreachable(to: NodeId) -> CallError {
+    CallError::NotSent { to, reason: "it cannot be reached".to_owned() }
+}
+
+#[async_trait]
+impl<M: StateMachine> Transport for NodeTransport<M> {
+    fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
+        self.inner.start(Arc::clone(&inbox), Arc::clone(&service));
+        let gate = Gate { identity: self.identity, process: self.process, inbox, service };
+        let mut ports = self.cluster.ports();
+        ports.old_copies.entry(self.identity.node).and_modify(Witnesses::restart);
+        let before = ports.nodes.insert(self.identity.node, gate);
+        drop(ports);
+        drop(before);
+    }
+
+    fn set_peers(&self, peers: &[Member]) {
+        self.inner.set_peers(peers);
+    }
+
+    fn send(&self, packet: Packet) {
+        let cluster = &self.cluster;
+        if !cluster.may_send(&packet) {
+            return;
+        }
+        if let Some(gate) = cluster.second_node(packet.from(), packet.to())
+            && !cluster.executor().is_dead(self.process)
+        {
+            cluster.deliver(gate, packet.clone());
+        }
+        self.inner.send(packet);
+    }
+
+    async fn shutdown(&self) {
+        self.inner.shutdown().await;
+    }
+}
+
+#[async_trait]
+impl<M: StateMachine> Connector for NodeConnector<M> {
+    async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
+        let cluster = &self.cluster;
+        // In the network, the node is a client, so partitions would not affect its calls.
+        if cluster.are_apart(self.id, to) {
+            cluster.sleep(wait).await;
+            return Err(unreachable(to));
+        }
+        if let Some(gate) = cluster.second_node(self.id, to) {
+            return cluster.call(gate, request, wait).await;
+        }
+        let answer = self.inner.call(to, request, wait).await?;
+        let now = cluster.now();
+        cluster.ports().old_copies.entry(self.id).and_modify(|all| all.answered(to, now));
+        Ok(answer)
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        self.inner.nodes()
+    }
+
+    fn learn(&self, nodes: &[(NodeId, String)]) {
+        self.inner.learn(nodes);
+    }
+}

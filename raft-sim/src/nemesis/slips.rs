@@ -1,0 +1,139 @@
+//! The operator asks for membership changes that the leader must refuse: one that would leave no
+//! majority that answers, and a new voter whose program is too old.
+//!
+//! The end of the faults would hide the harm, because it starts all nodes with the newest program.
+//! So this module reports an accepted change itself.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId};
+use raft_rsm::{MembershipChange, StateMachine};
+
+use super::Nemesis;
+use super::operator::LOOKS_EACH;
+use crate::event::{Crash, Event};
+use crate::executor::WORLD;
+use crate::random::Random;
+
+const WRONG_REMOVAL: &str = "wrong removal";
+const OLD_PROGRAM: &str = "old program";
+
+/// How long the operator waits for a moment without another change, and for the leader's answer.
+const WAITS: Duration = Duration::from_secs(3);
+
+impl<M: StateMachine> Nemesis<M> {
+    /// After some membership changes, starts a task that makes a slip before the time `until`.
+    /// `pick` contains the random bits of the change.
+    pub(super) fn slip_after_change(&self, pick: u64, until: Duration) {
+        let mut random = Random::new(pick).fork("slip");
+        if !random.chance(0.5) {
+            return;
+        }
+        let nemesis = self.clone();
+        let task = async move {
+            let soon = || until.min(nemesis.cluster.now().saturating_add(WAITS));
+            let when_idle = || nemesis.committed().filter(|_| nemesis.is_idle());
+            let Some(configuration) = nemesis.when(soon(), when_idle).await else { return };
+            let until = soon();
+            match random.chance(0.5) {
+                true => nemesis.remove_wrong_voters(&configuration, random, until).await,
+                false => nemesis.add_old_program(&configuration, random, until).await,
+            };
+        };
+        self.cluster.executor().spawn(WORLD, "fault", task.boxed());
+    }
+
+    /// Kills a minority of the voters, and then asks to remove, demote or replace live ones.
+    async fn remove_wrong_voters(
+        &self,
+        configuration: &Configuration,
+        mut random: Random,
+        until: Duration,
+    ) -> Option<()> {
+        let (leader, replica) = self.leading()?;
+        let mut live = configuration.voters().to_vec();
+        random.shuffle(&mut live);
+        let followers = live.iter().map(|voter| voter.id).filter(|id| *id != leader);
+        let dead: Vec<NodeId> = followers.take(live.len().checked_sub(1)? / 2).collect();
+        dead.first()?;
+        live.retain(|voter| !dead.contains(&voter.id));
+        let surplus = &live[dead.len()..];
+        let wish = match (surplus, random.index(4)) {
+            ([voter], 0) => MembershipChange::AddLearner(voter.clone()),
+            ([voter], 1) => {
+                let incarnation = Some(Incarnation(random.next() >> 1));
+                MembershipChange::AddVoter(Member { incarnation, ..voter.clone() })
+            }
+            ([voter], _) => MembershipChange::Remove(voter.id),
+            (_, _) => {
+                let without = |all: Configuration, voter: &Member| all.without_member(voter.id);
+                MembershipChange::To(surplus.iter().fold(configuration.clone(), without))
+            }
+        };
+        let numbers: Vec<u64> = dead.iter().map(|id| id.0).collect();
+        let what = format!("the nodes {numbers:?} are dead");
+        self.tell(Event::Fault { kind: WRONG_REMOVAL, what: what.clone() });
+        dead.iter().for_each(|id| self.keep_down(*id));
+        self.ask_to_change(vec![(replica, wish)]);
+        let has_no_majority = |now: &Configuration| {
+            let is_replaced = |voter: &Member| now.member(voter.id) != Some(voter);
+            let lost = now.voters().iter().filter(|v| dead.contains(&v.id) || is_replaced(v));
+            lost.count() * 2 >= now.voters().len()
+                && dead.iter().all(|id| self.cluster.life(*id).is_none())
+        };
+        self.watch_slip(leader, until, &what, has_no_majority).await;
+        dead.iter().for_each(|id| self.let_start(*id));
+        self.tell(Event::FaultEnded { kind: WRONG_REMOVAL });
+        Some(())
+    }
+
+    /// Restarts a node without a vote with a program that lacks the version in force, and asks to
+    /// make it a voter.
+    async fn add_old_program(
+        &self,
+        configuration: &Configuration,
+        mut random: Random,
+        until: Duration,
+    ) -> Option<()> {
+        let (leader, replica) = self.leading()?;
+        // Every program can run version 1.
+        let version = replica.status().version.checked_sub(1).filter(|version| *version > 0)?;
+        let mut others = self.cluster.running();
+        others.retain(|id| !configuration.is_voter(*id));
+        let id = *others.get(random.index(others.len()))?;
+        let what = format!("node {id} offers only version {version}");
+        self.tell(Event::Fault { kind: OLD_PROGRAM, what: what.clone() });
+        let life = self.cluster.restart_with_version(id, version);
+        self.ask_to_change(vec![(replica, MembershipChange::AddVoter(Member::new(id, "")))]);
+        let is_voter = |now: &Configuration| now.is_voter(id) && self.cluster.lives(id) == life;
+        self.watch_slip(leader, until, &what, is_voter).await;
+        self.cluster.crash(id, Crash::Killed);
+        self.start(id);
+        self.tell(Event::FaultEnded { kind: OLD_PROGRAM });
+        Some(())
+    }
+
+    /// Reports a violation if the leader's configuration becomes harmful before the leader answers,
+    /// or before the time `until`.
+    async fn watch_slip(
+        &self,
+        leader: NodeId,
+        until: Duration,
+        circumstance: &str,
+        is_harmful: impl Fn(&Configuration) -> bool,
+    ) {
+        let cluster = &self.cluster;
+        let life = cluster.life(leader);
+        while cluster.now() < until && !self.is_idle() {
+            cluster.sleep(LOOKS_EACH.min(until.saturating_sub(cluster.now()))).await;
+            // After a restart with a damaged log, the node may show an earlier configuration.
+            let status = cluster.status(leader).filter(|_| cluster.life(leader) == life);
+            if let Some(status) = status.filter(|status| is_harmful(&status.configuration)) {
+                let members = crate::trace::members(&status.configuration);
+                let what = format!("node {leader} has the members {members}, but {circumstance}");
+                return cluster.report_unnoticed(what);
+            }
+        }
+    }
+}
