@@ -95,7 +95,10 @@ pub(super) fn summary_text(found: &Inspection) -> String {
         lines.push(format!("repair   waits for entry {index} of term {term}"));
     }
     if found.has_file_list {
-        lines.push("backup   with a list of its files".to_owned());
+        lines.push(
+            "backup   with a list of its files; use `restore` to start a cluster from it"
+                .to_owned(),
+        );
     }
     lines.push(format!("check    {}\n", if found.damage.is_some() { "damaged" } else { "intact" }));
     let row = |DataFile { path, bytes, last, .. }: &DataFile| {

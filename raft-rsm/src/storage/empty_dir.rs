@@ -127,3 +127,42 @@ fn forget(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     fs.remove(&path).map_err(StorageError::io("remove", &path))?;
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
 }
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{EntryId, LogIndex, Member, Term};
+
+    use super::*;
+    use crate::storage::fs::StdFileSystem;
+    use crate::{ClusterId, Storage, ThreadRuntime, block_on};
+
+    fn open(options: &FileStorageOptions) -> EmptyDir {
+        let (fs, runtime) = (Arc::new(StdFileSystem) as _, Arc::new(ThreadRuntime::new()) as _);
+        block_on(EmptyDir::open(options, &fs, &runtime)).unwrap().unwrap()
+    }
+
+    #[test]
+    fn incarnation_survives_a_restart_of_the_same_node_only() {
+        let dir = tempfile::tempdir().unwrap();
+        let incarnation =
+            |id| open(&FileStorageOptions::new(dir.path(), None, NodeId(id))).incarnation;
+        let first = incarnation(1);
+        assert_eq!(incarnation(1), first);
+        assert_ne!(incarnation(2), first);
+    }
+
+    #[test]
+    fn first_configuration_is_also_the_first_entry() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = FileStorageOptions::new(dir.path(), ClusterId(7), NodeId(1));
+        let empty = open(&options);
+        let own = Member::of_incarnation(NodeId(1), empty.incarnation, "h:1");
+        let first = Configuration::of_members([own], [], []);
+        let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
+        let storage = block_on(empty.create(options, first.clone(), fs, runtime)).unwrap();
+        let restored = block_on(storage.load()).unwrap();
+        assert_eq!(restored.terms.last(), EntryId::new(Term(1), LogIndex(1)));
+        assert_eq!(restored.hard_state.term, Term(1));
+        assert_eq!(restored.configurations, [(LogIndex(1), first)]);
+    }
+}

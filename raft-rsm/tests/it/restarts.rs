@@ -222,11 +222,13 @@ fn verified_old_copy_waits_for_the_only_holder_of_a_write() {
     let options = stand.options(&stand.cluster, "copy", 0, Begin::Again);
     let old = serve(options.options(|options| options.verify_start = true)).unwrap();
     stand.wait_for_line(0, "to verify its start");
+    until("the reason", || old.status().waits_for.filter(|text| text.contains("to verify")));
     until("an election", || (lagging.status().role == Role::PreCandidate).then_some(()));
     until("its requests", || (old.metrics().transport?.frames_in > 9).then_some(()));
     assert_eq!(lagging.status().leader, None);
     let holder = stand.start(1, Begin::Again);
     assert_eq!(read(&old), 2);
+    assert_eq!(old.status().waits_for, None);
     stop([&old, &lagging, &holder]);
 }
 

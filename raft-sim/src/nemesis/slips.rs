@@ -23,23 +23,24 @@ const OLD_PROGRAM: &str = "old program";
 const WAITS: Duration = Duration::from_secs(3);
 
 impl<M: StateMachine> Nemesis<M> {
-    /// After some membership changes, starts a task that makes a slip before the time `until`.
-    /// `pick` contains the random bits of the change.
+    /// Starts a task that makes both slips before the time `until`, as far as the members allow.
+    /// `pick` contains the random bits of the preceding change.
     pub(super) fn slip_after_change(&self, pick: u64, until: Duration) {
-        let mut random = Random::new(pick).fork("slip");
-        if !random.chance(0.5) {
-            return;
-        }
-        let nemesis = self.clone();
+        let (nemesis, mut random) = (self.clone(), Random::new(pick).fork("slip"));
         let task = async move {
             let soon = || until.min(nemesis.cluster.now().saturating_add(WAITS));
             let when_idle = || nemesis.committed().filter(|_| nemesis.is_idle());
-            let Some(configuration) = nemesis.when(soon(), when_idle).await else { return };
-            let until = soon();
-            match random.chance(0.5) {
-                true => nemesis.remove_wrong_voters(&configuration, random, until).await,
-                false => nemesis.add_old_program(&configuration, random, until).await,
-            };
+            let mut order = [WRONG_REMOVAL, OLD_PROGRAM];
+            random.shuffle(&mut order);
+            for kind in order {
+                let Some(members) = nemesis.when(soon(), when_idle).await else { return };
+                match kind {
+                    WRONG_REMOVAL => {
+                        nemesis.remove_wrong_voters(&members, &mut random, soon()).await
+                    }
+                    _ => nemesis.add_old_program(&members, &mut random, soon()).await,
+                };
+            }
         };
         self.cluster.executor().spawn(WORLD, "fault", task.boxed());
     }
@@ -48,7 +49,7 @@ impl<M: StateMachine> Nemesis<M> {
     async fn remove_wrong_voters(
         &self,
         configuration: &Configuration,
-        mut random: Random,
+        random: &mut Random,
         until: Duration,
     ) -> Option<()> {
         let (leader, replica) = self.leading()?;
@@ -93,7 +94,7 @@ impl<M: StateMachine> Nemesis<M> {
     async fn add_old_program(
         &self,
         configuration: &Configuration,
-        mut random: Random,
+        random: &mut Random,
         until: Duration,
     ) -> Option<()> {
         let (leader, replica) = self.leading()?;

@@ -1,7 +1,7 @@
 //! A node on an old copy of its disk votes a second time, or elects a leader without the entries
 //! that it has forgotten (diss. §11.7.2).
 
-use raft_core::{EntryId, LogIndex, Message, Role, Term};
+use raft_core::{Configuration, EntryId, LogIndex, Message, NodeId, Options, Role, Term};
 
 use crate::harness::*;
 
@@ -43,4 +43,25 @@ fn node_below_its_vote_limit_does_not_campaign() {
     node.node.set_vote_limit(EntryId::ZERO, LogIndex(1));
     node.tick(10_000);
     assert_ne!(node.node.role(), Role::Follower);
+}
+
+/// The copy is from the time before the node was added, and the candidate needs its vote.
+#[test]
+fn node_without_members_votes_if_its_log_is_behind() {
+    for (limit, expected) in [(0, DENIED), (5, GRANTED)] {
+        let mut voter =
+            Replica::start(Options::new(NodeId(1)), Disk::empty(Configuration::default()));
+        voter.node.set_vote_limit(EntryId::ZERO, LogIndex(limit));
+        assert_eq!(answer(&mut voter, 4, id(2, 5)), [expected]);
+    }
+}
+
+/// The driver takes a snapshot only from the leader that the node follows.
+#[test]
+fn former_sole_voter_remembers_its_leader() {
+    let mut node = Replica::start(Options::new(NodeId(1)), Disk::with_log(voters(1), &[1], 1, 1));
+    node.node.set_vote_limit(EntryId::ZERO, LogIndex(5));
+    node.receive_in(4, 2, heartbeat(0, 1));
+    node.tick(1);
+    assert_eq!(node.node.leader(), Some(NodeId(2)));
 }

@@ -34,6 +34,7 @@ use crate::Transport;
 use crate::client::status_of;
 use crate::error::ProposeError;
 use crate::options::Options;
+use crate::replica::watch::Watch;
 use crate::status::Status;
 use crate::transport::{Connector, Packet};
 
@@ -165,21 +166,30 @@ impl Peers {
         }
     }
 
-    fn report_wait(&mut self, node: NodeId) {
+    /// Logs and publishes the nodes without which the start is not verified.
+    fn report_wait(&mut self, node: NodeId, status: &Watch<Status>) {
         let awaited = self.check.overdue();
         if awaited == self.logged {
             return;
         }
-        let nodes: Vec<u64> = awaited.iter().map(|id| id.0).collect();
-        match nodes.is_empty() {
-            true if self.check.is_waiting() => return,
-            true => tracing::info!(%node, "all members have answered; the start is verified"),
-            false => tracing::warn!(
-                %node, ?nodes,
-                "waits for other nodes to verify its start; start them, or start this node without \
-                 verification if its data is no old copy"
-            ),
+        if awaited.is_empty() && self.check.is_waiting() {
+            return;
         }
+        let nodes: Vec<u64> = awaited.iter().map(|id| id.0).collect();
+        let text = (!nodes.is_empty()).then(|| {
+            format!(
+                "other nodes to verify its start: {nodes:?}; start them, or start this node without \
+                 verification if its data is no old copy"
+            )
+        });
+        match &text {
+            Some(text) => tracing::warn!(%node, "waits for {text}"),
+            None => tracing::info!(%node, "all members have answered; the start is verified"),
+        }
+        status.change(|status| {
+            status.waits_for = text;
+            true
+        });
         self.logged = awaited;
     }
 }
@@ -214,7 +224,7 @@ impl Driver {
         if peers.check.advance(node.last(), node.leader().is_some(), self.now) {
             let (last, index) = peers.check.vote_limit();
             node.set_vote_limit(last, index);
-            peers.report_wait(node.id());
+            peers.report_wait(node.id(), &self.parts.status);
         }
     }
 

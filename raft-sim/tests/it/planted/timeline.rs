@@ -104,7 +104,10 @@ fn steps_show_repeated_command_before_wrong_answer() {
 fn steps_show_applied_command_of_failed_operation() {
     let planted = Planted::new(bounds(10, "all"), Accounts::default, || Maybe::TakenForNo);
     let page = pages(planted, &["linearizability"]).next().unwrap();
-    assert_steps("failed", &page, &["applied as entry", "as failed", "explains this answer"]);
+    // The client can give up before or after its command is applied.
+    for cause in ["applied as entry", "as failed"] {
+        assert_steps("failed", &page, &[cause, "explains this answer"]);
+    }
 }
 
 #[test]

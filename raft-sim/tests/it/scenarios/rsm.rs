@@ -182,3 +182,19 @@ fn rsm_snapshot_limits_log_and_survives_restart() {
         assert!(report.counts.restores >= 3, "no snapshot was read");
     }
 }
+
+/// A node with a command must be able to tell its cluster from a second founding.
+#[test]
+fn first_leader_names_the_members_before_any_command() {
+    rsm(0..20, |stand| async move {
+        let cluster = &stand.cluster;
+        while cluster.leader().is_none() {
+            stand.sleep(MS / 100).await;
+        }
+        let leader = cluster.leader().unwrap();
+        assert_eq!(cluster.status(leader).unwrap().last.index.0, 1);
+        assert_eq!(cluster.propose(leader, Inc).await, Ok(1));
+        let command = cluster.told().into_iter().find(|told| told.command.is_some()).unwrap();
+        assert!(command.context.index.0 > 2, "entry 2 must name the members");
+    });
+}

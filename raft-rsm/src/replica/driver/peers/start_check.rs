@@ -32,8 +32,8 @@ pub(super) struct StartCheck {
     phase: Phase,
     /// The latest status of each node that counts, and until when its last entry is a limit.
     witnesses: BTreeMap<NodeId, (Status, Duration)>,
-    /// The nodes whose first call has ended, and whether they have answered since.
-    asked: BTreeMap<NodeId, bool>,
+    /// The nodes whose first call has ended, and the incarnation that has answered since.
+    asked: BTreeMap<NodeId, Option<Incarnation>>,
     /// Whether a call has ended since the last [`StartCheck::advance`].
     has_news: bool,
     /// The results of the last [`StartCheck::advance`].
@@ -113,7 +113,7 @@ impl StartCheck {
 
     pub(super) fn failed(&mut self, peer: NodeId) {
         if self.phase != Phase::Done {
-            self.asked.entry(peer).or_insert(false);
+            self.asked.entry(peer).or_insert(None);
             self.has_news = true;
         }
     }
@@ -126,11 +126,11 @@ impl StartCheck {
         now: Duration,
     ) -> Option<Term> {
         let (peer, term) = (status.id, status.term);
-        let is_first = self.asked.get(&peer) != Some(&true);
+        let is_first = self.answered_by(peer).is_none();
         if !self.targets().contains(&peer) || !(is_first || self.is_verifying()) {
             return None;
         }
-        self.asked.insert(peer, true);
+        self.asked.insert(peer, Some(status.incarnation));
         self.has_news = true;
         // A sole voter needs no other node to lead. If its data is old, all voters may have been
         // replaced since, so that the cluster looks like another one.
@@ -167,7 +167,7 @@ impl StartCheck {
             self.phase = Phase::Asking;
         }
         let is_open = |id: &NodeId| {
-            self.phase != Phase::Done && (self.is_verifying() || self.asked.get(id) != Some(&true))
+            self.phase != Phase::Done && (self.is_verifying() || self.answered_by(*id).is_none())
         };
         self.unanswered = targets.into_iter().filter(is_open).collect();
         self.vote_limit = self.limit_at(now);
@@ -175,6 +175,10 @@ impl StartCheck {
         let waits = self.wait_until.filter(|_| self.is_waiting());
         self.next_deadline = preferred.chain(waits).min().unwrap_or(Duration::MAX);
         true
+    }
+
+    fn answered_by(&self, peer: NodeId) -> Option<Incarnation> {
+        self.asked.get(&peer).copied().flatten()
     }
 
     /// While the node verifies its start, it asks all nodes again and again. A dead member may
@@ -233,10 +237,18 @@ impl StartCheck {
                 .collect();
         }
         let is_missing = |member: &&Member| {
-            let witness = self.witnesses.get(&member.id);
+            let witness = self.witnesses.get(&member.id).map(|(status, _)| status.incarnation);
+            let has_answered = match newest.is_voter(member.id) {
+                true => witness.is_some_and(|witness| member.is(member.id, witness)),
+                // A learner gets its name before its promotion. While it catches up, its log may be
+                // so old that it looks like a node of another cluster.
+                false => {
+                    member.incarnation.is_none_or(|it| self.answered_by(member.id) == Some(it))
+                }
+            };
             member.id != self.own
                 && member.incarnation != Some(Incarnation::NOBODY)
-                && witness.is_none_or(|(status, _)| !member.is(status.id, status.incarnation))
+                && !has_answered
         };
         self.members().filter(is_missing).map(|member| member.id).collect()
     }

@@ -114,3 +114,15 @@ fn verified_start_of_sole_voter_waits_for_its_list() {
     answer(&mut check, at(30, &members(&[], &[]), 0, entry(0, 0)));
     assert!(!check.is_waiting());
 }
+
+#[test]
+fn verification_needs_any_answer_of_each_named_learner() {
+    let configuration = members(&[10, 20], &[3, 40]);
+    let mut check = check(configuration.clone(), true);
+    answer(&mut check, at(20, &configuration, 5, entry(1, 5)));
+    answer(&mut check, status(41, &Configuration::default()));
+    assert_eq!(check.overdue(), [NodeId(4)]);
+    check.answered(at(40, &members(&[50], &[]), 1, entry(1, 1)), false, Duration::ZERO);
+    check.advance(OWN_LAST, false, Duration::ZERO);
+    assert!(!check.is_waiting());
+}
