@@ -3,6 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
+use crate::starting::StartArgs;
 use crate::stdio::one_line;
 
 /// Why a command failed, in one line that says what failed, where, and what to do.
@@ -35,7 +36,12 @@ impl Failure {
 
     /// Like [`Failure::environment`], with the causes of the error in the message.
     pub(crate) fn caused(error: impl std::error::Error) -> Failure {
-        Failure::environment(raft_rsm::with_causes(&error))
+        let text = raft_rsm::with_causes(&error);
+        Failure::environment(StartArgs::default().reword(
+            &text,
+            "--rejoin",
+            "--init, --join and --rejoin",
+        ))
     }
 
     /// Returns the failure of an operator's request. A missing role counts as a refusal.

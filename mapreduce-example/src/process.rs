@@ -61,6 +61,7 @@ pub(crate) async fn coordinate_with_page(
     let told_to_stop = told_to_stop(with_parent)?;
     let place = data.display().to_string();
     let in_place = |error: &str| {
+        let error = error.strip_prefix(&format!("{place}: ")).unwrap_or(error);
         Failure::environment(format!("{place}: {}", start.reword(error, "--auto", "--init")))
     };
     let raft = (start.options(&cluster, id, &data, begin))

@@ -179,7 +179,7 @@ impl Node {
 
     /// Whether this node is the only voter, and the configuration that says so is committed. Before
     /// it is committed, the leader that proposed the configuration may still lead. Lost entries
-    /// may have added other voters. So may forgotten ones, if the node hears a leader.
+    /// may have added other voters. If the node hears a leader, it has forgotten such entries.
     fn has_no_other_leader(&self) -> bool {
         self.is_sole_voter()
             && self.configuration_is_committed()
@@ -457,8 +457,9 @@ impl Node {
         }
     }
 
-    /// Whether this node may vote. Its latest configuration must have voters. If that configuration
-    /// contains this node's id, it must contain the node's current incarnation.
+    /// Whether this node may vote. Unless it knows that it lacks entries, its latest configuration
+    /// must have voters. If that configuration contains this node's id, it must contain the node's
+    /// current incarnation.
     ///
     /// Otherwise the node is about to join as a learner, or it has lost its disk, and with it its
     /// earlier votes and acknowledgements.
@@ -468,7 +469,7 @@ impl Node {
     /// forgotten nothing, and the cluster needs its vote if the new incarnation never becomes a
     /// voter.
     fn has_joined(&self) -> bool {
-        if self.lost().is_some() || !self.vote_limits.allow_log(self.log.last()) {
+        if self.lost().is_some() || self.vote_limits.replace_log(self.log.last()) {
             // The configuration that admitted this node may be among the missing entries. The vote
             // counts only if the candidate's configuration means this incarnation.
             return true;

@@ -12,12 +12,19 @@ pub(crate) struct VoteLimits {
     index: LogIndex,
     /// The node may have forgotten a vote in this term.
     skipped: Option<Term>,
+    /// See [`Node::trust_vote_limit`].
+    is_trusted: bool,
 }
 
 impl VoteLimits {
     /// Whether a log that ends with `last` may get a vote.
     pub(crate) fn allow_log(&self, last: EntryId) -> bool {
         last >= self.last && last.index >= self.index
+    }
+
+    /// Whether the limits stand in for the entries that a log which ends with `last` lacks.
+    pub(crate) fn replace_log(&self, last: EntryId) -> bool {
+        self.is_trusted && !self.allow_log(last)
     }
 
     pub(crate) fn allow_new_vote_in(&self, term: Term) -> bool {
@@ -38,6 +45,12 @@ impl Node {
         if campaigns && !self.vote_limits.allow_log(self.log.last()) {
             self.role = RoleState::Follower;
         }
+    }
+
+    /// Tells the node that its vote limit comes from the logs of all other voters. A node below the
+    /// limit then votes even if it has forgotten the entry that made it a member.
+    pub fn trust_vote_limit(&mut self) {
+        self.vote_limits.is_trusted = true;
     }
 
     /// Tells the node that another node has reached `term`. The node enters this term and grants no

@@ -179,6 +179,12 @@ impl Bounds {
             message_entries_max: 1,
             ..Bounds::FAST
         },
+        Bounds {
+            name: "readmission",
+            about: "one term, a follower restarts from an old copy and is readmitted",
+            term_max: 1,
+            ..Bounds::OLD_COPY
+        },
         Bounds::OLD_COPY,
         Bounds {
             name: "old-copy-read",

@@ -1,7 +1,8 @@
 //! Explores the smallest bounds completely, and checks that each injected fault is found.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
+use raft_core::{AppendOutcome, LogIndex, Message, NodeId};
 use raft_model::{Action, Bounds, Claim, Cluster, Fault};
 use stateright::{Checker, HasDiscoveries, Model};
 
@@ -52,6 +53,35 @@ fn checker_finds_no_violation_with_a_crash() {
 #[test]
 fn checker_finds_no_violation_with_an_old_copy() {
     assert!(exhaust("old-copy-join") > 20_000);
+}
+
+#[test]
+fn checker_finds_no_violation_in_a_readmission() {
+    assert!(exhaust("readmission") > 20_000);
+}
+
+/// Only the exclusion of the copy appends entry 3, and only a readmitted node acknowledges it.
+#[test]
+fn bounds_reach_the_end_of_the_readmission() {
+    let is_readmitted = |action: &Action| {
+        matches!(action, Action::Deliver(envelope) if envelope.from == NodeId(2) && matches!(
+            envelope.message,
+            Message::AppendResponse(AppendOutcome::Accepted { matched: LogIndex(3), .. })
+        ))
+    };
+    let cluster = Cluster { bounds: bounds("readmission"), fault: None };
+    let (mut open, mut seen) = (cluster.init_states(), HashSet::new());
+    while let Some(state) = open.pop() {
+        for (action, next) in cluster.next_steps(&state) {
+            if is_readmitted(&action) {
+                return;
+            }
+            if cluster.within_boundary(&next) && seen.insert(next.clone()) {
+                open.push(next);
+            }
+        }
+    }
+    panic!("no state has a readmitted node");
 }
 
 /// A node does not store that it abstains.

@@ -167,7 +167,7 @@ pub struct Options {
     /// applied, and connections that are being closed. Default: 5 s.
     pub shutdown_timeout: Duration,
     /// Whether a node that restarts waits for answers from all other members before it takes part
-    /// in Raft. Default: `false`, with which it waits for at most a second.
+    /// in Raft, apart from learners that have never answered a leader. Default: `false`, with which it waits for at most a second.
     ///
     /// Set this option if the data directory may be an old copy. The node then cannot help to lose
     /// an acknowledged command, but it does not begin to work while another member is down. The option

@@ -47,7 +47,7 @@ use self::log_clock::LogClock;
 use self::meter::Meter;
 use self::operations::Operations;
 use self::peers::Peers;
-pub(crate) use self::peers::was_member;
+pub(crate) use self::peers::{is_wait_of_driver, was_member};
 use self::room::Room;
 use self::routes::Routes;
 use self::snapshots::{Database, Snapshots};

@@ -146,8 +146,9 @@ impl DataDir {
         }
         // The mark of an earlier attempt can name a record that the new log does not have.
         let mark = path.join(MARK);
-        if fs.open(&mark).is_ok() {
-            fs.remove(&mark).map_err(StorageError::io("remove", &mark))?;
+        match fs.remove(&mark) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => removed.map_err(StorageError::io("remove", &mark))?,
         }
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         fill(path)?;
@@ -169,7 +170,9 @@ impl DataDir {
             && identity.cluster != cluster
         {
             let problem = format!(
-                "it belongs to cluster {}, not to {cluster}; check the path and the members' addresses",
+                "it belongs to cluster {}, not to {cluster}; check the path, the members' addresses \
+                 and the pinned cluster id; if this directory is the right one, for example after \
+                 a recovery, stop the other nodes and empty their directories; otherwise empty this one",
                 identity.cluster
             );
             return Err(StorageError::refused(path, problem));
@@ -256,6 +259,12 @@ impl DataDir {
     }
 }
 
+/// Whether the directory has files that only a node creates.
+pub(super) fn has_node_files(names: &[String]) -> bool {
+    let has = |wanted| names.iter().any(|name| name == wanted);
+    has(IDENTITY) || has(MARK) || (has(LOG) && has(LOCK))
+}
+
 /// The error for a directory that holds the files `names`, but no identity.
 fn without_identity(path: &Path, names: &[String]) -> StorageError {
     let has = |wanted| names.iter().any(|name| name == wanted);
@@ -268,7 +277,7 @@ fn without_identity(path: &Path, names: &[String]) -> StorageError {
          it (`Begin::Anew`); a node that is new in a running cluster, or has lost its data, must \
          join (`Begin::Join`)"
             .to_owned()
-    } else if has(MARK) || (has(LOG) && has(LOCK)) {
+    } else if has_node_files(names) {
         format!(
             "the file 'identity' of this data directory is missing; put it back, or {JOIN_AGAIN}"
         )

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use raft_core::{Configuration, Incarnation, NodeId};
 
-use super::data_dir::{refuse_foreign, take_lock};
+use super::data_dir::{has_node_files, refuse_foreign, take_lock};
 use super::fs::{File, FileSystem, Lock};
 use super::{FileStorage, FileStorageOptions, StorageError};
 use crate::runtime::{Runtime, blocking};
@@ -37,7 +37,11 @@ impl EmptyDir {
         let work = move || {
             match refuse_foreign(&*fs, &dir) {
                 Ok(()) => {}
-                Err(StorageError::Refused { .. }) => return forget(&*fs, &dir).map(|()| None),
+                Err(StorageError::Refused { .. })
+                    if fs.list(&dir).is_ok_and(|names| has_node_files(&names)) =>
+                {
+                    return forget(&*fs, &dir).map(|()| None);
+                }
                 Err(StorageError::Io { source, .. })
                     if source.kind() == io::ErrorKind::NotFound =>
                 {
@@ -149,6 +153,16 @@ mod tests {
         let first = incarnation(1);
         assert_eq!(incarnation(1), first);
         assert_ne!(incarnation(2), first);
+    }
+
+    #[test]
+    fn stray_file_is_named() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("node.log"), "").unwrap();
+        let options = FileStorageOptions::new(dir.path(), None, NodeId(1));
+        let (fs, runtime) = (Arc::new(StdFileSystem) as _, Arc::new(ThreadRuntime::new()) as _);
+        let error = block_on(EmptyDir::open(&options, &fs, &runtime)).err().unwrap();
+        assert!(error.to_string().contains("it holds \"node.log\""), "{error}");
     }
 
     #[test]

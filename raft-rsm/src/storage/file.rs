@@ -170,9 +170,11 @@ pub(super) fn open_log(
 /// leader creates another entry with its id.
 fn first_write(configuration: Configuration) -> Write {
     let id = EntryId::new(Term(1), LogIndex(1));
+    // A sole voter leads at once only if its configuration is committed.
+    let commit = if configuration.voters().len() == 1 { id.index } else { LogIndex::ZERO };
     let entries =
         [Entry { id, payload: Payload::Configuration(configuration) }].into_iter().collect();
-    let hard_state = Some(HardState { term: id.term, ..HardState::default() });
+    let hard_state = Some(HardState { term: id.term, vote: None, commit });
     Write { id: WriteId(0), reset: None, compact: None, entries, hard_state }
 }
 
@@ -198,8 +200,9 @@ impl FileStorage {
     /// Does the same as [`FileStorage::create`]. A node that starts automatically has an
     /// `incarnation` already.
     ///
-    /// The first configuration of such a node is also its first entry. It names all incarnations, so
-    /// no leader would append it, and a node that loses it could not get it back.
+    /// The first configuration of such a node is also its first entry. No leader appends a
+    /// configuration that names all incarnations already. So without the entry, a node could not get
+    /// this configuration back after a repair.
     pub(super) async fn create_as(
         options: FileStorageOptions,
         incarnation: Option<Incarnation>,

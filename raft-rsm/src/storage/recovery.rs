@@ -300,10 +300,10 @@ impl fmt::Display for Recovered {
         if first > last.index {
             return Ok(());
         }
-        let entries = match first == last.index {
-            true => format!("entry {first} counts as committed"),
-            false => format!("the entries from {first} to {} count as committed", last.index),
+        let (entries, them) = match first == last.index {
+            true => (format!("entry {first} counts"), "it"),
+            false => (format!("the entries from {first} to {} count", last.index), "them"),
         };
-        write!(f, "; {entries}, even if the old cluster had not committed them")
+        write!(f, "; {entries} as committed, even if the old cluster had not committed {them}")
     }
 }

@@ -2,11 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use raft_core::{Configuration, LogIndex, SnapshotMeta};
+use raft_core::{Configuration, LogIndex, Member, SnapshotMeta};
 
 use super::StorageError;
 use super::data_dir::{DataDir, LOG, Owner, SNAPSHOTS, create_dirs};
 use super::fs::FileSystem;
+use super::log_state::LogState;
 use super::snapshots::{self, Verified};
 use super::wal::Replay;
 use crate::runtime::Runtime;
@@ -34,6 +35,13 @@ impl Survey {
         let snapshots = dir.join(SNAPSHOTS);
         let Verified { intact: snapshot, damaged } = snapshots::verify(fs, &snapshots)?;
         let (damaged_snapshots, errors): (_, Vec<_>) = damaged.into_iter().unzip();
+        if let (Some(meta), Some(state)) = (&snapshot, &log.state)
+            && is_foreign(meta, state)
+        {
+            let problem = "this snapshot comes from another cluster than the log; move it away";
+            let path = snapshots.join(snapshots::name(meta.last));
+            return Err(StorageError::refused(&path, problem.to_owned()));
+        }
         let covered = snapshot.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index);
         let of_log = log.state.iter().map(|state| state.configuration());
         let configurations =
@@ -61,4 +69,19 @@ impl Survey {
         fs.sync_dir(&snapshots).map_err(StorageError::io("sync", &snapshots))?;
         self.log.cut(fs, runtime, &dir.path.join(LOG), &dir.owner)
     }
+}
+
+/// Whether the snapshot and the log have other incarnations for the same entry. A snapshot holds no
+/// cluster id, and the entries of young clusters have the same ids.
+fn is_foreign(snapshot: &SnapshotMeta, log: &LogState) -> bool {
+    let earlier = log.configurations.iter().rfind(|(index, _)| *index <= snapshot.last.index);
+    let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);
+    let differs = |own: &Member| {
+        let theirs = snapshot.configuration.voters().iter().find(|voter| voter.id == own.id)?;
+        Some(theirs.incarnation? != own.incarnation?)
+    };
+    let mut compared = ours.voters().iter().filter_map(differs).peekable();
+    log.terms.contains(snapshot.last)
+        && compared.peek().is_some()
+        && compared.all(|differs| differs)
 }

@@ -210,6 +210,61 @@ fn old_copy_of_a_sole_voter_does_not_lead_alone() {
     stop(others.iter().chain([&old]));
 }
 
+/// Returns node 0, on a copy from the time as the only voter and with a list of only itself. The
+/// other nodes run.
+fn start_copy_with_old_list(stand: &Stand, verify_start: bool) -> (Node, [Node; 2]) {
+    let list: Cluster = format!("{}={}", stand.ids[0], stand.member(0).address).parse().unwrap();
+    let first = [stand.start_in(&list, "data", 0, Begin::Anew)];
+    assert_eq!(write(&first), 1);
+    stop(&first);
+    stand.copy(0);
+    let first = [stand.start_in(&list, "data", 0, Begin::Again)];
+    let others = [1, 2].map(|place| stand.start(place, Begin::Join));
+    (1..3).for_each(|place| change(&first, &MembershipChange::AddVoter(stand.member(place))));
+    stop(&first);
+    assert_eq!(write(&others), 2);
+    let options = stand.options(&list, "copy", 0, Begin::Again);
+    (serve(options.options(|options| options.verify_start = verify_start)).unwrap(), others)
+}
+
+#[test]
+fn sole_voter_that_has_led_on_an_old_copy_stays_out() {
+    let stand = Stand::new();
+    let (old, others) = start_copy_with_old_list(&stand, false);
+    until("the reason", || old.status().waits_for.filter(|text| text.contains("an old copy")));
+    assert_eq!(write(&others), 3);
+    let status = old.status();
+    assert_eq!((status.leader, status.configuration.voters().len()), (None, 1));
+    stop(others.iter().chain([&old]));
+}
+
+#[test]
+fn verified_sole_voter_waits_for_nodes_that_dial_it() {
+    let stand = Stand::new();
+    let (old, others) = start_copy_with_old_list(&stand, true);
+    assert_eq!(read(&old), 2);
+    stop(others.iter().chain([&old]));
+}
+
+#[test]
+fn snapshot_of_another_cluster_is_refused() {
+    let stand = Stand::new();
+    let list: Cluster = format!("{}={}", stand.ids[0], stand.member(0).address).parse().unwrap();
+    for set in ["data", "other"] {
+        let node = [stand.start_in(&list, set, 0, Begin::Anew)];
+        write(&node);
+        if set == "other" {
+            block_on(node[0].snapshot()).unwrap();
+        }
+        stop(&node);
+    }
+    let snapshots = |set| stand.path(set, 0).join("snapshots");
+    std::fs::remove_dir_all(snapshots("data")).unwrap();
+    copy_dir(&snapshots("other"), &snapshots("data"));
+    let error = serve(stand.options(&list, "data", 0, Begin::Again)).unwrap_err();
+    assert!(raft_rsm::with_causes(&error).contains("from another cluster"), "{error}");
+}
+
 #[test]
 fn verified_old_copy_waits_for_the_only_holder_of_a_write() {
     let stand = Stand::new();

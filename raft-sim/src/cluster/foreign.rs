@@ -28,6 +28,9 @@ use crate::runtime::{Clock, ProcessRuntime};
 /// The id of the cluster of a foreign node, unless it comes from a second founding.
 pub(super) const OTHER_CLUSTER: ClusterId = ClusterId(0xf0e1);
 
+/// The listed address of each copy.
+const COPY: &str = "copy:1";
+
 /// The leader of a foreign cluster gets a command at this interval.
 const COMMAND_EACH: Duration = Duration::from_millis(100);
 
@@ -102,7 +105,7 @@ impl<M: StateMachine> Cluster<M> {
         let (cluster, life) = (self.clone(), self.life(id));
         let (process, runtime) = self.foreign_process(random);
         let task = async move {
-            let Ok(list) = format!("{id}=copy:1").parse() else { return };
+            let Ok(list) = format!("{id}={COPY}").parse() else { return };
             let files = FileStorageOptions::new(DATA, None, id);
             let original = ToOriginal { cluster: cluster.clone(), id };
             let opened = Begin::Again.storage(&list, files, &original, disk.mount(), runtime).await;
@@ -142,7 +145,8 @@ impl<M: StateMachine> Cluster<M> {
             }
             Some(())
         };
-        self.executor().spawn(process, "foreign node", task.map(drop).boxed());
+        let task = task.map(|ran| assert!(ran.is_some(), "a foreign node has not started"));
+        self.executor().spawn(process, "foreign node", task.boxed());
         process
     }
 
@@ -229,7 +233,8 @@ impl<M: StateMachine> Connector for ToOriginal<M> {
     }
 
     async fn identify(&self, address: &str, _: Duration) -> Result<Identity, IdentifyError> {
-        let (address, reason) = (address.to_owned(), "it does not run".to_owned());
-        self.cluster.listening(self.id).map(|(own, _)| own).ok_or(IdentifyError { address, reason })
+        let original = self.cluster.listening(self.id).filter(|_| address != COPY);
+        let (address, reason) = (address.to_owned(), "no node listens there".to_owned());
+        original.map(|(own, _)| own).ok_or(IdentifyError { address, reason })
     }
 }

@@ -124,7 +124,10 @@ impl<M: StateMachine> Transport for NodeTransport<M> {
         self.inner.start(Arc::clone(&inbox), Arc::clone(&service));
         let gate = Gate { identity: self.identity, process: self.process, inbox, service };
         let mut ports = self.cluster.ports();
-        ports.old_copies.entry(self.identity.node).and_modify(Witnesses::restart);
+        ports
+            .old_copies
+            .entry(self.identity.node)
+            .and_modify(|all| all.restart(self.cluster.now()));
         let before = ports.nodes.insert(self.identity.node, gate);
         drop(ports);
         drop(before);
@@ -156,18 +159,25 @@ impl<M: StateMachine> Transport for NodeTransport<M> {
 impl<M: StateMachine> Connector for NodeConnector<M> {
     async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
         let cluster = &self.cluster;
-        // In the network, the node is a client, so partitions would not affect its calls.
-        if cluster.are_apart(self.id, to) {
-            cluster.sleep(wait).await;
-            return Err(unreachable(to));
-        }
         if let Some(gate) = cluster.second_node(self.id, to) {
             return cluster.call(gate, request, wait).await;
         }
-        let answer = self.inner.call(to, request, wait).await?;
-        let now = cluster.now();
-        cluster.ports().old_copies.entry(self.id).and_modify(|all| all.answered(to, now));
-        Ok(answer)
+        // In the network, the node is a client, so partitions would not affect its calls.
+        let is_apart = cluster.are_apart(self.id, to);
+        let result =
+            if is_apart { Err(unreachable(to)) } else { self.inner.call(to, request, wait).await };
+        let may_lead_alone =
+            || cluster.ports().old_copies.get(&self.id).is_some_and(|all| all.may_lead_alone);
+        if is_apart || (result.is_err() && may_lead_alone()) {
+            cluster.sleep(wait).await;
+        }
+        let (is_answered, now) = (result.is_ok(), cluster.now());
+        cluster
+            .ports()
+            .old_copies
+            .entry(self.id)
+            .and_modify(|all| all.call_ended(to, is_answered, now));
+        result
     }
 
     fn nodes(&self) -> Vec<NodeId> {

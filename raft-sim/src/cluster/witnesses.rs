@@ -16,11 +16,20 @@ use super::Cluster;
 /// fast.
 const CAREFUL_TIMEOUTS: u32 = 3;
 
+/// A node waits for answers for a second. Its clock can be fast, and the operator needs a moment.
+const WAITS_FOR: Duration = Duration::from_millis(800);
+
 /// The nodes that may know what the watched node has forgotten.
 pub(super) struct Witnesses {
     members: BTreeSet<NodeId>,
+    /// Whether the node may take itself for the only voter. It then needs no packet to do harm, so
+    /// the operator must stop it before its wait ends.
+    pub(super) may_lead_alone: bool,
+    /// `None` until the node listens.
+    started_at: Option<Duration>,
     /// The nodes that have answered since the latest start.
     answered: BTreeSet<NodeId>,
+    has_failed_call: bool,
     first_answer_at: Option<Duration>,
     /// For this time after the first answer, the node votes as if it had its whole log.
     careful_for: Duration,
@@ -28,22 +37,42 @@ pub(super) struct Witnesses {
 }
 
 impl Witnesses {
-    pub(super) fn restart(&mut self) {
-        (self.answered, self.first_answer_at) = (BTreeSet::new(), None);
+    pub(super) fn restart(&mut self, now: Duration) {
+        (self.answered, self.has_failed_call) = (BTreeSet::new(), false);
+        (self.started_at, self.first_answer_at) = (Some(now), None);
     }
 
-    pub(super) fn answered(&mut self, node: NodeId, now: Duration) {
-        self.answered.insert(node);
-        self.first_answer_at.get_or_insert(now);
+    pub(super) fn call_ended(&mut self, node: NodeId, is_answered: bool, now: Duration) {
+        self.has_failed_call |= !is_answered;
+        if is_answered {
+            self.answered.insert(node);
+            self.first_answer_at.get_or_insert(now);
+        }
+    }
+
+    fn is_one_silent(&self) -> bool {
+        !self.members.is_subset(&self.answered)
+    }
+
+    fn is_waited_for(&self, now: Duration) -> bool {
+        self.started_at.is_none_or(|at| now < at + WAITS_FOR)
     }
 }
 
 impl<M: StateMachine> Cluster<M> {
     /// Begins to watch a node. `members` are those that it had before it got the old copy.
-    pub(crate) fn watch_old_copy(&self, id: NodeId, members: &Configuration) {
+    pub(crate) fn watch_old_copy(&self, id: NodeId, members: &Configuration, may_lead_alone: bool) {
         let timeout = self.nodes()[&id].setup.options.core.election_timeout;
         let witnesses = Witnesses {
-            members: members.members().iter().map(|member| member.id).collect(),
+            members: members
+                .members()
+                .iter()
+                .map(|member| member.id)
+                .filter(|it| *it != id)
+                .collect(),
+            may_lead_alone,
+            started_at: None,
+            has_failed_call: false,
             answered: BTreeSet::new(),
             first_answer_at: None,
             careful_for: timeout * CAREFUL_TIMEOUTS,
@@ -56,9 +85,12 @@ impl<M: StateMachine> Cluster<M> {
         self.ports().old_copies.remove(&id);
     }
 
-    /// Whether the node is watched, and its packets are dropped.
+    /// Whether the node is watched, and must be restarted with verification.
     pub(crate) fn lacks_witnesses(&self, id: NodeId) -> bool {
-        self.ports().old_copies.get(&id).is_some_and(|witnesses| witnesses.are_too_late)
+        self.ports().old_copies.get(&id).is_some_and(|all| {
+            let is_late = all.is_one_silent() && !all.is_waited_for(self.now());
+            all.are_too_late || (all.may_lead_alone && is_late)
+        })
     }
 
     pub(super) fn may_send(&self, packet: &Packet) -> bool {
@@ -70,8 +102,14 @@ impl<M: StateMachine> Cluster<M> {
             Message::RequestVote { .. } | Message::VoteResponse { granted: true, .. }
         ));
         let is_careful = all.first_answer_at.is_some_and(|at| now <= at + all.careful_for);
-        let is_silent = |id: &NodeId| *id != own && !all.answered.contains(id);
-        all.are_too_late |= all.members.iter().any(is_silent) || (votes && !is_careful);
+        if all.is_one_silent()
+            && all.is_waited_for(now)
+            && !all.has_failed_call
+            && matches!(packet, Packet::Raft(_))
+        {
+            self.report_unnoticed(format!("node {own} does not wait for its peers at its start"));
+        }
+        all.are_too_late |= all.is_one_silent() || (votes && !is_careful);
         !all.are_too_late
     }
 }

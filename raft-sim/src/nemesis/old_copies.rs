@@ -70,8 +70,14 @@ impl<M: StateMachine> Nemesis<M> {
         {
             return Some(());
         }
-        // A node that takes itself for the only voter needs no message to do harm.
-        if votes_alone(&before.configuration, node) || before.durable < before.last.index {
+        // The disk of a node with a write in progress may hold an earlier configuration.
+        let may_lead_alone =
+            votes_alone(&before.configuration, node) || before.durable < before.last.index;
+        let is_named = |member: &Member| member.incarnation == Some(before.incarnation);
+        if !before.configuration.member(node).is_some_and(is_named)
+            && now.configuration.contains(node)
+        {
+            // The node may have forgotten that it is a member. It then votes only after a verification.
             start = Start::Verified;
         } else if start == Start::Dispensable
             && (now.configuration != before.configuration || !now.configuration.contains(node))
@@ -85,7 +91,7 @@ impl<M: StateMachine> Nemesis<M> {
         self.tell(Event::OldCopy { node, is_restored: true });
         match start {
             Start::Verified => self.verify_start(node, true),
-            Start::Witnessed => cluster.watch_old_copy(node, &now.configuration),
+            Start::Witnessed => cluster.watch_old_copy(node, &now.configuration, may_lead_alone),
             Start::Dispensable => {}
         }
         self.start(node);

@@ -30,15 +30,12 @@ impl<M: StateMachine> Nemesis<M> {
         let task = async move {
             let soon = || until.min(nemesis.cluster.now().saturating_add(WAITS));
             let when_idle = || nemesis.committed().filter(|_| nemesis.is_idle());
-            let mut order = [WRONG_REMOVAL, OLD_PROGRAM];
-            random.shuffle(&mut order);
-            for kind in order {
+            let first = random.chance(0.5);
+            for removes in [first, !first] {
                 let Some(members) = nemesis.when(soon(), when_idle).await else { return };
-                match kind {
-                    WRONG_REMOVAL => {
-                        nemesis.remove_wrong_voters(&members, &mut random, soon()).await
-                    }
-                    _ => nemesis.add_old_program(&members, &mut random, soon()).await,
+                match removes {
+                    true => nemesis.remove_wrong_voters(&members, &mut random, soon()).await,
+                    false => nemesis.add_old_program(&members, &mut random, soon()).await,
                 };
             }
         };

@@ -47,11 +47,15 @@ fn node_below_its_vote_limit_does_not_campaign() {
 
 /// The copy is from the time before the node was added, and the candidate needs its vote.
 #[test]
-fn node_without_members_votes_if_its_log_is_behind() {
-    for (limit, expected) in [(0, DENIED), (5, GRANTED)] {
+fn node_without_members_votes_only_below_a_trusted_limit() {
+    for (limit, is_trusted, expected) in [(0, true, DENIED), (5, false, DENIED), (5, true, GRANTED)]
+    {
         let mut voter =
             Replica::start(Options::new(NodeId(1)), Disk::empty(Configuration::default()));
         voter.node.set_vote_limit(EntryId::ZERO, LogIndex(limit));
+        if is_trusted {
+            voter.node.trust_vote_limit();
+        }
         assert_eq!(answer(&mut voter, 4, id(2, 5)), [expected]);
     }
 }

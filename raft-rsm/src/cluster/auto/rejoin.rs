@@ -40,8 +40,6 @@ impl Automatic {
         let mut asker = Asker::new(self, own.id);
         // The last index of the log when its configuration first gave the node its place.
         let mut placed_at = None;
-        // The driver has reasons to wait too, which this task must not remove.
-        let mut said = raft.status().waits_for;
         loop {
             let status = raft.status();
             let is_placed = has_place(&status.configuration, &own);
@@ -49,15 +47,14 @@ impl Automatic {
             let last = status.last.index;
             placed_at = is_placed.then(|| placed_at.map_or(last, |index| last.min(index)));
             let is_committed = placed_at.is_some_and(|index| index <= status.commit);
-            if is_committed && said.is_some() && said.take() == status.waits_for {
+            if is_committed {
                 raft.set_waits_for(None);
             }
             if !is_placed || status.leader.is_none() {
                 let text = self.ask_for_place(&own, &status, &mut asker).await;
                 // An ordinary election is no reason to wait, and the node may have its place by now.
                 if !has_place(&raft.status().configuration, &own) {
-                    said = Some(text);
-                    raft.set_waits_for(said.clone());
+                    raft.set_waits_for(Some(text));
                 }
             }
             self.runtime.sleep(if is_committed { LOOK_AGAIN } else { ASK_AGAIN }).await;

@@ -4,9 +4,11 @@
 //! |---|---|
 //! | `start_check.rs` | what a starting node waits for, and which candidates may get its vote |
 //! | `history.rs` | tells the nodes of this cluster from those of another one with the same id |
+//! | `alone.rs` | notices that a sole voter has led on an old copy |
 //! | `questions.rs` | when a node is asked again |
 //! | `held.rs` | proposals that wait until a new cluster can be told from another one |
 
+mod alone;
 mod held;
 mod history;
 mod questions;
@@ -24,6 +26,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use raft_core::{Incarnation, Node, NodeId, Restored, Role};
 
+use self::alone::{Alone, DIALED_WITHIN, votes_alone};
 use self::held::Held;
 use self::history::{Admission, History, Relation};
 use self::questions::Questions;
@@ -41,6 +44,10 @@ use crate::transport::{Connector, Packet};
 /// The longest wait for a status, unless the election timeout is longer.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
+/// The beginnings of the driver's texts for [`Status::waits_for`].
+const FORKED: &str = "an operator: this node has led on an old copy of its data";
+const VERIFIES: &str = "other nodes to verify its start";
+
 /// The node that was asked, and its status if it has answered.
 type Answer = (NodeId, Option<Status>);
 
@@ -49,14 +56,17 @@ pub(super) struct Peers {
     connector: Arc<dyn Connector>,
     answer_wait: Duration,
     history: History,
+    alone: Alone,
+    /// Whether the node has led beside its cluster, and takes no part in Raft any more.
+    has_forked: bool,
     check: StartCheck,
     questions: Questions,
     held: Held<Proposal>,
     calls: FuturesUnordered<BoxFuture<'static, Answer>>,
     /// The results of `calls` that the next round takes.
     answers: Vec<Answer>,
-    /// The nodes that the log has named as awaited.
-    logged: Vec<NodeId>,
+    /// The reason to wait that the status shows.
+    waits_for: Option<String>,
 }
 
 /// Returns whether a configuration in `restored` names the incarnation of the node `id`.
@@ -80,19 +90,24 @@ impl Peers {
         history.observe(node.configuration(), node.committed_configuration());
         let wait_until = (!options.verify_start).then(|| now.saturating_add(answer_wait));
         let log = (node.last(), node.configuration().clone());
-        let check = StartCheck::new(node.id(), log, connector.nodes(), wait_until, timeout);
+        let mut check = StartCheck::new(node.id(), log, connector.nodes(), wait_until, timeout);
+        if options.verify_start && votes_alone(node.configuration(), node.id()) {
+            check.hold_until(now.saturating_add(DIALED_WITHIN.max(2 * timeout)));
+        }
         let (last, index) = check.vote_limit();
         node.set_vote_limit(last, index);
         Peers {
             connector,
             answer_wait,
             history,
+            alone: Alone::new((node.id(), node.incarnation())),
+            has_forked: false,
             check,
             questions: Questions::new(timeout / 2),
             held: Held::new(options.requests_pending_bytes_max),
             calls: FuturesUnordered::new(),
             answers: Vec::new(),
-            logged: Vec::new(),
+            waits_for: None,
         }
     }
 
@@ -138,6 +153,10 @@ impl Peers {
         let Some(status) = status.filter(|status| status.id == peer) else {
             return self.check.failed(peer);
         };
+        if self.alone.is_refuted_by(&status) && !std::mem::replace(&mut self.has_forked, true) {
+            self.check.hold_until(Duration::MAX);
+            node.skip_term(node.term().next());
+        }
         let relation = self.history.judge(&status);
         if relation == Relation::NewStranger {
             report_stranger(node.id(), peer, status.incarnation);
@@ -157,7 +176,11 @@ impl Peers {
         let mut addresses: BTreeMap<NodeId, String> =
             members.map(|member| (member.id, member.address.clone())).collect();
         let suspects = self.history.suspects();
-        addresses.extend(suspects.filter_map(|id| Some((id, transport.address_of(id)?))));
+        let unknown: Vec<_> =
+            due.iter().copied().filter(|id| !addresses.contains_key(id)).collect();
+        let dialers = suspects
+            .chain(unknown.into_iter().filter(|_| votes_alone(node.configuration(), node.id())));
+        addresses.extend(dialers.filter_map(|id| Some((id, transport.address_of(id)?))));
         self.connector.learn(&addresses.into_iter().collect::<Vec<_>>());
         for peer in due {
             let (connector, wait) = (Arc::clone(&self.connector), self.answer_wait);
@@ -166,32 +189,42 @@ impl Peers {
         }
     }
 
-    /// Logs and publishes the nodes without which the start is not verified.
+    /// Logs and publishes why the node takes no part in Raft, if an operator must know this.
     fn report_wait(&mut self, node: NodeId, status: &Watch<Status>) {
-        let awaited = self.check.overdue();
-        if awaited == self.logged {
+        let nodes: Vec<u64> = self.check.overdue().iter().map(|id| id.0).collect();
+        let text = if self.has_forked {
+            Some(format!(
+                "{FORKED}, from the time when it was the only voter; its writes since its start are \
+                 not in the cluster; empty its directory before you start it again"
+            ))
+        } else if !nodes.is_empty() {
+            Some(format!(
+                "{VERIFIES}: {nodes:?}; start them, or start this node without verification if its \
+                 data is no old copy"
+            ))
+        } else if self.check.is_waiting() {
+            return;
+        } else {
+            None
+        };
+        if text == self.waits_for {
             return;
         }
-        if awaited.is_empty() && self.check.is_waiting() {
-            return;
-        }
-        let nodes: Vec<u64> = awaited.iter().map(|id| id.0).collect();
-        let text = (!nodes.is_empty()).then(|| {
-            format!(
-                "other nodes to verify its start: {nodes:?}; start them, or start this node without \
-                 verification if its data is no old copy"
-            )
-        });
         match &text {
             Some(text) => tracing::warn!(%node, "waits for {text}"),
             None => tracing::info!(%node, "all members have answered; the start is verified"),
         }
+        self.waits_for.clone_from(&text);
         status.change(|status| {
             status.waits_for = text;
             true
         });
-        self.logged = awaited;
     }
+}
+
+/// Whether the driver has given this reason to wait. Only the driver may replace it.
+pub(crate) fn is_wait_of_driver(text: &str) -> bool {
+    text.starts_with(FORKED) || text.starts_with(VERIFIES)
 }
 
 fn report_stranger(node: NodeId, peer: NodeId, incarnation: Incarnation) {
@@ -224,6 +257,9 @@ impl Driver {
         if peers.check.advance(node.last(), node.leader().is_some(), self.now) {
             let (last, index) = peers.check.vote_limit();
             node.set_vote_limit(last, index);
+            if peers.check.is_verified() {
+                node.trust_vote_limit();
+            }
             peers.report_wait(node.id(), &self.parts.status);
         }
     }
@@ -232,10 +268,14 @@ impl Driver {
     pub(super) fn admits(&mut self, packet: &Packet) -> bool {
         let (Some(peers), node) = (&mut self.peers, &self.node) else { return true };
         if peers.check.is_waiting() {
+            peers.check.heard(packet.from());
             return false;
         }
         peers.history.observe(node.configuration(), node.committed_configuration());
-        let admission = peers.history.admit(packet, node.leader());
+        let admission = match peers.history.admit(packet, node.leader()) {
+            Admission::Admitted if peers.alone.refuses(packet) => Admission::Unknown,
+            admission => admission,
+        };
         if admission != Admission::Admitted {
             peers.questions.want(packet.from());
         }
@@ -248,6 +288,7 @@ impl Driver {
         self.advance_start_check();
         let (Some(peers), node) = (&mut self.peers, &self.node) else { return };
         peers.history.observe(node.configuration(), node.committed_configuration());
+        peers.alone.observe(node.configuration(), node.last().index, node.role() == Role::Leader);
         peers.ask(node, &*self.parts.transport, self.now);
     }
 

@@ -13,7 +13,7 @@ use super::{Raft, first_status};
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
 use crate::replica::applier::Bookmark;
-use crate::replica::driver::{Driver, Found, Parts, was_member};
+use crate::replica::driver::{Driver, Found, Parts, is_wait_of_driver, was_member};
 use crate::replica::intake::{Batch, Completion, Intake, Pending, Refusal};
 use crate::replica::machine::{Gate, MachineGate};
 use crate::replica::server::Server;
@@ -198,7 +198,8 @@ impl<M: StateMachine> Raft<M> {
     pub(crate) fn set_waits_for(&self, text: Option<String>) {
         let mut news = None;
         self.status.change(|status| {
-            if status.running && status.waits_for != text {
+            let is_free = !status.waits_for.as_deref().is_some_and(is_wait_of_driver);
+            if status.running && is_free && status.waits_for != text {
                 news = Some(status.id);
                 status.waits_for.clone_from(&text);
             }

@@ -147,7 +147,7 @@ impl History {
     pub(super) fn judge(&mut self, status: &Status) -> Relation {
         let (peer, theirs) = ((status.id, status.incarnation), &status.configuration);
         let learns = |configuration: &Configuration| {
-            configuration.learners().iter().filter_map(named).any(|learner| learner == self.own)
+            configuration.learners().iter().any(|learner| learner.is(self.own.0, self.own.1))
         };
         // All voters may have changed while this node was away. A cluster that has it as a learner is
         // its own, unless the node is one of several voters and knows no other member of that cluster.

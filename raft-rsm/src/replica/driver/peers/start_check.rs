@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member, NodeId, Term};
 
+use super::alone::votes_alone;
 use crate::status::Status;
 
 /// For this many election timeouts after its answer, a voter's last entry limits the votes. The voter
@@ -28,6 +29,8 @@ pub(super) struct StartCheck {
     listed: Vec<NodeId>,
     /// When the node stops waiting for silent nodes. `None` if it verifies its start.
     wait_until: Option<Duration>,
+    /// The node waits at least until this time, even if no answer is missing.
+    not_before: Duration,
     preferred_for: Duration,
     phase: Phase,
     /// The latest status of each node that counts, and until when its last entry is a limit.
@@ -66,6 +69,7 @@ impl StartCheck {
             log,
             listed,
             wait_until,
+            not_before: Duration::ZERO,
             preferred_for: election_timeout.saturating_mul(PREFERRED_TIMEOUTS),
             phase: Phase::Waiting,
             witnesses: BTreeMap::new(),
@@ -77,6 +81,28 @@ impl StartCheck {
         };
         check.advance(last, false, Duration::ZERO);
         check
+    }
+
+    /// Keeps the node out of Raft until the time `until` at least.
+    pub(super) fn hold_until(&mut self, until: Duration) {
+        (self.phase, self.not_before, self.has_news) = (Phase::Waiting, until, true);
+        self.vote_limit = self.limit_at(Duration::ZERO);
+        self.next_deadline = self.next_deadline.min(until);
+    }
+
+    /// Records a packet of `peer`. A sole voter must ask this node too, because its list may be as old
+    /// as its data.
+    pub(super) fn heard(&mut self, peer: NodeId) {
+        let has_room = self.listed.len() < 2 * Configuration::MEMBERS_MAX;
+        if votes_alone(&self.log.1, self.own) && has_room && !self.listed.contains(&peer) {
+            self.listed.push(peer);
+            self.has_news = true;
+        }
+    }
+
+    /// Whether all other voters have answered, and will be asked until the limit is reached.
+    pub(super) fn is_verified(&self) -> bool {
+        self.wait_until.is_none() && !self.is_waiting()
     }
 
     /// Whether the node must ignore all packets.
@@ -134,7 +160,7 @@ impl StartCheck {
         self.has_news = true;
         // A sole voter needs no other node to lead. If its data is old, all voters may have been
         // replaced since, so that the cluster looks like another one.
-        let leads_alone = self.has_no_other_voter(&self.log.1) && self.is_waiting();
+        let leads_alone = votes_alone(&self.log.1, self.own) && self.is_waiting();
         if !is_witness && !leads_alone {
             return None;
         }
@@ -163,7 +189,7 @@ impl StartCheck {
             Some(until) => until <= now || targets.iter().all(|id| self.asked.contains_key(id)),
             None => self.missing().is_empty(),
         };
-        if self.is_waiting() && has_waited {
+        if self.is_waiting() && has_waited && now >= self.not_before {
             self.phase = Phase::Asking;
         }
         let is_open = |id: &NodeId| {
@@ -172,7 +198,8 @@ impl StartCheck {
         self.unanswered = targets.into_iter().filter(is_open).collect();
         self.vote_limit = self.limit_at(now);
         let preferred = self.witnesses.values().map(|(_, until)| *until).filter(|at| *at > now);
-        let waits = self.wait_until.filter(|_| self.is_waiting());
+        let waits = self.wait_until.into_iter().chain([self.not_before]);
+        let waits = waits.filter(|at| self.is_waiting() && *at > now);
         self.next_deadline = preferred.chain(waits).min().unwrap_or(Duration::MAX);
         true
     }
@@ -220,16 +247,12 @@ impl StartCheck {
         members.chain(self.listed.iter().copied()).filter(|id| *id != self.own).collect()
     }
 
-    fn has_no_other_voter(&self, configuration: &Configuration) -> bool {
-        !configuration.is_joint() && matches!(configuration.voters(), [sole] if sole.id == self.own)
-    }
-
     /// Returns the nodes without which the start is not verified. A majority of the other voters is
     /// too few: it can miss the candidate that has got the forgotten vote. This candidate can also
     /// be a learner that alone knows of its promotion.
     fn missing(&self) -> Vec<NodeId> {
         let newest = self.newest();
-        if newest.voters().is_empty() || self.has_no_other_voter(newest) {
+        if newest.voters().is_empty() || votes_alone(newest, self.own) {
             return self
                 .targets()
                 .into_iter()

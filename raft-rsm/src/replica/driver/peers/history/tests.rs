@@ -79,11 +79,11 @@ fn follower_that_missed_replacements_accepts_new_leader() {
 fn former_voter_accepts_its_cluster_as_a_learner() {
     let with_known_learner = members(&[40], &[20, 30]);
     assert_eq!(survivor().judge(&status(40, &with_known_learner)), Relation::Witness);
-    let after_sole_voter = members(&[40], &[30]);
-    assert_eq!(
-        history(&members(&[30], &[])).judge(&status(40, &after_sole_voter)),
-        Relation::Witness
-    );
+    // The leader learns the incarnation of a learner only from its answer.
+    for learner in [30, 3] {
+        let leader = status(40, &members(&[40], &[learner]));
+        assert_eq!(history(&members(&[30], &[])).judge(&leader), Relation::Witness);
+    }
 }
 
 #[test]
