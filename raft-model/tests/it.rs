@@ -1,6 +1,7 @@
 //! Explores the smallest bounds completely, and checks that each injected fault is found.
 
 use std::collections::{BTreeSet, HashSet};
+use std::hash::{BuildHasher, RandomState};
 
 use raft_core::{AppendOutcome, LogIndex, Message, NodeId};
 use raft_model::{Action, Bounds, Claim, Cluster, Fault};
@@ -71,12 +72,13 @@ fn bounds_reach_the_end_of_the_readmission() {
     };
     let cluster = Cluster { bounds: bounds("readmission"), fault: None };
     let (mut open, mut seen) = (cluster.init_states(), HashSet::new());
+    let hasher = RandomState::new();
     while let Some(state) = open.pop() {
         for (action, next) in cluster.next_steps(&state) {
             if is_readmitted(&action) {
                 return;
             }
-            if cluster.within_boundary(&next) && seen.insert(next.clone()) {
+            if cluster.within_boundary(&next) && seen.insert(hasher.hash_one(&next)) {
                 open.push(next);
             }
         }

@@ -137,8 +137,9 @@ mod tests {
     use raft_core::{EntryId, LogIndex, Member, Term};
 
     use super::*;
+    use crate::runtime::ThreadRuntime;
     use crate::storage::fs::StdFileSystem;
-    use crate::{ClusterId, Storage, ThreadRuntime, block_on};
+    use crate::{ClusterId, Storage, block_on};
 
     fn open(options: &FileStorageOptions) -> EmptyDir {
         let (fs, runtime) = (Arc::new(StdFileSystem) as _, Arc::new(ThreadRuntime::new()) as _);
@@ -156,13 +157,15 @@ mod tests {
     }
 
     #[test]
-    fn stray_file_is_named() {
+    fn missing_directory_and_stray_file_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("node.log"), "").unwrap();
-        let options = FileStorageOptions::new(dir.path(), None, NodeId(1));
         let (fs, runtime) = (Arc::new(StdFileSystem) as _, Arc::new(ThreadRuntime::new()) as _);
-        let error = block_on(EmptyDir::open(&options, &fs, &runtime)).err().unwrap();
-        assert!(error.to_string().contains("it holds \"node.log\""), "{error}");
+        for (name, words) in [("absent", "does not exist"), ("", "it holds \"node.log\"")] {
+            let options = FileStorageOptions::new(dir.path().join(name), None, NodeId(1));
+            let error = block_on(EmptyDir::open(&options, &fs, &runtime)).err().unwrap();
+            assert!(error.to_string().contains(words), "{error}");
+        }
     }
 
     #[test]

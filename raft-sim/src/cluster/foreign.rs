@@ -13,8 +13,8 @@ use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId};
 use raft_rsm::storage::{FileStorage, FileStorageOptions};
 use raft_rsm::transport::{CallError, Connector, IdentifyError, Inbox, Packet, Service};
 use raft_rsm::{
-    Begin, ClusterId, Context, Identity, Options, Raft, Runtime, SnapshotView, StateMachine,
-    Status, Transport,
+    Begin, ClusterId, Context, Identity, Options, Raft, Runtime, SnapshotView, StartError,
+    StateMachine, Status, Transport,
 };
 
 use super::ports::{Gate, unreachable};
@@ -77,7 +77,8 @@ impl<M: StateMachine> Cluster<M> {
 
     /// Starts the only voter of another cluster at the address of the node `id`, which must be down.
     pub(crate) fn start_other_cluster(&self, id: NodeId, random: &Random) -> ProcessId {
-        self.start_foreign(id, OTHER_CLUSTER, Configuration::new([id], []), random)
+        let alone = Configuration::of_members([Member::new(id, "")], [], []);
+        self.start_foreign(id, OTHER_CLUSTER, alone, random)
     }
 
     /// Starts the node `id`, which must be down, as a founder again, on an empty disk.
@@ -130,22 +131,21 @@ impl<M: StateMachine> Cluster<M> {
         let fs = Disk::new(random.fork("disk")).mount();
         let task = async move {
             let files = FileStorageOptions::new(DATA, cluster_id, id);
-            let storage =
-                FileStorage::create(files, members, fs, Arc::clone(&runtime)).await.ok()?;
+            let storage = FileStorage::create(files, members, fs, Arc::clone(&runtime)).await?;
             let port = Arc::new(Port { cluster, identity: storage.identity(), process });
             let (options, storage) = (Options::new(id), Arc::new(storage));
             let (transport, clock) = (Arc::clone(&port), Arc::clone(&runtime));
             let node =
                 Raft::start_with_connector(options, Stateless, storage, transport, runtime, port);
-            let node = node.await.ok()?;
+            let node = node.await?;
             while node.status().running {
                 // Only the leader takes the command.
                 let _ = node.propose(()).await;
                 clock.sleep(COMMAND_EACH).await;
             }
-            Some(())
+            Ok(())
         };
-        let task = task.map(|ran| assert!(ran.is_some(), "a foreign node has not started"));
+        let task = task.map(|ran: Result<(), StartError>| assert!(ran.is_ok(), "{ran:?}"));
         self.executor().spawn(process, "foreign node", task.boxed());
         process
     }

@@ -159,19 +159,20 @@ impl<M: StateMachine> Transport for NodeTransport<M> {
 impl<M: StateMachine> Connector for NodeConnector<M> {
     async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
         let cluster = &self.cluster;
-        if let Some(gate) = cluster.second_node(self.id, to) {
-            return cluster.call(gate, request, wait).await;
-        }
-        // In the network, the node is a client, so partitions would not affect its calls.
-        let is_apart = cluster.are_apart(self.id, to);
-        let result =
-            if is_apart { Err(unreachable(to)) } else { self.inner.call(to, request, wait).await };
         let may_lead_alone =
-            || cluster.ports().old_copies.get(&self.id).is_some_and(|all| all.may_lead_alone);
-        if is_apart || (result.is_err() && may_lead_alone()) {
+            cluster.ports().old_copies.get(&self.id).is_some_and(|all| all.may_lead_alone);
+        let second = cluster.second_node(self.id, to).filter(|_| !may_lead_alone);
+        // In the network, the node is a client, so partitions would not affect its calls.
+        let (is_apart, is_second) = (cluster.are_apart(self.id, to), second.is_some());
+        let result = match second {
+            Some(gate) => cluster.call(gate, request, wait).await,
+            None if is_apart => Err(unreachable(to)),
+            None => self.inner.call(to, request, wait).await,
+        };
+        if result.is_err() && (is_apart || may_lead_alone) {
             cluster.sleep(wait).await;
         }
-        let (is_answered, now) = (result.is_ok(), cluster.now());
+        let (is_answered, now) = (result.is_ok() && !is_second, cluster.now());
         cluster
             .ports()
             .old_copies
