@@ -36,7 +36,7 @@ impl Survey {
         let Verified { intact: snapshot, damaged } = snapshots::verify(fs, &snapshots)?;
         let (damaged_snapshots, errors): (_, Vec<_>) = damaged.into_iter().unzip();
         if let (Some(meta), Some(state)) = (&snapshot, &log.state)
-            && is_foreign(meta, state)
+            && is_foreign(meta, state, owner)
         {
             let problem = "this snapshot comes from another cluster than the log; move it away";
             let path = snapshots.join(snapshots::name(meta.last));
@@ -73,12 +73,16 @@ impl Survey {
 
 /// Whether the snapshot and the log have other incarnations for the same entry. A snapshot holds no
 /// cluster id, and the entries of young clusters have the same ids.
-fn is_foreign(snapshot: &SnapshotMeta, log: &LogState) -> bool {
+fn is_foreign(snapshot: &SnapshotMeta, log: &LogState, owner: &Owner) -> bool {
     let earlier = log.configurations.iter().rfind(|(index, _)| *index <= snapshot.last.index);
     let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);
+    // The first configuration of a founder does not name the founder's own incarnation.
+    let is_first = earlier.is_none() && log.start.last.index == LogIndex::ZERO;
+    let founder = Some(owner.identity).filter(|_| is_first && owner.former.is_empty());
     let differs = |own: &Member| {
+        let implied = founder.filter(|it| it.node == own.id).map(|it| it.incarnation);
         let theirs = snapshot.configuration.voters().iter().find(|voter| voter.id == own.id)?;
-        Some(theirs.incarnation? != own.incarnation?)
+        Some(theirs.incarnation? != own.incarnation.or(implied)?)
     };
     let mut compared = ours.voters().iter().filter_map(differs).peekable();
     log.terms.contains(snapshot.last)
