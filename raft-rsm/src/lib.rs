@@ -110,7 +110,9 @@
 //! | `client-and-errors.md` | clients, retries, and the meaning of each error |
 //! | `consistency.md` | the guarantees of commands and queries |
 //! | `configuration.md` | all options, with their defaults |
-//! | `operations.md` | operating a cluster: changes of members, backup, recovery |
+//! | `starting.md` | automatic and manual starts, and the checks at each start |
+//! | `operations.md` | operating a cluster: changes of members, lost disks |
+//! | `backups.md` | backups, restores, and the recovery from one node |
 //! | `storage.md` | damaged data, old copies and full disks |
 //! | `dashboard.md` | the live page of a cluster |
 //! | `metrics.md` | monitoring |

@@ -99,7 +99,7 @@ pub struct Status {
     /// The state of the node's TLS, or `None` if the node uses no TLS.
     #[serde(with = "crate::Since::<2>")]
     pub tls: Option<TlsStatus>,
-    /// What the node waits for before it takes part in its cluster, as a text for people: see
+    /// The reason why the node takes no part in its cluster yet, as a text for people: see
     /// [`crate::ServeOptions::auto`] and [`crate::Options::verify_start`]. `None` if it takes part, or if another node has sent this
     /// status.
     #[serde(skip)]

@@ -2,6 +2,7 @@
 //! starts, crashes, pauses and stops them.
 //!
 //! - `start.rs`: how a node starts on its disk.
+//! - `changes.rs`: reports the changes in the status of a node.
 //! - `automatic.rs`: how a node starts without an operator.
 //! - `operator.rs`: wipes the disk of a node, and records whether the operator requested a
 //!   leadership transfer.
@@ -15,6 +16,7 @@
 //!   same process as the node.
 
 mod automatic;
+mod changes;
 mod choice;
 mod databases;
 mod foreign;
@@ -34,12 +36,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use raft_rsm::raft_core::{
-    Configuration, EntryId, Incarnation, LogIndex, Member, NodeId, Role, Term,
-};
+use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId, Role};
 use raft_rsm::{Client, ClientOptions, Options, Raft, Runtime, StateMachine, Status, StopReason};
 
 use self::automatic::Foundings;
+use self::changes::Seen;
 use self::databases::Databases;
 use self::operator::Lost;
 use self::ports::Ports;
@@ -48,7 +49,7 @@ pub(crate) use self::start::CLUSTER;
 use self::start::Start;
 use self::upgrades::Versions;
 use crate::disk::Disk;
-use crate::event::{Crash, Event, HandOver, Listener};
+use crate::event::{Crash, Event, Listener};
 use crate::executor::{Executor, ProcessId, Sleep, WORLD};
 use crate::network::Network;
 use crate::observed::{Ledger, ObservedMachine, Told};
@@ -153,16 +154,6 @@ struct Life<M: StateMachine> {
 struct Ready<M: StateMachine> {
     replica: Replica<M>,
     machine: Arc<Mutex<M>>,
-}
-
-/// The part of a node's status that was last reported to the listener.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-struct Seen {
-    role: Option<(Role, Term, Option<NodeId>)>,
-    commit: LogIndex,
-    applied: LogIndex,
-    last: EntryId,
-    transferring: Option<NodeId>,
 }
 
 impl<M: StateMachine> Clone for Cluster<M> {
@@ -497,77 +488,6 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Reports what changed in a node's status since the last call. Returns the node's handle, and
-    /// whether the node is running. Returns `None` if the node has not finished its start.
-    fn look(&self, id: NodeId, process: ProcessId) -> Option<(Replica<M>, bool)> {
-        let mut nodes = self.nodes();
-        let life = nodes.get_mut(&id)?.life.as_mut().filter(|life| life.process == process)?;
-        let replica = life.ready.as_ref()?.replica.clone();
-        let status = replica.status();
-        let now = Seen::of(&status);
-        let before = std::mem::replace(&mut life.seen, now);
-        let was_asked = life.is_to_hand_over;
-        let is_configured = life.configuration != status.configuration;
-        if is_configured {
-            life.configuration = status.configuration.clone();
-        }
-        drop(nodes);
-        self.saw_version(&status);
-        self.tell_changes(id, before, now, &status);
-        if is_configured {
-            self.tell_configuration(id, &status);
-        }
-        if let Some(to) = now.transferring.filter(|_| before.transferring.is_none()) {
-            let why = if was_asked { HandOver::Asked } else { HandOver::SickDisk };
-            self.tell(Event::HandingOver { node: id, to, why });
-        }
-        Some((replica, status.running))
-    }
-
-    fn tell_changes(&self, node: NodeId, before: Seen, now: Seen, status: &Status) {
-        if before == now {
-            return;
-        }
-        if before.role != now.role {
-            let old = before.role.map(|(role, term, _)| (role, term));
-            let changed = match status.role {
-                Role::Leader => old != Some((Role::Leader, status.term)),
-                Role::Candidate => old != Some((Role::Candidate, status.term)),
-                Role::Follower | Role::PreCandidate => {
-                    old.map(|(role, _)| role) != Some(status.role)
-                }
-            };
-            self.tell(Event::Role {
-                node,
-                role: status.role,
-                term: status.term,
-                leader: status.leader,
-                last: status.last,
-                changed,
-            });
-        }
-        if (before.commit, before.applied, before.last) != (now.commit, now.applied, now.last) {
-            self.tell(Event::Progress {
-                node,
-                commit: now.commit,
-                applied: now.applied,
-                last: now.last,
-                log_bytes: status.log_bytes,
-                tail_bytes: status.tail_bytes,
-                image_bytes: status.snapshot_bytes,
-            });
-        }
-    }
-
-    fn tell_configuration(&self, node: NodeId, status: &Status) {
-        self.tell(Event::Configured {
-            node,
-            incarnation: status.incarnation,
-            configuration: status.configuration.clone(),
-            leads: (status.role == Role::Leader).then_some(status.term),
-        });
-    }
-
     /// Ends the life of a node; returns false if the node was not running. The node is first cut
     /// off from the network and the disk, so that its tasks cannot send or write anything while
     /// they are dropped.
@@ -617,18 +537,6 @@ fn work_time<M: StateMachine>(executor: &Executor, node: &Node<M>, random: Rando
 fn first_members<M: StateMachine>(nodes: &BTreeMap<NodeId, Node<M>>) -> Configuration {
     let members = nodes.iter().filter(|(_, node)| !node.setup.is_spare);
     Configuration::of_members(members.map(|(id, _)| Member::new(*id, "")), [], [])
-}
-
-impl Seen {
-    fn of(status: &Status) -> Seen {
-        Seen {
-            role: Some((status.role, status.term, status.leader)),
-            commit: status.commit,
-            applied: status.applied,
-            last: status.last,
-            transferring: status.transferring,
-        }
-    }
 }
 
 impl<M: StateMachine> std::fmt::Debug for Cluster<M> {

@@ -1,4 +1,4 @@
-//! What an operator can do about an error of a node's storage.
+//! The remedies that the errors of a node's storage name.
 
 use std::io::{self, ErrorKind};
 

@@ -1,3 +1,4 @@
+use super::story::{CATCH_UP_MAX, catch_up};
 use super::*;
 use crate::event::Crash;
 use crate::registers::Registers;

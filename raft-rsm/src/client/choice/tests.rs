@@ -17,7 +17,7 @@ use crate::{Client, ClientOptions, Identity, Incarnation, Runtime, block_on};
 const OURS: ClusterId = ClusterId(0xa);
 const OTHER: ClusterId = ClusterId(0xb);
 
-/// What is at the address of a node.
+/// The process at the address of a node.
 #[derive(Copy, Clone, Debug)]
 enum At {
     /// A node that leads, and is the only member of its cluster.

@@ -51,7 +51,7 @@ const VERIFIES: &str = "other nodes to verify its start";
 /// The node that was asked, and its status if it has answered.
 type Answer = (NodeId, Option<Status>);
 
-/// What a node with a connector knows about the other nodes.
+/// The knowledge of a node with a connector about the other nodes.
 pub(super) struct Peers {
     connector: Arc<dyn Connector>,
     answer_wait: Duration,
@@ -272,10 +272,10 @@ impl Driver {
             return false;
         }
         peers.history.observe(node.configuration(), node.committed_configuration());
-        let admission = match peers.history.admit(packet, node.leader()) {
-            Admission::Admitted if peers.alone.refuses(packet) => Admission::Unknown,
-            admission => admission,
-        };
+        let mut admission = peers.history.admit(packet, node.leader());
+        if admission == Admission::Admitted && peers.alone.refuses(packet) {
+            admission = Admission::Unknown;
+        }
         if admission != Admission::Admitted {
             peers.questions.want(packet.from());
         }

@@ -24,7 +24,7 @@ pub(super) struct Backend {
     pub(super) written: Arc<Written>,
 }
 
-/// What the file must look like. This value does not keep the database locked.
+/// The expected state of the file. This value does not keep the database locked.
 #[derive(Debug)]
 pub(super) struct Written {
     file: Arc<dyn File>,

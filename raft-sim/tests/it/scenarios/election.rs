@@ -52,3 +52,20 @@ fn many_elections_succeed_with_three_of_seven_cut_off() {
         stand.one_leader().await;
     });
 }
+
+/// The node may have forgotten a vote in that term. No leader tells it the term here.
+#[test]
+fn restarted_node_enters_the_term_of_its_peers() {
+    raft(3, 0..20, |stand| async move {
+        let first = stand.one_leader().await;
+        let absent = stand.after(first, 1);
+        stand.crash_all(&[absent, first]);
+        stand.start(first);
+        let second = stand.one_leader().await;
+        let term = stand.cluster.status(second).unwrap().term;
+        stand.crash(second);
+        stand.start(absent);
+        stand.sleep(MS * 20).await;
+        assert!(stand.cluster.status(absent).unwrap().term >= term);
+    });
+}

@@ -47,7 +47,7 @@ pub(super) enum Admission {
     Stranger,
 }
 
-/// What the status of a peer shows.
+/// The relation of a peer to this node, according to its status.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Relation {
     /// The peer has this node's history, or one of the two nodes has no history yet.

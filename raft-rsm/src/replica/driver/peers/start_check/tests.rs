@@ -126,3 +126,15 @@ fn verification_needs_any_answer_of_each_named_learner() {
     check.advance(OWN_LAST, false, Duration::ZERO);
     assert!(!check.is_waiting());
 }
+
+/// The silent voter may be the candidate that has got the forgotten vote.
+#[test]
+fn majority_of_the_other_voters_verifies_no_start() {
+    let five = members(&[10, 20, 30, 40, 50], &[]);
+    let mut check = check(five.clone(), true);
+    for voter in [20, 30, 40, 50] {
+        assert!(check.is_waiting(), "before the answer of {voter}");
+        answer(&mut check, at(voter, &five, 5, entry(1, 5)));
+    }
+    assert!(check.is_verified());
+}

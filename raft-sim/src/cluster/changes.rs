@@ -1,0 +1,103 @@
+//! Reports the changes in the status of a node as events.
+
+use raft_rsm::raft_core::{EntryId, LogIndex, NodeId, Role, Term};
+use raft_rsm::{StateMachine, Status};
+
+use super::{Cluster, Replica};
+use crate::event::{Event, HandOver};
+use crate::executor::ProcessId;
+
+/// The part of a node's status that was last reported to the listener.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Seen {
+    role: Option<(Role, Term, Option<NodeId>)>,
+    commit: LogIndex,
+    applied: LogIndex,
+    last: EntryId,
+    transferring: Option<NodeId>,
+}
+
+impl Seen {
+    fn of(status: &Status) -> Seen {
+        Seen {
+            role: Some((status.role, status.term, status.leader)),
+            commit: status.commit,
+            applied: status.applied,
+            last: status.last,
+            transferring: status.transferring,
+        }
+    }
+}
+
+impl<M: StateMachine> Cluster<M> {
+    /// Reports what changed in a node's status since the last call. Returns the node's handle, and
+    /// whether the node is running. Returns `None` if the node has not finished its start.
+    pub(super) fn look(&self, id: NodeId, process: ProcessId) -> Option<(Replica<M>, bool)> {
+        let mut nodes = self.nodes();
+        let life = nodes.get_mut(&id)?.life.as_mut().filter(|life| life.process == process)?;
+        let replica = life.ready.as_ref()?.replica.clone();
+        let status = replica.status();
+        let now = Seen::of(&status);
+        let before = std::mem::replace(&mut life.seen, now);
+        let was_asked = life.is_to_hand_over;
+        let is_configured = life.configuration != status.configuration;
+        if is_configured {
+            life.configuration = status.configuration.clone();
+        }
+        drop(nodes);
+        self.saw_version(&status);
+        self.tell_changes(id, before, now, &status);
+        if is_configured {
+            self.tell_configuration(id, &status);
+        }
+        if let Some(to) = now.transferring.filter(|_| before.transferring.is_none()) {
+            let why = if was_asked { HandOver::Asked } else { HandOver::SickDisk };
+            self.tell(Event::HandingOver { node: id, to, why });
+        }
+        Some((replica, status.running))
+    }
+
+    fn tell_changes(&self, node: NodeId, before: Seen, now: Seen, status: &Status) {
+        if before == now {
+            return;
+        }
+        if before.role != now.role {
+            let old = before.role.map(|(role, term, _)| (role, term));
+            let changed = match status.role {
+                Role::Leader => old != Some((Role::Leader, status.term)),
+                Role::Candidate => old != Some((Role::Candidate, status.term)),
+                Role::Follower | Role::PreCandidate => {
+                    old.map(|(role, _)| role) != Some(status.role)
+                }
+            };
+            self.tell(Event::Role {
+                node,
+                role: status.role,
+                term: status.term,
+                leader: status.leader,
+                last: status.last,
+                changed,
+            });
+        }
+        if (before.commit, before.applied, before.last) != (now.commit, now.applied, now.last) {
+            self.tell(Event::Progress {
+                node,
+                commit: now.commit,
+                applied: now.applied,
+                last: now.last,
+                log_bytes: status.log_bytes,
+                tail_bytes: status.tail_bytes,
+                image_bytes: status.snapshot_bytes,
+            });
+        }
+    }
+
+    fn tell_configuration(&self, node: NodeId, status: &Status) {
+        self.tell(Event::Configured {
+            node,
+            incarnation: status.incarnation,
+            configuration: status.configuration.clone(),
+            leads: (status.role == Role::Leader).then_some(status.term),
+        });
+    }
+}

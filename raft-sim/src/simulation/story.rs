@@ -1,0 +1,138 @@
+//! The course of a run: its clients, its faults, and the recovery after them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::channel::oneshot;
+use futures::future::join_all;
+use raft_rsm::{ClientOptions, StateMachine, Status};
+
+use super::RECOVERED_WITHIN;
+use crate::checkers;
+use crate::cluster::Cluster;
+use crate::executor::WORLD;
+use crate::nemesis::Nemesis;
+use crate::plan::Plan;
+use crate::random::Random;
+use crate::workload::{Session, Shared, Workload};
+
+/// The time within which all members must apply the whole log, after the last operation of the run.
+/// A slow state machine gets this time again as long as it makes progress.
+pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(10);
+
+/// How many operations each client does after all faults have ended. Each of them must be answered.
+const LAST_OPERATIONS: usize = 2;
+
+/// A whole run: the clients work while faults happen. Then all faults end, and every further
+/// operation must be answered.
+pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
+    plan: Plan,
+    cluster: Cluster<M>,
+    nemesis: Nemesis<M>,
+    workload: Arc<W>,
+    shared: Arc<Shared<W::Model>>,
+) {
+    cluster.start_all();
+    let faults = nemesis.schedule(&plan.faults, plan.duration);
+    let random = Random::new(plan.seed).fork("clients");
+    let mut clients = Vec::new();
+    for number in 0..plan.clients {
+        let random = random.fork(&number.to_string());
+        let number = number as u64;
+        let client = cluster.client(number, ClientOptions::default());
+        let session = Session::new(number, client, cluster.clone(), random, Arc::clone(&shared));
+        let share = plan.operations.div_ceil(plan.clients);
+        let pace = Pace { pause: plan.pause, until: plan.duration };
+        clients.push(work(session, cluster.clone(), Arc::clone(&workload), share, pace));
+    }
+    let clients = join_all(clients.into_iter().map(|client| spawn(&cluster, client)));
+    let sleep = cluster.sleep(plan.duration);
+    let (sessions, (), ()) = futures::join!(clients, sleep, faults);
+    nemesis.heal();
+    let sleep = cluster.sleep(checkers::LEADER_WITHIN);
+    futures::join!(sleep, nemesis.shut_down_others(checkers::LEADER_WITHIN));
+    nemesis.recover(RECOVERED_WITHIN).await;
+    cluster.requested_snapshots_end().await;
+    let last = sessions.into_iter().flatten().map(|mut session| {
+        let workload = Arc::clone(&workload);
+        async move {
+            session.all_faults_have_ended();
+            for _ in 0..LAST_OPERATIONS {
+                session.operate(&*workload).await;
+            }
+        }
+    });
+    join_all(last).await;
+    catch_up(&cluster).await;
+}
+
+/// The average pause of a client between two operations, and the time after which the client begins
+/// no new operation.
+#[derive(Copy, Clone)]
+struct Pace {
+    pause: Duration,
+    until: Duration,
+}
+
+/// Runs one client until it has done all its operations, or until the time `pace.until`.
+async fn work<M: StateMachine, W: Workload<Machine = M>>(
+    mut session: Session<W>,
+    cluster: Cluster<M>,
+    workload: Arc<W>,
+    operations: usize,
+    pace: Pace,
+) -> Session<W> {
+    for _ in 0..operations {
+        let pause = session.random().duration(&(Duration::ZERO..pace.pause * 2));
+        cluster.sleep(pause).await;
+        if cluster.now() >= pace.until {
+            break;
+        }
+        session.operate(&*workload).await;
+    }
+    session
+}
+
+/// Runs a future as a separate task, so that the seed decides when it is polled.
+async fn spawn<M: StateMachine, T: Send + 'static>(
+    cluster: &Cluster<M>,
+    future: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
+    let (sender, receiver) = oneshot::channel();
+    let task = async move {
+        let _ = sender.send(future.await);
+    };
+    cluster.executor().spawn(WORLD, "client", task.boxed());
+    receiver.await.ok()
+}
+
+/// Waits until all members have applied the leader's last entry, for `CATCH_UP_MAX` at most.
+pub(super) async fn catch_up<M: StateMachine>(cluster: &Cluster<M>) {
+    let leader = cluster.leader().and_then(|id| cluster.status(id));
+    // The applied index of the slowest member, if it lacks entries that are committed now.
+    let slowest = || {
+        let leader = leader.as_ref()?;
+        let members = leader.configuration.members();
+        let applied = members.iter().filter_map(|member| Some(cluster.status(member.id)?.applied));
+        applied.min().filter(|applied| *applied < leader.commit)
+    };
+    let (mut until, mut before) = (cluster.now() + CATCH_UP_MAX, slowest());
+    loop {
+        if cluster.now() >= until {
+            if slowest() <= before {
+                return;
+            }
+            (until, before) = (until + CATCH_UP_MAX, slowest());
+        }
+        if let Some(leader) = cluster.leader().and_then(|id| cluster.status(id)) {
+            let members = leader.configuration.members();
+            let mut members = members.into_iter().map(|member| cluster.status(member.id));
+            let has_all = |status: Status| status.applied == leader.last.index;
+            if members.all(|status| status.is_some_and(has_all)) {
+                return;
+            }
+        }
+        cluster.sleep(Duration::from_millis(100)).await;
+    }
+}
