@@ -167,7 +167,9 @@ pub struct Options {
     /// applied, and connections that are being closed. Default: 5 s.
     pub shutdown_timeout: Duration,
     /// Whether a node that restarts waits for answers from all other members before it takes part
-    /// in Raft, apart from learners that have never answered a leader. Default: `false`, with which it waits for at most a second.
+    /// in Raft. Default: `false`, with which it waits for at most a second. Among several voters, the
+    /// node does not wait for a learner that has never answered a leader. A sole voter waits for at
+    /// least three seconds, in which nodes that it does not know can dial it.
     ///
     /// Set this option if the data directory may be an old copy. The node then cannot help to lose
     /// an acknowledged command, but it does not begin to work while another member is down. The option

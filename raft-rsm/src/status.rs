@@ -99,9 +99,9 @@ pub struct Status {
     /// The state of the node's TLS, or `None` if the node uses no TLS.
     #[serde(with = "crate::Since::<2>")]
     pub tls: Option<TlsStatus>,
-    /// The reason why the node takes no part in its cluster yet, as a text for people: see
-    /// [`crate::ServeOptions::auto`] and [`crate::Options::verify_start`]. `None` if it takes part, or if another node has sent this
-    /// status.
+    /// The reason why the node takes no part in its cluster, as a text for people: see
+    /// [`crate::ServeOptions::auto`] and [`crate::Options::verify_start`]. `None` if the node takes
+    /// part, if it only waits for a moment after its start, or if another node has sent this status.
     #[serde(skip)]
     pub waits_for: Option<String>,
 }

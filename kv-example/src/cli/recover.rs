@@ -144,11 +144,17 @@ async fn open(data: &Path, accept_loss: bool) -> Result<Recovery, Failure> {
         return Recovery::open_accepting_loss(data, fs, runtime).await.map_err(Failure::caused);
     }
     match Recovery::open(data, fs, runtime).await {
-        Err(damage @ StorageError::Damaged { .. }) => Err(Failure::environment(format!(
-            "{damage}. Recover another node, or use --accept-loss to keep only the data before the damage"
+        Err(damage) if is_in_the_data(&damage) => Err(Failure::environment(format!(
+            "{}. Recover another node, or use --accept-loss to keep only the data before the damage",
+            Failure::caused(damage)
         ))),
         opened => opened.map_err(Failure::caused),
     }
+}
+
+/// Whether the error is damage that `--accept-loss` can remove.
+fn is_in_the_data(error: &StorageError) -> bool {
+    matches!(error, StorageError::Damaged { path, .. } if !path.ends_with("identity"))
 }
 
 fn check_member(data: &Path, node: NodeId, members: &Cluster) -> Result<(), Failure> {

@@ -259,10 +259,10 @@ impl DataDir {
     }
 }
 
-/// Whether the directory has files that only a node creates.
+/// Whether the directory has files that only a node creates, and its creation was complete.
 pub(super) fn has_node_files(names: &[String]) -> bool {
     let has = |wanted| names.iter().any(|name| name == wanted);
-    has(IDENTITY) || has(MARK) || (has(LOG) && has(LOCK))
+    has(IDENTITY) || (!has(IDENTITY_TEMPORARY) && (has(MARK) || (has(LOG) && has(LOCK))))
 }
 
 /// The error for a directory that holds the files `names`, but no identity.

@@ -195,7 +195,7 @@ impl Peers {
         let text = if self.has_forked {
             Some(format!(
                 "{FORKED}, from the time when it was the only voter; its writes since its start are \
-                 not in the cluster; empty its directory before you start it again"
+                 not in the cluster; empty its directory, and start it with a list of all members"
             ))
         } else if !nodes.is_empty() {
             Some(format!(
@@ -268,7 +268,7 @@ impl Driver {
     pub(super) fn admits(&mut self, packet: &Packet) -> bool {
         let (Some(peers), node) = (&mut self.peers, &self.node) else { return true };
         if peers.check.is_waiting() {
-            peers.check.heard(packet.from());
+            peers.check.heard(packet.from(), self.now);
             return false;
         }
         peers.history.observe(node.configuration(), node.committed_configuration());

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member, NodeId, Term};
 
-use super::alone::votes_alone;
+use super::alone::{DIALED_WITHIN, votes_alone};
 use crate::status::Status;
 
 /// For this many election timeouts after its answer, a voter's last entry limits the votes. The voter
@@ -27,6 +27,8 @@ pub(super) struct StartCheck {
     /// The last entry and the configuration of this node at its start.
     log: (EntryId, Configuration),
     listed: Vec<NodeId>,
+    /// The nodes of [`StartCheck::heard`], each with the time of its last packet.
+    dialers: BTreeMap<NodeId, Duration>,
     /// When the node stops waiting for silent nodes. `None` if it verifies its start.
     wait_until: Option<Duration>,
     /// The node waits at least until this time, even if no answer is missing.
@@ -68,6 +70,7 @@ impl StartCheck {
             own,
             log,
             listed,
+            dialers: BTreeMap::new(),
             wait_until,
             not_before: Duration::ZERO,
             preferred_for: election_timeout.saturating_mul(PREFERRED_TIMEOUTS),
@@ -92,11 +95,9 @@ impl StartCheck {
 
     /// Records a packet of `peer`. A sole voter must ask this node too, because its list may be as old
     /// as its data.
-    pub(super) fn heard(&mut self, peer: NodeId) {
-        let has_room = self.listed.len() < 2 * Configuration::MEMBERS_MAX;
-        if votes_alone(&self.log.1, self.own) && has_room && !self.listed.contains(&peer) {
-            self.listed.push(peer);
-            self.has_news = true;
+    pub(super) fn heard(&mut self, peer: NodeId, now: Duration) {
+        if votes_alone(&self.log.1, self.own) && self.dialers.len() < Configuration::MEMBERS_MAX {
+            self.has_news |= self.dialers.insert(peer, now).is_none();
         }
     }
 
@@ -184,6 +185,8 @@ impl StartCheck {
         } else if !std::mem::take(&mut self.has_news) && now < self.next_deadline {
             return false;
         }
+        // A removed node may have stopped before it has answered.
+        self.dialers.retain(|_, heard_at| now < heard_at.saturating_add(DIALED_WITHIN));
         let targets = self.targets();
         let has_waited = match self.wait_until {
             Some(until) => until <= now || targets.iter().all(|id| self.asked.contains_key(id)),
@@ -244,7 +247,10 @@ impl StartCheck {
 
     fn targets(&self) -> BTreeSet<NodeId> {
         let members = self.members().chain(self.log.1.members()).map(|member| member.id);
-        members.chain(self.listed.iter().copied()).filter(|id| *id != self.own).collect()
+        members
+            .chain(self.listed.iter().chain(self.dialers.keys()).copied())
+            .filter(|id| *id != self.own)
+            .collect()
     }
 
     /// Returns the nodes without which the start is not verified. A majority of the other voters is

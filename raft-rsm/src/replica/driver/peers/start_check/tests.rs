@@ -138,3 +138,16 @@ fn majority_of_the_other_voters_verifies_no_start() {
     }
     assert!(check.is_verified());
 }
+
+#[test]
+fn sole_voter_waits_for_a_dialer_only_while_it_sends() {
+    let log = (OWN_LAST, members(&[10], &[]));
+    let mut check = StartCheck::new(NodeId(1), log, Vec::new(), None, SECOND);
+    check.hold_until(DIALED_WITHIN);
+    check.heard(NodeId(2), 2 * SECOND);
+    for (seconds, waits) in [(4, true), (5, false)] {
+        check.failed(NodeId(2));
+        check.advance(OWN_LAST, false, seconds * SECOND);
+        assert_eq!(check.is_waiting(), waits);
+    }
+}
