@@ -142,7 +142,7 @@ struct NodePorts<M: StateMachine> {
 #[async_trait]
 impl<M: StateMachine> Ports for NodePorts<M> {
     fn connector(&self, only: Option<ClusterId>) -> Arc<dyn Connector> {
-        let calls = self.cluster.connector_of(self.id);
+        let calls = self.cluster.connector_of(self.id, false);
         let mut options = ClientOptions::default();
         (options.deadline, options.call_timeout) = (PATIENCE, PATIENCE);
         let client = Client::new(Arc::clone(&calls), Arc::clone(&self.runtime), options);

@@ -3,6 +3,7 @@
 //! A client cannot notice the foreign node if no other node answers in time. The connector then
 //! ignores the choice, as if an operator had corrected it.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -37,17 +38,27 @@ struct Choice {
     /// The number of foreign nodes so far, when the client chose the cluster. Each new one ends the
     /// choice, so that it meets a client that has just started.
     holds_for: Option<u64>,
-    round: Round,
+    /// The recent rounds, by the time of their questions. Several clients can share a connector.
+    rounds: BTreeMap<Duration, Round>,
 }
 
-/// The questions that the client has asked at one moment, apart from those to foreign nodes.
+/// The questions that a client has asked at one moment.
 #[derive(Default)]
 struct Round {
-    began_at: Duration,
-    /// Until this time, the client must wait for the open questions.
-    ends_at: Duration,
+    /// The longest wait for an answer.
+    wait: Duration,
+    has_foreign_node: bool,
+    /// How many nodes of the cluster have neither answered nor failed.
     open: usize,
-    answered: usize,
+    is_answered: bool,
+}
+
+impl Round {
+    /// Whether the client had to take the foreign cluster, at this time after its questions.
+    fn is_misleading(&self, age: Duration) -> bool {
+        let has_waited = self.open == 0 || age >= OTHERS_WAIT_MAX.min(self.wait / 2);
+        self.has_foreign_node && !self.is_answered && has_waited
+    }
 }
 
 impl<M: StateMachine> Cluster<M> {
@@ -77,20 +88,24 @@ impl<M: StateMachine> Cluster<M> {
 impl<M: StateMachine> Comparing<M> {
     async fn cluster_at(&self, node: NodeId, wait: Duration) -> Option<ClusterId> {
         let (cluster, began_at) = (&self.cluster, self.cluster.now());
-        if self.choice().round.began_at != began_at {
-            let ends_at = began_at + OTHERS_WAIT_MAX.min(wait / 2);
-            self.choice().round = Round { began_at, ends_at, ..Round::default() };
+        let foreign = cluster.other_cluster_at(node);
+        {
+            let rounds = &mut self.choice().rounds;
+            rounds.retain(|at, round| *at + round.wait + LATENCY >= began_at);
+            let round = rounds.entry(began_at).or_default();
+            round.wait = round.wait.max(wait);
+            round.has_foreign_node |= foreign.is_some();
+            round.open += usize::from(foreign.is_none());
         }
-        if let Some(foreign) = cluster.other_cluster_at(node) {
+        if let Some(foreign) = foreign {
             cluster.sleep(LATENCY).await;
             return Some(foreign.identity.cluster);
         }
-        self.choice().round.open += 1;
         let answer = select(self.asker.status(node).boxed(), cluster.sleep(wait)).await;
         let is_answered = matches!(answer, Either::Left((Ok(_), _)));
-        let round = &mut self.choice().round;
-        round.open = round.open.saturating_sub(1);
-        round.answered += usize::from(is_answered);
+        if let Some(round) = self.choice().rounds.get_mut(&began_at) {
+            (round.open, round.is_answered) = (round.open - 1, round.is_answered || is_answered);
+        }
         is_answered.then_some(CLUSTER)
     }
 
@@ -139,8 +154,8 @@ impl<M: StateMachine> Connector for Comparing<M> {
         let mut choice = self.choice();
         choice.has_chosen = true;
         choice.holds_for = arrivals.filter(|_| cluster == CLUSTER);
-        let Round { ends_at, open, answered, .. } = choice.round;
-        if cluster != CLUSTER && (answered > 0 || (open > 0 && now < ends_at)) {
+        let is_misled = choice.rounds.iter().any(|(at, round)| round.is_misleading(now - *at));
+        if cluster != CLUSTER && !is_misled {
             self.report("chooses another cluster, although nodes of its own could answer");
         }
     }

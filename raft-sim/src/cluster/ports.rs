@@ -54,6 +54,8 @@ struct NodeTransport<M: StateMachine> {
 struct NodeConnector<M: StateMachine> {
     cluster: Cluster<M>,
     id: NodeId,
+    /// Whether the check of the node's start gets the answers.
+    checks_start: bool,
     inner: Arc<dyn Connector>,
 }
 
@@ -68,9 +70,9 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     /// Returns the connector with which a node asks the other nodes.
-    pub(super) fn connector_of(&self, id: NodeId) -> Arc<dyn Connector> {
+    pub(super) fn connector_of(&self, id: NodeId, checks_start: bool) -> Arc<dyn Connector> {
         let inner = self.network().connector_to(FIRST_CLIENT.saturating_add(id.0), &self.ids());
-        Arc::new(NodeConnector { cluster: self.clone(), id, inner })
+        Arc::new(NodeConnector { cluster: self.clone(), id, checks_start, inner })
     }
 
     /// Drops all receivers, which refer to the cluster.
@@ -171,6 +173,9 @@ impl<M: StateMachine> Connector for NodeConnector<M> {
         };
         if result.is_err() && (is_apart || may_lead_alone) {
             cluster.sleep(wait).await;
+        }
+        if !self.checks_start {
+            return result;
         }
         let (is_answered, now) = (result.is_ok() && !is_second, cluster.now());
         cluster

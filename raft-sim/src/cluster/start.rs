@@ -44,7 +44,7 @@ impl Start {
     ) -> Result<Ready<M>, String> {
         let shared = &cluster.shared;
         let id = self.id;
-        let others = cluster.connector_of(id);
+        let others = cluster.connector_of(id, true);
         let automatic = self.automatic(cluster).filter(|_| self.incarnation.is_none());
         cluster.rot_before_start(id);
         let storage = loop {

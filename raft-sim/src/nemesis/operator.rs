@@ -285,6 +285,17 @@ impl<M: StateMachine> Nemesis<M> {
             if let Some(configuration) = self.committed().filter(|_| self.is_idle()) {
                 // A membership change may have added a node that the operator had shut down.
                 configuration.members().iter().for_each(|member| self.start(member.id));
+                let outdated = configuration
+                    .learners()
+                    .iter()
+                    .find(|it| self.is_outdated(it.id, &configuration));
+                if let Some(&Member { id, .. }) = outdated {
+                    self.operator().wiped.insert((id, false));
+                    self.cluster.wipe(id);
+                    self.start(id);
+                    self.readmit(id, false).await;
+                    continue;
+                }
                 let version = self.leading().map(|(_, leader)| leader.status().version);
                 if version == Some(M::version()) {
                     return;
@@ -292,6 +303,21 @@ impl<M: StateMachine> Nemesis<M> {
             }
             self.cluster.sleep(LOOKS_EACH).await;
         }
+    }
+
+    /// Whether a learner was a voter when it last heard of the cluster, and knows none of the present
+    /// members. It cannot tell them from a second founding, so the manual says to empty its directory.
+    fn is_outdated(&self, id: NodeId, present: &Configuration) -> bool {
+        let Some(own) = self.cluster.status(id) else { return false };
+        let is_present = |known: &&Member| {
+            let now = present.member(known.id).and_then(|member| member.incarnation);
+            known.id != id && now.is_some() && now == known.incarnation
+        };
+        own.leader.is_none()
+            && own.lost.is_none()
+            && own.configuration.voters().len() > 1
+            && own.configuration.is_voter_as(id, own.incarnation)
+            && !own.configuration.members().iter().any(is_present)
     }
 
     /// For the time `during`, shuts down every node that is not a member, and starts it again when

@@ -87,6 +87,7 @@ impl Peers {
         let timeout = options.core.election_timeout;
         let answer_wait = ANSWER_WAIT.max(timeout);
         let mut history = History::new((node.id(), node.incarnation()), was_member);
+        history.has_lost_entries = node.lost().is_some();
         history.observe(node.configuration(), node.committed_configuration());
         let wait_until = (!options.verify_start).then(|| now.saturating_add(answer_wait));
         let log = (node.last(), node.configuration().clone());

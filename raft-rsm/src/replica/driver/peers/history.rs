@@ -24,6 +24,8 @@ pub(super) struct History {
     own: Named,
     /// Whether a configuration in this node's log has named the node.
     is_member: bool,
+    /// Whether the node has started with a damaged log, which may lack its latest configurations.
+    pub(super) has_lost_entries: bool,
     /// Whether a committed configuration has named a majority of its voters. Each later leader has
     /// this configuration.
     is_founded: bool,
@@ -69,6 +71,7 @@ impl History {
         History {
             own,
             is_member: was_member,
+            has_lost_entries: false,
             is_founded: false,
             configuration: Configuration::default(),
             related: BTreeSet::from([own]),
@@ -154,6 +157,7 @@ impl History {
         let members = self.configuration.members().into_iter().filter_map(named);
         let shares_member = members.filter(|one| *one != self.own).any(|one| names(theirs, one));
         let is_voter = self.is_member
+            && !self.has_lost_entries
             && self.configuration.voters().len() > 1
             && self.configuration.is_voter_as(self.own.0, self.own.1);
         let stays_learner = learns(theirs) && (!is_voter || shares_member);

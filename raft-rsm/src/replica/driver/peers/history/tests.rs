@@ -87,6 +87,13 @@ fn former_voter_accepts_its_cluster_as_a_learner() {
 }
 
 #[test]
+fn repaired_node_accepts_its_cluster_as_a_learner() {
+    let mut history = survivor();
+    history.has_lost_entries = true;
+    assert_eq!(history.judge(&status(11, &members(&[11, 21], &[30]))), Relation::Witness);
+}
+
+#[test]
 fn removed_voter_vouches_for_its_successors() {
     let (mut history, now) = (survivor(), members(&[40, 50], &[3]));
     assert_eq!(history.judge(&status(20, &now)), Relation::Witness);
