@@ -1,7 +1,7 @@
 //! Crashes nodes and wipes their disks while they found their cluster automatically.
 //!
 //! Any node can crash. Only a minority loses its disks, each as often as the seed says, because the
-//! loss of a majority needs a recovery.
+//! loss of a majority needs a recovery. For the same reason, no disk is lost while one is damaged.
 
 use std::time::Duration;
 
@@ -61,7 +61,7 @@ impl<M: StateMachine> Nemesis<M> {
                 }
                 cluster.crash_after_steps(id, u32::try_from(steps).unwrap_or(0), crash);
                 cluster.sleep(pause).await;
-                if minority.contains(&id) && random.chance(0.7) {
+                if minority.contains(&id) && random.chance(0.7) && !cluster.has_damaged_disk() {
                     nemesis.tell_fault("wipe during founding", format!("node {id}"));
                     cluster.wipe(id);
                     wiped.push(id);

@@ -37,6 +37,9 @@ pub(super) struct StartCheck {
     phase: Phase,
     /// The latest status of each node that counts, and until when its last entry is a limit.
     witnesses: BTreeMap<NodeId, (Status, Duration)>,
+    /// The witnesses of a sole voter that may belong to another cluster. They are asked again, because
+    /// the true node may return to their address.
+    strangers: BTreeSet<NodeId>,
     /// The nodes whose first call has ended, and the incarnation that has answered since.
     asked: BTreeMap<NodeId, Option<Incarnation>>,
     /// Whether a call has ended since the last [`StartCheck::advance`].
@@ -76,6 +79,7 @@ impl StartCheck {
             preferred_for: election_timeout.saturating_mul(PREFERRED_TIMEOUTS),
             phase: Phase::Waiting,
             witnesses: BTreeMap::new(),
+            strangers: BTreeSet::new(),
             asked: BTreeMap::new(),
             has_news: true,
             unanswered: Vec::new(),
@@ -153,7 +157,7 @@ impl StartCheck {
         now: Duration,
     ) -> Option<Term> {
         let (peer, term) = (status.id, status.term);
-        let is_first = self.answered_by(peer).is_none();
+        let is_first = self.is_unanswered(peer);
         if !self.targets().contains(&peer) || !(is_first || self.is_verifying()) {
             return None;
         }
@@ -164,6 +168,11 @@ impl StartCheck {
         let leads_alone = votes_alone(&self.log.1, self.own) && self.is_waiting();
         if !is_witness && !leads_alone {
             return None;
+        }
+        if !is_witness {
+            self.strangers.insert(peer);
+        } else if self.strangers.remove(&peer) {
+            self.witnesses.remove(&peer);
         }
         // After the wait, later terms and entries of a known witness are no forgotten ones.
         let before = self.witnesses.get(&peer).filter(|_| !self.is_waiting());
@@ -196,7 +205,7 @@ impl StartCheck {
             self.phase = Phase::Asking;
         }
         let is_open = |id: &NodeId| {
-            self.phase != Phase::Done && (self.is_verifying() || self.answered_by(*id).is_none())
+            self.phase != Phase::Done && (self.is_verifying() || self.is_unanswered(*id))
         };
         self.unanswered = targets.into_iter().filter(is_open).collect();
         self.vote_limit = self.limit_at(now);
@@ -205,6 +214,10 @@ impl StartCheck {
         let waits = waits.filter(|at| self.is_waiting() && *at > now);
         self.next_deadline = preferred.chain(waits).min().unwrap_or(Duration::MAX);
         true
+    }
+
+    fn is_unanswered(&self, peer: NodeId) -> bool {
+        self.answered_by(peer).is_none() || self.strangers.contains(&peer)
     }
 
     fn answered_by(&self, peer: NodeId) -> Option<Incarnation> {

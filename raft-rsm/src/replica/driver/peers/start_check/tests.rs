@@ -151,3 +151,14 @@ fn sole_voter_waits_for_a_dialer_only_while_it_sends() {
         assert_eq!(check.is_waiting(), waits);
     }
 }
+
+#[test]
+fn stranger_limits_a_sole_voter_until_the_true_node_returns() {
+    let own = members(&[10], &[20, 30]);
+    let mut check = check(own.clone(), false);
+    check.answered(at(21, &members(&[21, 31], &[]), 9, entry(1, 9)), false, Duration::ZERO);
+    answer(&mut check, at(30, &own, 5, entry(1, 5)));
+    assert_eq!((check.vote_limit().1, check.unanswered()), (LogIndex(9), &[NodeId(2)][..]));
+    answer(&mut check, at(20, &own, 5, entry(1, 5)));
+    assert_eq!((check.vote_limit().1, check.unanswered()), (LogIndex(5), &[][..]));
+}
