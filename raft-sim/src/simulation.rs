@@ -268,6 +268,9 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         if self.bounds.faults.old_copies {
             nemesis.restore_old_copies(Random::new(plan.seed).fork("old copies"), plan.duration);
         }
+        if self.bounds.faults.membership {
+            nemesis.make_slips();
+        }
         if self.bounds.faults.foreign_nodes {
             nemesis.draw_foreign_nodes(Random::new(plan.seed).fork("foreign nodes"), plan.duration);
         }

@@ -35,6 +35,8 @@ pub(super) const LOOKS_EACH: Duration = Duration::from_millis(50);
 pub(super) struct Operator {
     /// The number of requests for membership changes that are not answered yet.
     changing: usize,
+    /// Whether slips follow the planned changes of members: see `slips.rs`.
+    pub(super) makes_slips: bool,
     /// The nodes that lost their disks and have not regained their earlier role yet. The flag is
     /// true for a former voter.
     pub(super) wiped: BTreeSet<(NodeId, bool)>,

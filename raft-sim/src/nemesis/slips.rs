@@ -23,9 +23,17 @@ const OLD_PROGRAM: &str = "old program";
 const WAITS: Duration = Duration::from_secs(3);
 
 impl<M: StateMachine> Nemesis<M> {
+    /// Lets slips follow the planned changes of members.
+    pub(crate) fn make_slips(&self) {
+        self.operator().makes_slips = true;
+    }
+
     /// Starts a task that makes both slips before the time `until`, as far as the members allow.
     /// `pick` contains the random bits of the preceding change.
     pub(super) fn slip_after_change(&self, pick: u64, until: Duration) {
+        if !self.operator().makes_slips {
+            return;
+        }
         let (nemesis, mut random) = (self.clone(), Random::new(pick).fork("slip"));
         let task = async move {
             let soon = || until.min(nemesis.cluster.now().saturating_add(WAITS));

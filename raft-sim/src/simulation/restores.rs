@@ -172,6 +172,9 @@ impl<M: StateMachine> Restores<M> {
         if self.faults.bit_rot {
             run.cluster.begin_rot();
         }
+        if self.faults.membership {
+            nemesis.make_slips();
+        }
         if self.faults.old_copies {
             nemesis.restore_old_copies(Random::new(plan.seed).fork("old copies"), plan.duration);
         }

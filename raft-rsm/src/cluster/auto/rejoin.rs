@@ -18,10 +18,16 @@ use crate::{Identity, MembershipError, Raft, StateMachine, Status};
 /// How often a node checks its place, as long as it has one and hears a leader.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
+const ADMISSION: &str = "the leader to send its log and to admit this node";
+
 impl Automatic {
     /// Starts a task that gets the node its place in the configuration whenever another incarnation
     /// has it. The task ends when the node stops.
     pub fn keep_place<M: StateMachine>(self, raft: Raft<M>, identity: Identity) {
+        // A node that restarts during its return must not look ready until the task has run.
+        if !has_place(&raft.status().configuration, &self.own(identity)) {
+            raft.set_waits_for(Some(ADMISSION.to_owned()));
+        }
         let runtime = self.runtime.clone();
         let task = async move {
             select(pin!(raft.stopped()), pin!(self.watch_place(&raft, identity))).await;
@@ -29,14 +35,18 @@ impl Automatic {
         runtime.spawn("rejoin", Box::pin(task));
     }
 
-    async fn watch_place<M: StateMachine>(&self, raft: &Raft<M>, identity: Identity) {
-        let own = Own {
+    fn own(&self, identity: Identity) -> Own<'_> {
+        Own {
             id: identity.node,
             incarnation: identity.incarnation,
             address: self.address.as_deref(),
             list: &self.cluster,
             pinned: Some(identity.cluster),
-        };
+        }
+    }
+
+    async fn watch_place<M: StateMachine>(&self, raft: &Raft<M>, identity: Identity) {
+        let own = self.own(identity);
         let mut asker = Asker::new(self, own.id);
         // The last index of the log when its configuration first gave the node its place.
         let mut placed_at = None;
@@ -69,7 +79,7 @@ impl Automatic {
             Ok((_, leader)) => leader,
             Err(text) => return text,
         };
-        let catches_up = || "the leader to send its log and to admit this node".to_owned();
+        let catches_up = || ADMISSION.to_owned();
         let place = leader.configuration.member(own.id);
         let Some(place) = place.filter(|_| !has_place(&leader.configuration, own)) else {
             return catches_up();
