@@ -19,12 +19,12 @@ impl<M: StateMachine> Nemesis<M> {
     /// when the node has stopped, or at the time `end`. The caller must then wipe the disk at once.
     pub(super) async fn lose_directory(&self, id: NodeId, end: Duration) {
         let disk = self.cluster.disk(id);
-        let kind = match self.cluster.random_of(id, "directory").index(3) {
-            0 => {
+        let kind = match self.cluster.random_of(id, "directory").index(5) {
+            2 | 3 => {
                 disk.hide_names();
                 "deleted directory"
             }
-            1 => {
+            1 | 4 => {
                 disk.replace_files_by_copies();
                 "replaced directory"
             }
