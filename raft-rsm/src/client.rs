@@ -30,12 +30,12 @@ use self::call::{ask_once, decode, encode, encode_bare, encode_for};
 use self::memory::RequiredNode;
 use self::router::{AfterMaybe, Router};
 pub use self::session::Session;
-use crate::cluster::membership::MembershipChange;
 use crate::codec::protocol::Kind;
 use crate::consistency::Consistency;
 use crate::error::{MembershipError, SnapshotError, TransferError};
-use crate::replica::watch::lock;
+use crate::membership::MembershipChange;
 use crate::status::Status;
+use crate::sync::lock;
 use crate::transport::Connector;
 use crate::{Runtime, StateMachine};
 

@@ -9,15 +9,11 @@
 //! | `join.rs` | how a new node learns the id of its cluster from the other nodes |
 //! | `repair.rs` | whether other nodes can replace the damaged data of a node |
 //! | `copy.rs` | refuses a copy of a node that runs |
-//! | `identity.rs` | the identity of a node, and the addresses of a cluster |
-//! | `membership.rs` | requests to change the members |
 
 pub(crate) mod auto;
 pub(crate) mod begin;
 pub(crate) mod copy;
-pub(crate) mod identity;
 pub(crate) mod join;
-pub(crate) mod membership;
 mod repair;
 pub(crate) mod serve;
 mod sockets;

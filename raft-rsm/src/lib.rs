@@ -131,6 +131,8 @@ mod consistency;
 mod error;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod identity;
+mod membership;
 mod metrics;
 mod options;
 mod replica;
@@ -138,6 +140,7 @@ pub mod runtime;
 mod state_machine;
 mod status;
 pub mod storage;
+mod sync;
 pub mod testing;
 pub mod transport;
 mod versions;
@@ -147,12 +150,7 @@ pub use client::{Answered, Client, ClientError, ClientOptions, Session};
 #[doc(hidden)]
 pub use cluster::auto::{Automatic, Ports};
 pub use cluster::begin::{Begin, ServeError};
-pub use cluster::identity::{
-    Cluster, ClusterId, Identity, Incarnation, ParseClusterError, ParseClusterIdError,
-    check_address,
-};
 pub use cluster::join::{JoinError, cluster_to_join};
-pub use cluster::membership::MembershipChange;
 #[cfg(feature = "tls")]
 pub use cluster::serve::connect_with_tls;
 pub use cluster::serve::{ServeOptions, connect, serve};
@@ -164,6 +162,11 @@ pub use error::{
 };
 /// Runs a future on the calling thread. It is for programs without an async runtime.
 pub use futures::executor::block_on;
+pub use identity::{
+    Cluster, ClusterId, Identity, Incarnation, ParseClusterError, ParseClusterIdError,
+    check_address,
+};
+pub use membership::MembershipChange;
 pub use metrics::{Latencies, Metrics};
 pub use options::Options;
 pub use raft_core;

@@ -25,5 +25,4 @@ pub(crate) mod server;
 pub(crate) mod sessions;
 pub(crate) mod tasks;
 pub(crate) mod waiters;
-pub(crate) mod watch;
 pub(crate) mod work_queue;

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::Transport;
 use crate::options::Options;
 use crate::replica::sessions::{Fill, TableLimits};
-use crate::replica::watch::{Watch, Watcher};
+use crate::sync::{Watch, Watcher};
 
 /// The state of a node after the latest iteration of its event loop.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,7 +22,7 @@ use super::memory::Memory;
 use super::route::{Route, jitter};
 use super::router::{REFUSED_FOR_MAX, Router};
 use crate::ClusterId;
-use crate::replica::watch::lock;
+use crate::sync::lock;
 
 /// The longest wait for further answers after the first one.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);

@@ -7,8 +7,8 @@ use raft_core::{LogIndex, NodeId};
 
 use super::route::following;
 use crate::Runtime;
-use crate::replica::watch::lock;
 use crate::status::Status;
+use crate::sync::lock;
 
 /// A client that is in use asks for the current members at this interval. Otherwise it would know
 /// no live node after all the nodes that it was given have been replaced.

@@ -14,7 +14,7 @@ use super::choice::Rounds;
 use super::memory::{Memory, RequiredNode, UnderWay};
 use super::route::{Route, Search, following, jitter};
 use super::{ClientError, ClientOptions};
-use crate::replica::watch::lock;
+use crate::sync::lock;
 use crate::transport::Connector;
 use crate::{ClusterId, Runtime};
 

@@ -14,7 +14,7 @@ use super::router::{AfterMaybe, Router};
 use super::{Client, ClientError, decode, encode, encode_bare};
 use crate::codec::protocol::{Kind, ProtocolError, SessionCommand};
 use crate::replica::sessions::{IN_FLIGHT_MAX, SessionId, SessionRequest};
-use crate::replica::watch::lock;
+use crate::sync::lock;
 use crate::{ClusterId, StateMachine};
 
 /// A session of a [`Client`], which applies each command exactly once. If the outcome cannot be

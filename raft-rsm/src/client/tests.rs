@@ -7,8 +7,8 @@ use futures::FutureExt;
 
 use super::*;
 use crate::codec::protocol::{self, Failure};
-use crate::replica::watch::lock;
 use crate::runtime::ThreadRuntime;
+use crate::sync::lock;
 use crate::testing::nothing::Nothing;
 use crate::transport::CallError;
 

@@ -25,8 +25,8 @@ use crate::replica::responder::Proposer;
 use crate::replica::sessions::Sessions;
 use crate::replica::tasks::Tasks;
 use crate::replica::waiters::{Unmet, Waiters};
-use crate::replica::watch::lock;
 use crate::replica::work_queue::{Work, WorkQueue};
+use crate::sync::lock;
 use crate::{Runtime, Storage, versions};
 
 /// While [`Applier::pace`] is below this time, local callers get their responses together, from the driver.

@@ -63,11 +63,11 @@ use crate::replica::queries::Queries;
 use crate::replica::sessions::Fill;
 use crate::replica::tasks::Tasks;
 use crate::replica::waiters::Waiters;
-use crate::replica::watch::{Watch, lock};
 use crate::replica::work_queue::{Work, WorkQueue};
 use crate::runtime::yield_now;
 use crate::status::{Refused, Status};
 use crate::storage::StorageError;
+use crate::sync::{Watch, lock};
 use crate::{Runtime, Storage, Transport};
 
 /// The shortest time between two checks for expired deadlines.

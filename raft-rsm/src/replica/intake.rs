@@ -11,12 +11,12 @@ use raft_core::{
     EntryId, Envelope, FetchId, Fetched, Message, NodeId, SnapshotMeta, SnapshotOutcome,
 };
 
-use crate::cluster::membership::MembershipChange;
 use crate::codec::payload::Draft;
 use crate::consistency::Consistency;
 use crate::error::{
     MembershipError, ProposeError, QueryError, SnapshotError, StopReason, TransferError,
 };
+use crate::membership::MembershipChange;
 use crate::options::Options;
 use crate::replica::checksum::Mark;
 use crate::replica::machine::Value;
@@ -24,9 +24,9 @@ use crate::replica::responder::{
     ChangeCaller, Proposer, Responder, SnapshotCaller, TransferCaller,
 };
 use crate::replica::sessions::Fill;
-use crate::replica::watch::lock;
 use crate::status::Refused;
 use crate::storage::StorageError;
+use crate::sync::lock;
 use crate::transport::{Inbox, Packet};
 
 /// A request of a local caller or a remote client. The queue for requests has limits; beyond them,

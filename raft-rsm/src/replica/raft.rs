@@ -11,13 +11,13 @@ use futures::channel::oneshot;
 use raft_core::{Configuration, EntryId, LogIndex, Node, NodeId, Role, SnapshotMeta};
 
 pub(crate) use self::start::Starting;
-use crate::cluster::membership::MembershipChange;
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::consistency::Consistency;
 use crate::error::{
     MembershipError, ProposeError, QueryError, SnapshotError, StartError, StopReason,
     TransferError, Uncertain,
 };
+use crate::membership::MembershipChange;
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::replica::intake::{Completion, Intake, Request};
@@ -25,8 +25,8 @@ use crate::replica::machine::{Value, check_decodable};
 use crate::replica::responder::{Proposer, Responder};
 use crate::replica::server::check_name;
 use crate::replica::sessions::{SessionId, SessionRequest, TableLimits};
-use crate::replica::watch::{Watch, Watcher, lock};
 use crate::status::{Port, Refused, Remembered, Status, StatusChanges};
+use crate::sync::{Watch, Watcher, lock};
 use crate::transport::Connector;
 use crate::{Admission, Runtime, StateMachine, Storage, Transport, versions};
 

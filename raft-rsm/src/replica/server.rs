@@ -8,18 +8,18 @@ use bytes::Bytes;
 use raft_core::{Member, NodeId};
 
 use crate::cluster::copy::report_copy;
-use crate::cluster::membership::MembershipChange;
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::codec::protocol::{
     self, Failure, Kind, ProtocolError, RequestVersions, STATUS_WITH_VERSIONS,
 };
 use crate::consistency::Consistency;
+use crate::membership::MembershipChange;
 use crate::replica::intake::{Intake, Request};
 use crate::replica::machine::{Gate, Objection};
 use crate::replica::responder::{Proposer, Responder};
 use crate::replica::sessions::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
-use crate::replica::watch::Watch;
 use crate::status::{Port, Status};
+use crate::sync::Watch;
 use crate::transport::{Reply, Service};
 use crate::versions::FIRST;
 use crate::{Access, Principal};

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 
 use crate::Runtime;
-use crate::replica::watch::lock;
+use crate::sync::lock;
 
 /// The tasks of one node.
 #[derive(Clone)]

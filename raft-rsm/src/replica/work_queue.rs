@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use raft_core::{Applies, LogIndex, SnapshotMeta};
 
 use crate::replica::applier::Applier;
-use crate::replica::watch::lock;
+use crate::sync::lock;
 
 /// A piece of work for the applier. The driver queues it, and the applier does all work in the
 /// order of the queue.

@@ -25,7 +25,7 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 use super::StorageError;
 use super::fs::{FileSystem, Lock, StdFileSystem};
 use super::remedy::JOIN_AGAIN;
-use crate::cluster::identity::{ClusterId, Identity, Incarnation};
+use crate::identity::{ClusterId, Identity, Incarnation};
 
 pub(super) const LOG: &str = "log";
 pub(super) const SNAPSHOTS: &str = "snapshots";

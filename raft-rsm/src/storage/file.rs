@@ -19,7 +19,7 @@ use super::reserve::Reserve;
 use super::snapshots::Snapshots;
 use super::wal::{Attempt, Replay, Wal, WalOptions};
 use super::{SnapshotReader, SnapshotWriter, Storage, StorageError, check, repair};
-use crate::cluster::identity::{ClusterId, Identity, Incarnation};
+use crate::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking};
 
 /// The pause before the next attempt of a write that does not fit on the disk.

@@ -16,7 +16,7 @@ use super::fs::{FileSystem, ReadOnly};
 use super::survey::Survey;
 use super::wal::{LogReader, Mark};
 use super::{StorageError, snapshots};
-use crate::cluster::identity::Identity;
+use crate::identity::Identity;
 use crate::status::has_member;
 
 /// How often a directory is read at most, if its node changes it each time.

@@ -26,7 +26,7 @@ use super::log_state::LogState;
 use super::survey::Survey;
 use super::wal::Replay;
 use super::{FileStorageOptions, StorageError};
-use crate::cluster::identity::{Cluster, ClusterId, Identity, Incarnation};
+use crate::identity::{Cluster, ClusterId, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking};
 
 /// The locked data directory of a surviving node. Dropping this value leaves the data unchanged.

@@ -20,7 +20,7 @@ use super::fs::FileSystem;
 use super::remedy::JOIN_AGAIN;
 use super::survey::Survey;
 use super::{FileStorage, FileStorageOptions, StorageError};
-use crate::cluster::identity::Identity;
+use crate::identity::Identity;
 use crate::runtime::Runtime;
 
 /// The result of [`open`].

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 
 use super::fs::{File, FileSystem, is_full};
 use super::wal::Spare;
-use crate::replica::watch::lock;
+use crate::sync::lock;
 
 const NAME: &str = "reserve";
 

@@ -44,7 +44,7 @@ use super::StorageError;
 use super::data_dir::Owner;
 use super::fs::{File, FileSystem, is_full};
 use super::log_state::LogState;
-use crate::cluster::identity::Identity;
+use crate::identity::Identity;
 use crate::runtime::Runtime;
 
 /// A buffer that has grown beyond this many bytes is freed after the write.

@@ -28,7 +28,7 @@ use self::connection::{TlsConnection, host_of};
 pub use self::errors::TlsError;
 use self::files::{Credentials, Files};
 use super::net::security::{Cause, Cipher, Denial, MaybeTls, Security};
-use crate::replica::watch::lock;
+use crate::sync::lock;
 use crate::{Principal, TlsStatus};
 
 /// The interval at which the files are read. A change counts when two reads in a row agree, so that a

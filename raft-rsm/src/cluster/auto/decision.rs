@@ -3,7 +3,7 @@
 use raft_core::{Configuration, Member, NodeId, Role};
 
 use super::round::{Answer, Round};
-use crate::cluster::identity::hash;
+use crate::identity::hash;
 use crate::{Cluster, ClusterId, Incarnation, Status};
 
 /// The node that decides.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::decision::Own;
 use crate::codec::protocol::{self, Failure, Kind};
-use crate::replica::watch::lock;
+use crate::sync::lock;
 use crate::transport::{Inbox, Packet, Reply, Service};
 use crate::versions::FIRST;
 use crate::{ClusterId, Incarnation, Principal};

@@ -11,7 +11,7 @@ use crate::error::{ProposeError, StopReason, Uncertain};
 use crate::replica::machine::{Encode, Serialized, Value};
 use crate::replica::responder::{Proposer, Responder};
 use crate::replica::sessions::{Answer, AnswerKey, SessionId, SessionRefusal, Turn};
-use crate::replica::watch::lock;
+use crate::sync::lock;
 use crate::{Context, versions};
 
 /// After a long response, the buffer for responses keeps this capacity.

@@ -14,7 +14,7 @@ use crate::error::ProposeError;
 use crate::replica::intake::shrink_after_burst;
 use crate::replica::machine::Value;
 use crate::replica::responder::{Proposer, Responder};
-use crate::replica::watch::lock;
+use crate::sync::lock;
 use crate::transport::Packet;
 
 /// A larger batch of proposals would be no cheaper for each byte.

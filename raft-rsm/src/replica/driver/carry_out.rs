@@ -14,8 +14,8 @@ use super::{Driver, Writing};
 use crate::error::QueryError;
 use crate::replica::intake::Completion;
 use crate::replica::queries::PendingQuery;
-use crate::replica::watch::lock;
 use crate::replica::work_queue::Work;
+use crate::sync::lock;
 
 /// Old entries are read in runs of this size. The applier works on one run while the next is read.
 /// A short run stays in the processor's cache until it is applied.

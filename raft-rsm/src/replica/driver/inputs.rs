@@ -8,16 +8,16 @@ use raft_core::{Fetched, Input, NodeId, Role};
 use super::Driver;
 use super::batching::Proposal;
 use super::divergence::{Finding, Heard};
-use crate::cluster::membership::MembershipChange;
 use crate::codec::payload::Draft;
 use crate::consistency::Consistency;
 use crate::error::{ProposeError, QueryError, StopReason};
+use crate::membership::MembershipChange;
 use crate::replica::checksum::Mark;
 use crate::replica::intake::{Completion, Request};
 use crate::replica::machine::Value;
 use crate::replica::queries::PendingQuery;
 use crate::replica::responder::Responder;
-use crate::replica::watch::lock;
+use crate::sync::lock;
 use crate::transport::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::versions;
 

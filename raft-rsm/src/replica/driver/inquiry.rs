@@ -13,8 +13,8 @@ use std::time::Duration;
 use raft_core::{Configuration, Incarnation, Member, NodeId, Role};
 
 use super::Driver;
-use crate::cluster::membership::MembershipChange;
 use crate::error::MembershipError;
+use crate::membership::MembershipChange;
 use crate::replica::responder::ChangeCaller;
 
 /// How long the leader waits for a message of each node. A node that runs needs up to two or three

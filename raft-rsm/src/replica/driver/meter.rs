@@ -9,7 +9,7 @@ use raft_core::LogIndex;
 
 use crate::metrics::Metrics;
 use crate::replica::queries::PendingQuery;
-use crate::replica::watch::lock;
+use crate::sync::lock;
 
 /// Beyond this number of groups, proposals join the newest group, which overstates their latency.
 const GROUPS_MAX: usize = 4096;

@@ -8,11 +8,11 @@ use raft_core::{ChangeFailed, Configuration, NodeId, Role};
 use super::Driver;
 use super::inquiry::Inquiry;
 use super::new_voters::NewVoters;
-use crate::cluster::membership::MembershipChange;
 use crate::error::{MembershipError, StopReason, TransferError, Uncertain};
+use crate::membership::MembershipChange;
 use crate::replica::responder::{ChangeCaller, TransferCaller};
-use crate::replica::watch::lock;
 use crate::status::has_member;
+use crate::sync::lock;
 
 /// The callers of the operations in progress. There is at most one operation of each kind.
 pub(super) struct Operations {

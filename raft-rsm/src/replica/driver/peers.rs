@@ -37,8 +37,8 @@ use crate::Transport;
 use crate::client::status_of;
 use crate::error::ProposeError;
 use crate::options::Options;
-use crate::replica::watch::Watch;
 use crate::status::Status;
+use crate::sync::Watch;
 use crate::transport::{Connector, Packet};
 
 /// The longest wait for a status, unless the election timeout is longer.

@@ -17,7 +17,7 @@ use crate::replica::driver::{Driver, Found, Parts, is_wait_of_driver, was_member
 use crate::replica::intake::{Batch, Completion, Intake, Pending, Refusal};
 use crate::replica::machine::{Gate, MachineGate};
 use crate::replica::server::Server;
-use crate::replica::watch::{Watch, Watcher};
+use crate::sync::{Watch, Watcher};
 use crate::transport::Connector;
 use crate::{Runtime, StateMachine, Storage, TlsStatus, Transport};
 

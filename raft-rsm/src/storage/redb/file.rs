@@ -12,7 +12,7 @@ use super::super::StorageError;
 use super::super::check::{change, starts_with};
 use super::super::fs::{File, FileSystem, StdFileSystem};
 use super::JOIN_AGAIN;
-use crate::replica::watch::lock;
+use crate::sync::lock;
 
 /// The header of redb fits into this many bytes. Each commit changes it.
 const HEADER_BYTES_MAX: usize = 512;

@@ -31,7 +31,7 @@ use super::super::log_state::LogState;
 use super::super::remedy::JOIN_AGAIN;
 use super::record::{TooLong, encode_state};
 use super::spare::Filled;
-use crate::cluster::identity::{ClusterId, Identity, Incarnation};
+use crate::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::Runtime;
 
 /// The offset of the first record, in bytes.

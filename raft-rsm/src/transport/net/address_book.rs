@@ -7,7 +7,7 @@ use raft_core::NodeId;
 
 use super::moved::shares_no_address;
 use crate::Cluster;
-use crate::cluster::identity::check_address;
+use crate::identity::check_address;
 
 /// The maximum number of learned nodes. It is far above the size of any configuration. It limits
 /// the memory that a faulty answer of a node can use.

@@ -17,7 +17,7 @@ use super::frame::FrameDecoder;
 use super::security::{Cause, Cipher, Denial, MaybeTls};
 use super::socket::Socket;
 use crate::Principal;
-use crate::replica::watch::lock;
+use crate::sync::lock;
 
 /// The first byte of a TLS handshake. No frame begins with it.
 const TLS_HANDSHAKE: u8 = 22;

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::NodeId;
 
 use super::security::one_line;
-use crate::cluster::identity::check_address;
+use crate::identity::check_address;
 use crate::{ClusterId, Identity, Incarnation};
 
 /// The version of the protocol, which covers all frames and messages.

@@ -18,7 +18,7 @@ use raft_core::NodeId;
 
 use super::batch::WriteBatch;
 use super::frame::{Frame, FrameKind};
-use crate::replica::watch::lock;
+use crate::sync::lock;
 use crate::transport::TcpLimits;
 use crate::{Identity, Incarnation, Runtime};
 

@@ -14,7 +14,7 @@ use super::errors::explain;
 use super::files::Credentials;
 use super::{Tls, certificate};
 use crate::Principal;
-use crate::replica::watch::lock;
+use crate::sync::lock;
 use crate::transport::net::batch::{SLICES_MAX, WriteBatch};
 use crate::transport::net::security::{Cause, Cipher, Denial, Security};
 

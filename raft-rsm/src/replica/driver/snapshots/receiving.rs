@@ -21,10 +21,10 @@ use raft_core::{NodeId, SnapshotMeta};
 use self::held::Held;
 use crate::error::{StopReason, with_causes};
 use crate::replica::intake::{Completion, Intake};
-use crate::replica::watch::lock;
 use crate::runtime::blocking;
 use crate::storage::fs::is_full;
 use crate::storage::{SnapshotWriter, StorageError};
+use crate::sync::lock;
 use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::{Runtime, Storage, Transport};
 

@@ -22,9 +22,9 @@ use self::window::{Lost, Window};
 use crate::codec::image::STUB_BYTES;
 use crate::error::{StopReason, with_causes};
 use crate::replica::intake::TransferResult;
-use crate::replica::watch::lock;
 use crate::runtime::blocking;
 use crate::storage::SnapshotReader;
+use crate::sync::lock;
 use crate::transport::{Packet, SnapshotChunk, SnapshotStatus};
 use crate::{Runtime, Storage, Transport};
 

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::replica::watch::lock;
+use crate::sync::lock;
 
 /// Assigns the times at which chunks may be sent, in the order in which senders ask. The transfers
 /// therefore take turns, and none of them starves.

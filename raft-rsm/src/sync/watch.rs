@@ -2,14 +2,10 @@
 //! queued.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
-/// Locks a mutex, even if a thread has panicked while it held the lock. The critical sections of
-/// this crate are short, and each of them leaves its data consistent.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+use super::lock;
 
 /// A value with watchers.
 #[derive(Debug)]
