@@ -6,12 +6,18 @@
 //! | [`configuration_codec`] | the members of a cluster |
 //! | [`payload`] | the payload of an entry: a command with its session or name, or an entry without a command |
 //! | [`image`] | the header of a snapshot image |
+//! | [`packet`] | the packets that nodes send each other |
+//! | [`packet_codec`] | the bytes of these packets |
+//! | [`encode`] | serializes a value of any type to the end of a buffer |
 //! | [`protocol`] | requests of clients, and the answers of nodes |
 //! | [`wire`] | the public functions for packets and requests, for custom transports and tools |
 
 pub(crate) mod configuration_codec;
+pub(crate) mod encode;
 pub(crate) mod entry_codec;
 pub(crate) mod image;
+pub(crate) mod packet;
+pub(crate) mod packet_codec;
 pub(crate) mod payload;
 pub(crate) mod protocol;
 #[cfg(test)]

@@ -1,10 +1,12 @@
 //! The errors of a replica. Each variant says whether the operation may still take effect.
 
+mod storage;
+
 use raft_core::{Configuration, LogIndex, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::replica::sessions::SessionRefusal;
-use crate::storage::StorageError;
+pub use self::storage::StorageError;
+pub(crate) use self::storage::is_full;
 
 /// The reason why a proposed command has no response.
 ///
@@ -137,18 +139,6 @@ impl ProposeError {
             | ProposeError::NotAdmitted { .. }
             | ProposeError::Superseded
             | ProposeError::Stopped => false,
-        }
-    }
-}
-
-impl From<SessionRefusal> for ProposeError {
-    fn from(why: SessionRefusal) -> ProposeError {
-        match why {
-            SessionRefusal::Expired => ProposeError::SessionExpired,
-            SessionRefusal::Full => ProposeError::SessionsFull,
-            SessionRefusal::TooMany => ProposeError::SessionBusy,
-            SessionRefusal::Forgotten => ProposeError::ResponseForgotten,
-            SessionRefusal::NameTaken => ProposeError::NameTaken,
         }
     }
 }

@@ -128,12 +128,12 @@ mod client;
 mod cluster;
 mod codec;
 mod consistency;
+mod deduplication;
 mod error;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod identity;
 mod membership;
-mod metrics;
 mod options;
 mod replica;
 pub mod runtime;
@@ -156,6 +156,7 @@ pub use cluster::serve::connect_with_tls;
 pub use cluster::serve::{ServeOptions, connect, serve};
 pub use codec::wire;
 pub use consistency::Consistency;
+pub use deduplication::{IN_FLIGHT_MAX, ONCE_KEY_BYTES_MAX, SessionId, SessionRequest};
 pub use error::{
     MembershipError, ProposeError, QueryError, SnapshotError, StartError, StopReason,
     TransferError, Uncertain, with_causes,
@@ -167,15 +168,15 @@ pub use identity::{
     check_address,
 };
 pub use membership::MembershipChange;
-pub use metrics::{Latencies, Metrics};
 pub use options::Options;
 pub use raft_core;
 pub use raft_core::{Configuration, LogIndex, NodeId, Role, Term};
+pub use replica::metrics::{Latencies, Metrics};
+pub use replica::port::StatusChanges;
 pub use replica::raft::Raft;
-pub use replica::sessions::{IN_FLIGHT_MAX, ONCE_KEY_BYTES_MAX, SessionId, SessionRequest};
 pub use runtime::Runtime;
 pub use state_machine::{Admission, Authorization, Context, SnapshotView, StateMachine};
-pub use status::{Divergence, Refused, Remembered, Status, StatusChanges, TableStatus, TlsStatus};
+pub use status::{Divergence, Refused, Remembered, Status, TableStatus, TlsStatus};
 pub use storage::Storage;
 pub use transport::Transport;
 pub use versions::{Since, decode_row, encode_row};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft_core::{Configuration, Member, NodeId};
 
-use crate::replica::sessions::TableLimits;
+use crate::deduplication::TableLimits;
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;

@@ -18,6 +18,8 @@ pub(crate) mod checksum;
 pub(crate) mod driver;
 pub(crate) mod intake;
 pub(crate) mod machine;
+pub(crate) mod metrics;
+pub(crate) mod port;
 pub(crate) mod queries;
 pub(crate) mod raft;
 pub(crate) mod responder;

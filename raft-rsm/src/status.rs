@@ -1,23 +1,15 @@
 //! The state of a node and its cluster, for monitoring.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::panic::AssertUnwindSafe;
-use std::pin::Pin;
-use std::sync::{Arc, OnceLock, Weak};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::Stream;
 use raft_core::{
     Configuration, Counters, EntryId, Incarnation, LogIndex, Member, NodeId, Role, Term,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::Transport;
+use crate::deduplication::TableLimits;
 use crate::options::Options;
-use crate::replica::sessions::{Fill, TableLimits};
-use crate::sync::{Watch, Watcher};
 
 /// The state of a node after the latest iteration of its event loop.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,21 +98,6 @@ pub struct Status {
     pub waits_for: Option<String>,
 }
 
-/// The transport of a replica, the address on which it listens, and its cluster. An automatic node
-/// gets them only when it has data.
-#[derive(Debug, Default)]
-pub(crate) struct Port {
-    pub(crate) transport: OnceLock<Weak<dyn Transport>>,
-    pub(crate) address: OnceLock<SocketAddr>,
-    pub(crate) cluster: OnceLock<crate::ClusterId>,
-}
-
-impl Port {
-    pub(crate) fn transport(&self) -> Option<Arc<dyn Transport>> {
-        self.transport.get()?.upgrade()
-    }
-}
-
 /// The state of a node's TLS. The counts begin when the node reads its certificate for the first time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -142,12 +119,6 @@ pub struct TlsStatus {
 }
 
 impl Status {
-    /// Adds the fields that the transport knows. The event loop does not publish them.
-    pub(crate) fn completed_by(self, port: &Port) -> Status {
-        let tls = port.transport().and_then(|transport| transport.tls_status());
-        Status { tls: tls.or(self.tls), ..self }
-    }
-
     /// Returns whether the cluster has removed this node, as far as the node's log shows: the node
     /// hears no leader, and the latest configuration has voters but lacks this incarnation of the
     /// node.
@@ -221,14 +192,6 @@ impl Remembered {
             oldest_name_ends_in: None,
         }
     }
-
-    /// Updates the numbers at the log time `time`.
-    pub(crate) fn update(&mut self, fill: &Fill, time: Duration) {
-        (self.sessions.count, self.sessions.bytes) = (fill.sessions, fill.session_bytes);
-        (self.names.count, self.names.bytes) = (fill.names, fill.name_bytes);
-        let ends_at = fill.name_ends_at_nanos.map(Duration::from_nanos);
-        self.oldest_name_ends_in = ends_at.map(|ends_at| ends_at.saturating_sub(time));
-    }
 }
 
 /// Another replica whose state differs from the state of this node, although both have applied the
@@ -264,27 +227,4 @@ pub struct Refused {
     pub snapshots_by_peers: u64,
     /// Proposals, queries and administrative requests that the node answered with `Busy`.
     pub requests: u64,
-}
-
-/// A stream of the node's status after each change of its role, leader, term or divergence: see
-/// [`crate::Raft::status_changes`].
-#[derive(Debug)]
-pub struct StatusChanges {
-    watcher: Watcher<Status>,
-    /// The stream only reads from the transport, so it stays `UnwindSafe`.
-    port: AssertUnwindSafe<Arc<Port>>,
-}
-
-impl StatusChanges {
-    pub(crate) fn new(watch: Arc<Watch<Status>>, port: Arc<Port>) -> StatusChanges {
-        StatusChanges { watcher: Watcher::new(watch), port: AssertUnwindSafe(port) }
-    }
-}
-
-impl Stream for StatusChanges {
-    type Item = Status;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Status>> {
-        self.watcher.poll_next(cx).map(|status| Some(status?.completed_by(&self.port)))
-    }
 }

@@ -4,6 +4,7 @@ mod listen;
 pub mod memory;
 pub(crate) mod net;
 mod options;
+pub(crate) mod request;
 mod shell;
 mod tcp;
 #[cfg(feature = "tls")]
@@ -15,9 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::{Bytes, BytesMut};
-use raft_core::{Envelope, LogIndex, Member, NodeId, SnapshotMeta};
-use serde::{Deserialize, Serialize};
+use bytes::Bytes;
+use raft_core::{Member, NodeId};
 
 pub use self::listen::listen;
 pub use self::net::counters::TransportCounters;
@@ -29,7 +29,7 @@ pub use self::tcp::{TcpConnector, TcpTransport};
 pub use self::tls::{Certificate, Tls, TlsError};
 #[cfg(feature = "tokio")]
 pub use self::tokio::{TokioConnector, TokioTransport};
-use crate::codec::configuration_codec::encode_configuration;
+pub use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
 
 /// Carries packets between nodes, and passes client requests to a [`Service`]. Each rule in the
@@ -117,160 +117,6 @@ pub trait Inbox: Send + Sync + 'static {
 
     /// Reports that a connection to or from this peer was closed. Packets in transit may be lost.
     fn disconnected(&self, peer: NodeId);
-}
-
-/// A message between two nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Packet {
-    /// A message of the Raft protocol.
-    Raft(Envelope),
-    /// A part of a snapshot.
-    SnapshotChunk(SnapshotChunk),
-    /// The answer to a part of a snapshot.
-    SnapshotResponse(SnapshotResponse),
-    /// The checksum of a replica's state.
-    Checksum(Checksum),
-}
-
-/// A part of a snapshot that the leader sends to a follower.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotChunk {
-    /// The node that sends the part.
-    pub from: NodeId,
-    /// The node that receives the part.
-    pub to: NodeId,
-    /// Identifies the transfer. It is random, so that the receiver recognizes late parts of another
-    /// transfer.
-    pub transfer: u64,
-    /// The last entry and the configuration that the snapshot contains.
-    pub meta: SnapshotMeta,
-    /// The length of the whole snapshot image, in bytes.
-    pub image_bytes: u64,
-    /// The offset of `data` in the image, in bytes.
-    pub offset: u64,
-    /// The checksum over `data` and the fields that identify it. The sender computes it when it
-    /// reads the part. See [`SnapshotChunk::is_sound`].
-    pub checksum: u32,
-    /// The bytes of the part. Empty if the sender only asks for the status of the transfer.
-    pub data: Bytes,
-}
-
-impl SnapshotChunk {
-    /// Returns the part with a new checksum over its current fields.
-    #[must_use]
-    pub fn sealed(mut self) -> SnapshotChunk {
-        self.checksum = self.expected_checksum();
-        self
-    }
-
-    /// Returns whether the part is unchanged since its sender read it. This checksum protects the
-    /// data on the whole way from the disk of one node to the disk of the other. The checksums of a
-    /// transport protect it only on the network, not in memory and queues.
-    #[must_use]
-    pub fn is_sound(&self) -> bool {
-        self.checksum == self.expected_checksum()
-    }
-
-    fn expected_checksum(&self) -> u32 {
-        let SnapshotChunk { transfer, meta, image_bytes, offset, data, .. } = self;
-        let (term, index) = (meta.last.term.0, meta.last.index.0);
-        let mut hasher = crc32fast::Hasher::new();
-        for field in [*transfer, term, index, *image_bytes, *offset] {
-            hasher.update(&field.to_le_bytes());
-        }
-        let mut configuration = BytesMut::new();
-        encode_configuration(&meta.configuration, &mut configuration);
-        hasher.update(&configuration);
-        hasher.update(data);
-        hasher.finalize()
-    }
-}
-
-/// The answer of a snapshot's receiver to a [`SnapshotChunk`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SnapshotResponse {
-    /// The node that receives the snapshot and sends this answer.
-    pub from: NodeId,
-    /// The node that sends the snapshot.
-    pub to: NodeId,
-    /// The transfer that this answer belongs to: [`SnapshotChunk::transfer`].
-    pub transfer: u64,
-    /// The status of the transfer.
-    pub status: SnapshotStatus,
-}
-
-/// The status of a snapshot transfer at its receiver.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SnapshotStatus {
-    /// The receiver has a part of the image, or nothing yet, and waits for the rest.
-    Continue {
-        /// Identifies the data that the receiver holds. It is random. A changed value means that
-        /// the receiver has lost its data and starts again.
-        reception: u64,
-        /// The receiver has all bytes before this offset.
-        offset: u64,
-        /// The offsets of the parts that have arrived beyond `offset`, in ascending order. The list
-        /// is short, because only a few parts are in transit at a time.
-        held: Vec<u64>,
-    },
-    /// The snapshot is durable at the receiver, or the receiver does not need it.
-    Done,
-    /// The receiver does not accept this transfer, or has ended it early. The transfer has failed.
-    Refused,
-    /// The image exceeds the receiver's limit, `Options::snapshot_bytes_max`.
-    TooLong {
-        /// The receiver's limit, in bytes.
-        image_bytes_max: u64,
-    },
-}
-
-/// A checksum over the commands that a replica has applied up to one index, and over their
-/// responses. The receiver compares it with its own checksum at that index, to notice if the states
-/// of the two replicas differ. The receiver sends no answer.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checksum {
-    /// The node that sends the checksum.
-    pub from: NodeId,
-    /// The node that compares the checksum.
-    pub to: NodeId,
-    /// The last index that the checksum covers.
-    pub index: LogIndex,
-    /// The sender's checksum over its commands and responses up to `index`.
-    pub checksum: u32,
-}
-
-impl SnapshotStatus {
-    /// Returns the length of the `held` list, in bytes.
-    pub(crate) fn held_bytes(&self) -> usize {
-        match self {
-            SnapshotStatus::Continue { held, .. } => size_of_val(held.as_slice()),
-            SnapshotStatus::Done | SnapshotStatus::Refused | SnapshotStatus::TooLong { .. } => 0,
-        }
-    }
-}
-
-impl Packet {
-    /// Returns the node that sends the packet.
-    #[must_use]
-    pub fn from(&self) -> NodeId {
-        match self {
-            Packet::Raft(envelope) => envelope.from,
-            Packet::SnapshotChunk(chunk) => chunk.from,
-            Packet::SnapshotResponse(response) => response.from,
-            Packet::Checksum(checksum) => checksum.from,
-        }
-    }
-
-    /// Returns the node that the packet is for.
-    #[must_use]
-    pub fn to(&self) -> NodeId {
-        match self {
-            Packet::Raft(envelope) => envelope.to,
-            Packet::SnapshotChunk(chunk) => chunk.to,
-            Packet::SnapshotResponse(response) => response.to,
-            Packet::Checksum(checksum) => checksum.to,
-        }
-    }
 }
 
 /// Answers client requests. The transport does not interpret their bytes.

@@ -12,6 +12,7 @@ use crate::StateMachine;
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
 use crate::error::{DISK_FULL, ProposeError, SnapshotError};
 use crate::status::Status;
+use crate::transport::request::call_any_release;
 use crate::transport::{BUSY, CallError, Connector, DENIED};
 use crate::versions::FIRST;
 
@@ -78,29 +79,17 @@ pub(super) async fn ask_once<T: DeserializeOwned>(
     }
 }
 
-/// Calls `node`. A node that knows no versions of state machines cannot read a request that names
-/// versions, and refuses it. The client then sends the request again without them.
 pub(super) async fn try_once(
     connector: &dyn Connector,
     node: NodeId,
     request: Bytes,
     timeout: Duration,
 ) -> Try {
-    let Some(RequestVersions { client, body }) = protocol::versions_of(&request) else {
-        return call(connector, node, request, timeout).await;
-    };
-    let mut tried = call(connector, node, request.clone(), timeout).await;
-    let is_refused = |tried: &Try| matches!(tried, Try::Fatal(ClientError::Refused { .. }));
-    if is_refused(&tried)
-        && let Some(plain) = protocol::without_versions(&request)
+    let versions = protocol::versions_of(&request);
+    let tried = classify(node, call_any_release(connector, node, request, timeout).await);
+    if let Some(RequestVersions { client, body }) = versions
+        && let Try::Fatal(ClientError::Refused { reason }) = &tried
     {
-        let again = call(connector, node, plain, timeout).await;
-        // The first refusal names the node's version, if the node knows it.
-        if !is_refused(&again) {
-            tried = again;
-        }
-    }
-    if let Try::Fatal(ClientError::Refused { reason }) = tried {
         // The body of a new variant names version 1 if it has no later field.
         let version = if body > FIRST { body } else { client };
         let reason = format!(
@@ -111,8 +100,8 @@ pub(super) async fn try_once(
     tried
 }
 
-async fn call(connector: &dyn Connector, node: NodeId, request: Bytes, timeout: Duration) -> Try {
-    let answer = match connector.call(node, request, timeout).await {
+fn classify(node: NodeId, result: Result<Bytes, CallError>) -> Try {
+    let answer = match result {
         Ok(answer) => answer,
         Err(CallError::NotSent { reason, .. }) if reason.starts_with(BUSY) => {
             return Try::Crowded(why_not_sent(node, &reason));

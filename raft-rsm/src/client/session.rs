@@ -13,7 +13,7 @@ use super::memory::RequiredNode;
 use super::router::{AfterMaybe, Router};
 use super::{Client, ClientError, decode, encode, encode_bare};
 use crate::codec::protocol::{Kind, ProtocolError, SessionCommand};
-use crate::replica::sessions::{IN_FLIGHT_MAX, SessionId, SessionRequest};
+use crate::deduplication::{IN_FLIGHT_MAX, SessionId, SessionRequest};
 use crate::sync::lock;
 use crate::{ClusterId, StateMachine};
 

@@ -6,20 +6,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_core::{Configuration, NodeId, Restored};
+use raft_core::{Configuration, Restored};
 
 use crate::codec::protocol;
 use crate::storage::FileStorage;
 use crate::transport::Connector;
-use crate::versions::FIRST;
-use crate::{Cluster, Identity, Incarnation, ServeError, Storage, check_address};
+use crate::{Cluster, Identity, ServeError, Storage};
 
 /// The longest wait for the original. Usually no process listens at the address, which shows at once.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
-
-/// The body of the status request with which a copy tells its original: its incarnation and its
-/// address. Earlier releases ignore the body.
-type Notice = (Incarnation, String);
 
 /// Asks the address that the configuration in `storage` records for the node. The node must not
 /// listen yet.
@@ -40,7 +35,8 @@ pub(super) async fn refuse_copy(
     if connector.identify(&address, ANSWER_WAIT).await != Ok(own) {
         return Ok(());
     }
-    let notice: Notice = (incarnation, cluster.address(id).unwrap_or_default().to_owned());
+    let notice: protocol::CopyNotice =
+        (incarnation, cluster.address(id).unwrap_or_default().to_owned());
     if let Ok(body) = postcard::to_allocvec(&notice) {
         connector.learn(&[(id, address.clone())]);
         let request = Bytes::from([&protocol::encode_status_request()[..], &body].concat());
@@ -56,15 +52,5 @@ fn latest(restored: &Restored) -> &Configuration {
         (Some(snapshot), _) if snapshot.last > terms.last() => &snapshot.configuration,
         (_, Some((_, configuration))) => configuration,
         (_, None) => &start.configuration,
-    }
-}
-
-/// Logs the notice of a copy, if `body` is one for this node.
-pub(crate) fn report_copy(node: NodeId, own: Incarnation, body: &[u8]) {
-    if let Ok((incarnation, address)) = protocol::read::<Notice>(FIRST, body)
-        && incarnation == own
-    {
-        let listed_at = check_address(&address).map_or("unknown", |()| &address);
-        tracing::warn!(%node, listed_at, "a copy of this node's data directory was started, and has refused to run");
     }
 }

@@ -15,7 +15,7 @@
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
-use crate::storage::fs::is_full;
+use crate::error::is_full;
 use crate::versions;
 
 pub(crate) const STUB: [u8; 1] = [255];

@@ -5,7 +5,7 @@
 //! [kind + 128: u8][log time][version of the command: u32 LE][fields of the kind][command: postcard]
 //!
 //! command     = (nothing)                                                       command
-//! time mark   = (nothing)
+//! tick        = (nothing)
 //! open        = limits
 //! close       = session:u64
 //! in session  = session:u64 sequence:u64 answered_below:u64                     command
@@ -32,9 +32,9 @@ use bytes::{Bytes, BytesMut};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub(crate) use self::sharing::Waste;
-use crate::replica::machine::Append;
-use crate::replica::sessions::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
+pub(crate) use self::sharing::UnusedBytes;
+use crate::codec::encode::Append;
+use crate::deduplication::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
 use crate::versions;
 
 /// The length in bytes of the first two fields of a payload: its kind and its time.
@@ -44,7 +44,7 @@ const HEADER_BYTES: usize = 9;
 pub(crate) const SHORT_BYTES: usize = 1024;
 
 const COMMAND: u8 = 1;
-const TIME_MARK: u8 = 2;
+const TICK: u8 = 2;
 const OPEN: u8 = 3;
 const CLOSE: u8 = 4;
 const IN_SESSION: u8 = 5;
@@ -129,8 +129,8 @@ impl Draft {
     }
 
     /// Creates a payload that contains only the log time.
-    pub(crate) fn time_mark() -> Draft {
-        Draft::new(TIME_MARK, &[], 0)
+    pub(crate) fn tick() -> Draft {
+        Draft::new(TICK, &[], 0)
     }
 
     /// Creates the payload that opens a session.
@@ -225,7 +225,7 @@ pub(crate) struct Payload<'a> {
 pub(crate) enum Content<'a> {
     Command(&'a [u8]),
     /// The entry only advances the log time.
-    TimeMark,
+    Tick,
     Open(TableLimits),
     Close(SessionId),
     InSession {
@@ -293,7 +293,7 @@ impl<'a> Payload<'a> {
         };
         let content = match kind {
             COMMAND => Content::Command(fields.rest),
-            TIME_MARK => fields.end(Content::TimeMark)?,
+            TICK => fields.end(Content::Tick)?,
             OPEN => {
                 let limits = fields.limits()?;
                 fields.end(Content::Open(limits))?
@@ -435,7 +435,7 @@ mod tests {
     fn payload_without_command_rejects_extra_bytes() {
         let session = SessionId(5);
         for (draft, expected) in [
-            (Draft::time_mark(), Content::TimeMark),
+            (Draft::tick(), Content::Tick),
             (Draft::open(LIMITS), Content::Open(LIMITS)),
             (Draft::close(session), Content::Close(session)),
             (Draft::put_in_force(9), Content::Version(9)),

@@ -15,18 +15,18 @@
 //! comes before the body.
 
 use bytes::Bytes;
-use raft_core::NodeId;
+use raft_core::{Incarnation, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::Access;
+use crate::codec::encode::Encode;
 use crate::codec::payload::decode_body;
 use crate::consistency::Consistency;
+use crate::deduplication::SessionRequest;
 use crate::error::{
     MembershipError, ProposeError, QueryError, SnapshotError, TransferError, Uncertain,
 };
-use crate::replica::machine::Encode;
-use crate::replica::sessions::SessionRequest;
 use crate::versions::{self, FIRST};
 
 const VERSION: u8 = 1;
@@ -66,6 +66,10 @@ pub(crate) struct RequestVersions {
 /// The second form of [`crate::Status`] has the fields that concern versions. Clients ask for it by
 /// this number, whatever version their state machine has.
 pub(crate) const STATUS_WITH_VERSIONS: u32 = 2;
+
+/// The body of the status request that a copy of a data directory sends to its original: the
+/// incarnation and the address of the copy. Earlier releases ignore the body.
+pub(crate) type CopyNotice = (Incarnation, String);
 
 /// The kind of a request, which decides what its body contains.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]

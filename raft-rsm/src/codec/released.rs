@@ -13,18 +13,18 @@ use raft_core::{
     Member, Message, NodeId, Payload, ReadOutcome, Role, SnapshotMeta, Term,
 };
 
+use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::codec::protocol::{
     Failure, Kind, encode_machine_request, encode_request, encode_response, encode_response_in,
 };
 use crate::codec::wire::encode_packet;
+use crate::deduplication::{SessionId, SessionRequest, TableLimits};
 use crate::error::{MembershipError, SnapshotError, TransferError, Uncertain};
-use crate::replica::sessions::{SessionId, SessionRequest, TableLimits};
 use crate::transport::net::frame::{self, FrameKind};
 use crate::transport::net::handshake::{
     Dialler, Hello, HelloAnswer, PROTOCOL_VERSION, Refusal, Refused,
 };
-use crate::transport::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::{
     ClusterId, Consistency, Divergence, Identity, MembershipChange, Remembered, Status,
     TableStatus, TlsStatus,
@@ -128,7 +128,7 @@ fn payloads() -> Vec<Bytes> {
         command(Deduplicated::Not),
         command(Deduplicated::InSession(SESSION)),
         command(Deduplicated::ByName(b"name", limits)),
-        Draft::time_mark(),
+        Draft::tick(),
         Draft::open(limits),
         Draft::close(SESSION.session),
     ];

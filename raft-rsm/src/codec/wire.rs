@@ -8,20 +8,20 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use crate::codec::entry_codec::DecodeEntryError;
+use crate::codec::packet::Packet;
+use crate::codec::packet_codec;
+pub use crate::codec::packet_codec::DecodePacketError;
 use crate::codec::protocol::{self, Failure, Kind};
 use crate::consistency::Consistency;
+use crate::deduplication::{SessionId, SessionRequest};
 use crate::error::MembershipError;
-use crate::replica::sessions::{SessionId, SessionRequest};
-use crate::transport::Packet;
-use crate::transport::net::message_codec;
-pub use crate::transport::net::message_codec::DecodePacketError;
 use crate::versions;
 
 /// Encodes a packet in the format of this crate's transports. Integers are little-endian.
 #[must_use]
 pub fn encode_packet(packet: &Packet) -> Bytes {
     let mut body = BytesMut::new();
-    message_codec::encode_packet(packet, &mut body);
+    packet_codec::encode_packet(packet, &mut body);
     body.freeze()
 }
 
@@ -30,7 +30,7 @@ pub fn encode_packet(packet: &Packet) -> Bytes {
 /// # Errors
 /// The bytes are not a valid packet.
 pub fn decode_packet(body: Bytes) -> Result<Packet, DecodePacketError> {
-    message_codec::decode_packet(body)
+    packet_codec::decode_packet(body)
 }
 
 /// Encodes a command as in a client's request and in a log entry: in the lowest version of the
@@ -181,8 +181,8 @@ mod tests {
     use raft_core::NodeId;
 
     use super::*;
+    use crate::codec::packet::{SnapshotResponse, SnapshotStatus};
     use crate::error::Uncertain;
-    use crate::transport::{SnapshotResponse, SnapshotStatus};
 
     #[test]
     fn packet_round_trips() {

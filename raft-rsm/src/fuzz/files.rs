@@ -121,7 +121,7 @@ pub fn snapshot(dir: &Path, input: &[u8]) {
     image.clear();
     header.write_to(&mut image).and_then(|()| sessions.freeze().write_to(&mut image)).unwrap();
     let (same_header, same_sessions) = read_state(&mut &image[..], u32::MAX).unwrap();
-    assert_eq!((same_header, same_sessions.fill()), (header, sessions.fill()));
+    assert_eq!((same_header, same_sessions.usage()), (header, sessions.usage()));
     [header.time, Duration::MAX].into_iter().for_each(|time| sessions.expire(time));
 }
 

@@ -244,7 +244,7 @@ impl Applier {
                 last: last.id,
                 time: self.time,
                 due: self.due,
-                fill: self.sessions.fill(),
+                fill: self.sessions.usage(),
                 version: self.version,
             });
             self.answer_waiting();

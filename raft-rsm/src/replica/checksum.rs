@@ -4,7 +4,7 @@ use crc32fast::Hasher;
 use raft_core::LogIndex;
 
 use crate::Context;
-use crate::replica::machine::Encode;
+use crate::codec::encode::Encode;
 
 /// At each log index that is a multiple of this number, the checksum begins anew. A replica that
 /// does not know its checksum, because it has restored a snapshot without one, can compare its
@@ -28,7 +28,7 @@ const UNSERIALIZABLE: u64 = u64::MAX;
 
 /// The running checksum at an index at which all replicas compare their states.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct ChecksumPoint {
     pub(crate) index: LogIndex,
     pub(crate) checksum: u32,
 }
@@ -108,7 +108,7 @@ impl RunningChecksum {
     /// for each entry, in ascending order and after the entry is applied, because this method also
     /// begins the checksum anew.
     #[inline]
-    pub(crate) fn passed(&mut self, index: LogIndex) -> Option<Mark> {
+    pub(crate) fn passed(&mut self, index: LogIndex) -> Option<ChecksumPoint> {
         if index.0 < self.next_mark {
             return None;
         }
@@ -119,7 +119,7 @@ impl RunningChecksum {
         if !begins_anew && !index.0.is_multiple_of(self.mark_each_entries) {
             return None;
         }
-        let mark = self.value().map(|checksum| Mark { index, checksum });
+        let mark = self.value().map(|checksum| ChecksumPoint { index, checksum });
         if begins_anew {
             self.restored(Some(0));
         }

@@ -54,13 +54,13 @@ use self::snapshots::{Database, Snapshots};
 use self::storage_check::StorageCheck;
 use self::versions::MemberVersions;
 use crate::error::{StopReason, Uncertain};
-use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::replica::applier::{Applier, Bookmark, Shared};
 use crate::replica::intake::{Batch, Completion, Intake, Pending, Refusal};
 use crate::replica::machine::Machine;
+use crate::replica::metrics::Metrics;
 use crate::replica::queries::Queries;
-use crate::replica::sessions::Fill;
+use crate::replica::sessions::TableUsage;
 use crate::replica::tasks::Tasks;
 use crate::replica::waiters::Waiters;
 use crate::replica::work_queue::{Work, WorkQueue};
@@ -153,7 +153,7 @@ pub(crate) struct Driver {
     storage_check: StorageCheck,
     clock: LogClock,
     /// How full the session table was at `applied`.
-    fill: Fill,
+    fill: TableUsage,
     comparison: Comparison,
     versions: MemberVersions,
 
@@ -261,7 +261,7 @@ impl Driver {
             room: Room::new(room_bytes),
             storage_check: StorageCheck::default(),
             clock: LogClock::default(),
-            fill: Fill::default(),
+            fill: TableUsage::default(),
             snapshots,
             fetching: 0,
             fetches_later: VecDeque::new(),

@@ -18,12 +18,12 @@ use crate::error::{
 };
 use crate::membership::MembershipChange;
 use crate::options::Options;
-use crate::replica::checksum::Mark;
+use crate::replica::checksum::ChecksumPoint;
 use crate::replica::machine::Value;
 use crate::replica::responder::{
     ChangeCaller, Proposer, Responder, SnapshotCaller, TransferCaller,
 };
-use crate::replica::sessions::Fill;
+use crate::replica::sessions::TableUsage;
 use crate::status::Refused;
 use crate::storage::StorageError;
 use crate::sync::lock;
@@ -69,9 +69,9 @@ pub(crate) enum Completion {
     /// The machine has applied all entries up to `last`. `time` is the log time of that entry,
     /// `due` is the log time at which something in the machine expires next, `fill` tells how full
     /// the session table is, and `version` is the version of the machine that is in force.
-    Applied { last: EntryId, time: Duration, due: Option<Duration>, fill: Fill, version: u32 },
+    Applied { last: EntryId, time: Duration, due: Option<Duration>, fill: TableUsage, version: u32 },
     /// The running checksum at an index at which the replicas compare their states.
-    Marked(Mark),
+    Marked(ChecksumPoint),
     /// The machine was restored from this snapshot. `image_bytes` is 0 if the state contained the
     /// snapshot already. The other fields have the same meaning as in `Applied`.
     Restored {
@@ -79,7 +79,7 @@ pub(crate) enum Completion {
         image_bytes: u64,
         time: Duration,
         due: Option<Duration>,
-        fill: Fill,
+        fill: TableUsage,
         version: u32,
     },
     /// A snapshot of the machine is durable.

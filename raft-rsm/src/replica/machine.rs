@@ -10,29 +10,16 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes};
-use postcard::ser_flavors::Flavor;
+use bytes::Bytes;
 use raft_core::LogIndex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::codec::encode::Encode;
 use crate::codec::payload::{PayloadError, SHORT_BYTES, decode_body};
 use crate::codec::protocol::{self, ProtocolError, RequestVersions};
 use crate::versions::FIRST;
 use crate::{Admission, Authorization, Context, Principal, SnapshotView, StateMachine};
-
-/// Appends the postcard form of a value to a buffer.
-pub(crate) trait Encode {
-    /// # Errors
-    /// The value cannot be serialized. The buffer may end with a part of it.
-    fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()>;
-}
-
-impl<T: Serialize> Encode for T {
-    fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()> {
-        postcard::serialize_with_flavor(self, Append(buffer))
-    }
-}
 
 trait Object: Encode + Any + Send {}
 
@@ -291,29 +278,6 @@ impl<M: StateMachine> Gate for MachineGate<M> {
     ) -> Result<(Value, usize), ProtocolError> {
         let value = Value::new(self.read::<M::Query>(versions, query)?);
         Ok((value, size_of::<M::Query>().max(query.len())))
-    }
-}
-
-/// Serializes to the end of a buffer.
-pub(crate) struct Append<'b, B>(pub(crate) &'b mut B);
-
-impl<B: BufMut> Flavor for Append<'_, B> {
-    type Output = ();
-
-    #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.put_u8(byte);
-        Ok(())
-    }
-
-    #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.put_slice(bytes);
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
     }
 }
 

@@ -13,19 +13,20 @@ use raft_core::{Configuration, EntryId, LogIndex, Node, NodeId, Role, SnapshotMe
 pub(crate) use self::start::Starting;
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::consistency::Consistency;
+use crate::deduplication::{SessionId, SessionRequest, TableLimits};
 use crate::error::{
     MembershipError, ProposeError, QueryError, SnapshotError, StartError, StopReason,
     TransferError, Uncertain,
 };
 use crate::membership::MembershipChange;
-use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::replica::intake::{Completion, Intake, Request};
 use crate::replica::machine::{Value, check_decodable};
+use crate::replica::metrics::Metrics;
+use crate::replica::port::{Port, StatusChanges};
 use crate::replica::responder::{Proposer, Responder};
 use crate::replica::server::check_name;
-use crate::replica::sessions::{SessionId, SessionRequest, TableLimits};
-use crate::status::{Port, Refused, Remembered, Status, StatusChanges};
+use crate::status::{Refused, Remembered, Status};
 use crate::sync::{Watch, Watcher, lock};
 use crate::transport::Connector;
 use crate::{Admission, Runtime, StateMachine, Storage, Transport, versions};

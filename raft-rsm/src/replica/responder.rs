@@ -3,10 +3,11 @@
 use futures::channel::oneshot;
 use raft_core::{Configuration, EntryId, NodeId};
 
+use crate::codec::encode::Encode;
 use crate::codec::protocol::{self, Failure};
+use crate::deduplication::SessionId;
 use crate::error::{MembershipError, ProposeError, SnapshotError, TransferError};
-use crate::replica::machine::{Encode, Value};
-use crate::replica::sessions::SessionId;
+use crate::replica::machine::Value;
 use crate::transport::Reply;
 use crate::versions;
 

@@ -7,18 +7,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::{Member, NodeId};
 
-use crate::cluster::copy::report_copy;
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::codec::protocol::{
     self, Failure, Kind, ProtocolError, RequestVersions, STATUS_WITH_VERSIONS,
 };
 use crate::consistency::Consistency;
+use crate::deduplication::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
+use crate::identity::{Incarnation, check_address};
 use crate::membership::MembershipChange;
 use crate::replica::intake::{Intake, Request};
 use crate::replica::machine::{Gate, Objection};
+use crate::replica::port::Port;
 use crate::replica::responder::{Proposer, Responder};
-use crate::replica::sessions::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
-use crate::status::{Port, Status};
+use crate::status::Status;
 use crate::sync::Watch;
 use crate::transport::{Reply, Service};
 use crate::versions::FIRST;
@@ -185,5 +186,15 @@ impl Service for Server {
 
     fn call_as(&self, client: &Principal, request: Bytes, reply: Reply) -> Result<(), String> {
         self.serve(Some(client), &request, reply)
+    }
+}
+
+/// Logs the notice of a copy, if `body` is one for this node.
+fn report_copy(node: NodeId, own: Incarnation, body: &[u8]) {
+    if let Ok((incarnation, address)) = protocol::read::<protocol::CopyNotice>(FIRST, body)
+        && incarnation == own
+    {
+        let listed_at = check_address(&address).map_or("unknown", |()| &address);
+        tracing::warn!(%node, listed_at, "a copy of this node's data directory was started, and has refused to run");
     }
 }

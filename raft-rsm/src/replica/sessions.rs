@@ -24,21 +24,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::LogIndex;
-use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use self::expiry::ByActivity;
 pub(crate) use self::image::FrozenSessions;
 use self::response::ResponseBytes;
 use self::shards::{IdHash, Shards};
+use crate::deduplication::{IN_FLIGHT_MAX, SessionId, SessionRequest, TableLimits};
+use crate::error::ProposeError;
+use crate::status::Remembered;
 use crate::versions;
-
-/// The maximum number of commands in flight in one session. The replicas store at most this many
-/// responses for each session.
-pub const IN_FLIGHT_MAX: u64 = 64;
-
-/// The maximum length of a name for [`crate::Raft::propose_once`], in bytes.
-pub const ONCE_KEY_BYTES_MAX: usize = 255;
 
 /// Each stored response counts towards [`TableLimits::bytes_max`] with its own length, and with
 /// this many bytes more.
@@ -53,66 +48,7 @@ const NAME_OVERHEAD_BYTES: u64 = 136;
 /// late and open another one. The unused sessions would otherwise fill the table.
 const UNUSED_AGE_MAX_NANOS: u64 = 60_000_000_000;
 
-/// Identifies a client's session. The number is the [index](crate::Context::index) of the entry
-/// that opened the session, so it is unique.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct SessionId(pub u64);
-
-impl std::fmt::Display for SessionId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-/// Identifies a command within a session.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SessionRequest {
-    /// The session.
-    pub session: SessionId,
-    /// The sequence number of the command, which is the same in each transmission. It must be less
-    /// than `answered_below` + [`IN_FLIGHT_MAX`].
-    pub sequence: u64,
-    /// The client waits for no command with a lower sequence number. The replicas forget the
-    /// responses to such commands, and refuse copies of them that arrive later.
-    pub answered_below: u64,
-}
-
-/// The limits for the sessions in the table, or for the names that clients give to commands. When a
-/// log entry adds to the table, it contains the limits of the leader that created it.
-#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TableLimits {
-    /// How long a session lives without a command, or how long a name is remembered, in nanoseconds
-    /// of log time.
-    pub(crate) age_max_nanos: u64,
-    /// The maximum number of sessions or names.
-    pub(crate) count_max: u64,
-    /// The maximum size of everything that is stored for sessions, or for names, in bytes.
-    pub(crate) bytes_max: u64,
-}
-
 impl TableLimits {
-    pub(crate) const BYTES: usize = 24;
-
-    /// Returns the limits in the format of log entries and images.
-    pub(crate) fn to_bytes(self) -> [u8; TableLimits::BYTES] {
-        let TableLimits { age_max_nanos, count_max, bytes_max } = self;
-        let mut bytes = [0; TableLimits::BYTES];
-        for (place, number) in bytes.chunks_exact_mut(8).zip([age_max_nanos, count_max, bytes_max])
-        {
-            place.copy_from_slice(&number.to_le_bytes());
-        }
-        bytes
-    }
-
-    pub(crate) fn from_bytes(bytes: [u8; TableLimits::BYTES]) -> TableLimits {
-        let mut numbers = [0; 3];
-        for (number, place) in numbers.iter_mut().zip(bytes.as_chunks().0) {
-            *number = u64::from_le_bytes(*place);
-        }
-        let [age_max_nanos, count_max, bytes_max] = numbers;
-        TableLimits { age_max_nanos, count_max, bytes_max }
-    }
-
     /// Returns the limits for sessions without commands.
     fn of_unused(self) -> TableLimits {
         TableLimits { age_max_nanos: self.age_max_nanos.min(UNUSED_AGE_MAX_NANOS), ..self }
@@ -130,7 +66,7 @@ impl TableLimits {
 
 /// How full the session table is.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Fill {
+pub(crate) struct TableUsage {
     pub(crate) sessions: u64,
     pub(crate) session_bytes: u64,
     pub(crate) names: u64,
@@ -144,13 +80,23 @@ pub(crate) struct Fill {
     pub(crate) name_ends_at_nanos: Option<u64>,
 }
 
-impl Fill {
+impl TableUsage {
     /// Returns whether the table would refuse a new session at the log time `time`.
     pub(crate) fn has_no_room_for_a_session(&self, limits: &TableLimits, time: Duration) -> bool {
         let (now, unused) = (nanos(time), limits.of_unused());
         let one_ends = self.oldest_session_nanos.is_some_and(|since| limits.is_over(since, now))
             || self.oldest_unused_nanos.is_some_and(|since| unused.is_over(since, now));
         self.sessions >= limits.count_max && !one_ends
+    }
+}
+
+impl Remembered {
+    /// Updates the numbers at the log time `time`.
+    pub(crate) fn update(&mut self, usage: &TableUsage, time: Duration) {
+        (self.sessions.count, self.sessions.bytes) = (usage.sessions, usage.session_bytes);
+        (self.names.count, self.names.bytes) = (usage.names, usage.name_bytes);
+        let ends_at = usage.name_ends_at_nanos.map(Duration::from_nanos);
+        self.oldest_name_ends_in = ends_at.map(|ends_at| ends_at.saturating_sub(time));
     }
 }
 
@@ -186,6 +132,18 @@ pub(crate) enum SessionRefusal {
     Forgotten,
     /// The name belongs to another command.
     NameTaken,
+}
+
+impl From<SessionRefusal> for ProposeError {
+    fn from(why: SessionRefusal) -> ProposeError {
+        match why {
+            SessionRefusal::Expired => ProposeError::SessionExpired,
+            SessionRefusal::Full => ProposeError::SessionsFull,
+            SessionRefusal::TooMany => ProposeError::SessionBusy,
+            SessionRefusal::Forgotten => ProposeError::ResponseForgotten,
+            SessionRefusal::NameTaken => ProposeError::NameTaken,
+        }
+    }
 }
 
 /// The session table. Sessions and names have separate limits.
@@ -449,8 +407,8 @@ impl Sessions {
     }
 
     /// Returns how full the table is.
-    pub(crate) fn fill(&self) -> Fill {
-        Fill {
+    pub(crate) fn usage(&self) -> TableUsage {
+        TableUsage {
             sessions: self.open.len() as u64,
             session_bytes: self.session_size.total(),
             names: self.named.len() as u64,

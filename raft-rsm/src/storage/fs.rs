@@ -236,11 +236,6 @@ impl FileSystem for ReadOnly {
     }
 }
 
-/// Returns whether the disk is full, or the user's quota is used up.
-pub(crate) fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
 #[derive(Debug)]
 struct StdFile(fs::File);
 

@@ -7,8 +7,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use super::fs::{File, FileSystem, is_full};
+use super::fs::{File, FileSystem};
 use super::wal::Spare;
+use crate::error::is_full;
 use crate::sync::lock;
 
 const NAME: &str = "reserve";

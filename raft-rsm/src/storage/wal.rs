@@ -42,8 +42,9 @@ use self::segment::{NewSegment, RECORDS_OFFSET};
 pub(super) use self::spare::Spare;
 use super::StorageError;
 use super::data_dir::Owner;
-use super::fs::{File, FileSystem, is_full};
+use super::fs::{File, FileSystem};
 use super::log_state::LogState;
+use crate::error::is_full;
 use crate::identity::Identity;
 use crate::runtime::Runtime;
 

@@ -1,4 +1,4 @@
-//! The parts that all transports over sockets share: frames, the packet codec, the handshake,
+//! The parts that all transports over sockets share: frames, the handshake,
 //! reconnects, queues, and the loops of connections. They use sockets through the traits in
 //! [`socket`], which [`crate::transport`] implements for std and tokio. A [`channel`] adds TLS to
 //! either kind of socket.
@@ -28,7 +28,6 @@ pub(crate) mod frame;
 pub(crate) mod handshake;
 pub(crate) mod incoming;
 pub(crate) mod link;
-pub(crate) mod message_codec;
 mod moved;
 pub(crate) mod pump;
 pub(crate) mod queue;

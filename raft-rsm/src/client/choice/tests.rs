@@ -9,7 +9,7 @@ use raft_core::{Configuration, Member, Node, Options, Restored};
 
 use super::*;
 use crate::codec::protocol::{self, Failure, Kind};
-use crate::replica::sessions::SessionId;
+use crate::deduplication::SessionId;
 use crate::testing::nothing::Nothing;
 use crate::transport::{BUSY, CallError, Connector, IdentifyError};
 use crate::{Client, ClientOptions, Identity, Incarnation, Runtime, block_on};

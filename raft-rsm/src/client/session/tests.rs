@@ -6,8 +6,9 @@ use raft_core::{LogIndex, NodeId};
 
 use super::*;
 use crate::codec::protocol::{self, Failure};
+use crate::deduplication::TableLimits;
 use crate::error::ProposeError;
-use crate::replica::sessions::{AnswerKey, Sessions, TableLimits, Turn};
+use crate::replica::sessions::{AnswerKey, Sessions, Turn};
 use crate::runtime::ThreadRuntime;
 use crate::transport::{CallError, Connector};
 use crate::{ClientOptions, Context, SnapshotView};
@@ -195,10 +196,10 @@ fn closed_session_is_forgotten_and_reopens() {
     let (session, node) = session();
     assert_eq!(propose(&session, 10), Ok(1));
     crate::block_on(session.close()).unwrap();
-    assert_eq!(lock(&node.0).sessions.fill().sessions, 0);
+    assert_eq!(lock(&node.0).sessions.usage().sessions, 0);
     crate::block_on(session.close()).unwrap();
     assert_eq!(propose(&session, 20), Ok(2));
-    assert_eq!(lock(&node.0).sessions.fill().sessions, 1);
+    assert_eq!(lock(&node.0).sessions.usage().sessions, 1);
 }
 
 #[test]

@@ -26,14 +26,14 @@ impl Draft {
 /// One entry keeps its whole buffer in memory, but the limits of the log count only the entry. So
 /// after a refusal, the next [`SHARED_BYTES`] of accepted proposals get buffers of their own.
 #[derive(Default)]
-pub(crate) struct Waste {
+pub(crate) struct UnusedBytes {
     /// The length of the accepted proposals that must still get buffers of their own.
     bytes: usize,
 }
 
-impl Waste {
+impl UnusedBytes {
     /// Moves `draft` out of its shared buffer after a recent refusal. Returns the length that the
-    /// draft has taken in the shared buffer, for [`Waste::count`].
+    /// draft has taken in the shared buffer, for [`UnusedBytes::count`].
     pub(crate) fn prepare(&self, draft: &mut Draft) -> usize {
         let len = draft.bytes.len();
         if len >= SHORT_BYTES {
@@ -61,13 +61,14 @@ mod tests {
 
     /// Returns for each accepted proposal whether it has stayed in a shared buffer.
     fn accept(decisions: impl Iterator<Item = bool>) -> Vec<bool> {
-        let (mut shared, mut waste, mut log) = (BytesMut::new(), Waste::default(), Vec::new());
+        let (mut shared, mut unused, mut log) =
+            (BytesMut::new(), UnusedBytes::default(), Vec::new());
         for is_accepted in decisions {
             let mut draft = Draft::encoded_command(Deduplicated::Not, 1, &[7; 91]);
             draft.move_into(&mut shared);
             let place = draft.bytes.as_ptr();
-            let len = waste.prepare(&mut draft);
-            waste.count(len, is_accepted);
+            let len = unused.prepare(&mut draft);
+            unused.count(len, is_accepted);
             assert_eq!(draft.encoded(), [7; 91]);
             log.extend(is_accepted.then_some(draft.bytes.as_ptr() == place));
         }

@@ -6,11 +6,13 @@ use raft_core::{Entry, LogIndex, Payload};
 use smallvec::SmallVec;
 
 use super::{Applier, QUICK};
+use crate::codec::encode::Encode;
 use crate::codec::payload::{self, Content, PayloadError};
+use crate::deduplication::SessionId;
 use crate::error::{ProposeError, StopReason, Uncertain};
-use crate::replica::machine::{Encode, Serialized, Value};
+use crate::replica::machine::{Serialized, Value};
 use crate::replica::responder::{Proposer, Responder};
-use crate::replica::sessions::{Answer, AnswerKey, SessionId, SessionRefusal, Turn};
+use crate::replica::sessions::{Answer, AnswerKey, SessionRefusal, Turn};
 use crate::sync::lock;
 use crate::{Context, versions};
 
@@ -116,7 +118,7 @@ impl Applier {
     fn decide<'a>(&mut self, context: &Context, content: &Content<'a>) -> Step<'a> {
         let (turn, key, command) = match *content {
             Content::Command(command) => return Step::Apply(command, None),
-            Content::TimeMark | Content::Version(_) => return Step::Done(Outcome::Nothing),
+            Content::Tick | Content::Version(_) => return Step::Done(Outcome::Nothing),
             Content::Recovered(skip) => {
                 let count = skip.count(context.index.0);
                 self.skipped = self.skipped.saturating_add(count);

@@ -61,7 +61,7 @@ impl Applier {
             image_bytes = STUB_BYTES;
         }
         self.due = self.machine.due();
-        let (time, due, fill) = (self.time, self.due, self.sessions.fill());
+        let (time, due, fill) = (self.time, self.due, self.sessions.usage());
         let version = self.version;
         let restored = Completion::Restored { meta: wanted, image_bytes, time, due, fill, version };
         self.shared.intake.complete(restored);

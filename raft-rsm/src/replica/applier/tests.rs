@@ -10,19 +10,19 @@ use super::snapshot::write_snapshot;
 use super::*;
 use crate::codec::image::ImageHeader;
 use crate::codec::payload::{Deduplicated, Draft};
+use crate::deduplication::{SessionId, SessionRequest, TableLimits};
 use crate::error::{ProposeError, QueryError};
 use crate::options::Options;
-use crate::replica::checksum::Mark;
+use crate::replica::checksum::ChecksumPoint;
 use crate::replica::queries::PendingQuery;
 use crate::replica::responder::Responder;
-use crate::replica::sessions::{SessionId, SessionRequest, TableLimits};
 use crate::runtime::ThreadRuntime;
 use crate::storage::MemoryStorage;
 use crate::{Context, SnapshotView, StateMachine};
 
 mod versions;
 
-/// The appliers in these tests report a checksum, a [`Mark`], after every third entry.
+/// The appliers in these tests report a checksum, a [`ChecksumPoint`], after every third entry.
 const CHECK_ENTRIES: u64 = 3;
 
 /// A machine that records its calls. Its state is the last command.
@@ -172,7 +172,7 @@ fn store(applier: &Applier, last: u64, value: u8, time: Duration) {
     write_snapshot(&*applier.shared.storage, None, meta, header, sessions, &view).expect("stored");
 }
 
-fn marks(applier: &Applier) -> Vec<Mark> {
+fn marks(applier: &Applier) -> Vec<ChecksumPoint> {
     let is_mark = |completion| match completion {
         Completion::Marked(mark) => Some(mark),
         Completion::Applied { .. }
@@ -193,7 +193,7 @@ const TEN: [(u8, u64); 10] =
     [(1, 5), (2, 3), (3, 0), (4, 7), (5, 7), (6, 8), (7, 8), (8, 8), (9, 9), (10, 9)];
 
 /// Returns the marks of a machine that applies [`TEN`] in one batch.
-fn marks_of_ten() -> Vec<Mark> {
+fn marks_of_ten() -> Vec<ChecksumPoint> {
     let mut applier = applier();
     carry_out(&mut applier, [apply(1, &TEN)]);
     marks(&applier)
@@ -285,7 +285,7 @@ fn gap_between_entries_is_an_error() {
 #[test]
 fn driver_sees_each_applied_entry_of_an_unfinished_batch() {
     let mut applier = applier();
-    let command = |index| Entry::command(id(index), Draft::time_mark().stamp(seconds(1)));
+    let command = |index| Entry::command(id(index), Draft::tick().stamp(seconds(1)));
     let empty = Entry { id: id(2), payload: Payload::Empty };
     let entries: Entries = [command(1), empty, command(4)].into_iter().collect();
     let work = Work::Apply(Applies { entries, configuration: voters() });
@@ -330,7 +330,7 @@ fn entries_without_a_command_change_no_checksum() {
     let entries: Entries = [empty(1), configuration, empty(3)].into_iter().collect();
     let mut applier = applier();
     carry_out(&mut applier, [Work::Apply(Applies { entries, configuration: voters() })]);
-    assert_eq!(marks(&applier), [Mark { index: LogIndex(3), checksum: 0 }]);
+    assert_eq!(marks(&applier), [ChecksumPoint { index: LogIndex(3), checksum: 0 }]);
 }
 
 #[test]
@@ -345,7 +345,7 @@ fn marks_continue_after_a_restored_snapshot() {
         other.shared.storage = Arc::clone(&one.shared.storage);
         carry_out(&mut other, [restore(last), apply(last + 1, &TEN[taken..])]);
         let rest = expected.iter().filter(|mark| mark.index.0 > last).copied();
-        assert_eq!(marks(&other), rest.collect::<Vec<Mark>>(), "restored at {taken}");
+        assert_eq!(marks(&other), rest.collect::<Vec<ChecksumPoint>>(), "restored at {taken}");
     }
 }
 
@@ -537,7 +537,7 @@ fn time_mark_advances_the_machine_without_a_command() {
     let mut applier = applier();
     carry_out(&mut applier, [apply(1, &[(1, 5)])]);
     let entries: Entries =
-        [Entry::command(id(2), Draft::time_mark().stamp(seconds(9)))].into_iter().collect();
+        [Entry::command(id(2), Draft::tick().stamp(seconds(9)))].into_iter().collect();
     carry_out(&mut applier, [Work::Apply(Applies { entries, configuration: voters() })]);
     assert_eq!((applier.time, machine(&applier).times.clone()), (seconds(9), vec![seconds(5)]));
     assert_eq!(machine(&applier).advanced, [(1, seconds(5)), (2, seconds(9))]);

@@ -9,7 +9,7 @@ use raft_core::{Envelope, Message, Role};
 
 use super::Driver;
 use super::large::Turns;
-use crate::codec::payload::{Draft, Waste};
+use crate::codec::payload::{Draft, UnusedBytes};
 use crate::error::ProposeError;
 use crate::replica::intake::shrink_after_burst;
 use crate::replica::machine::Value;
@@ -36,7 +36,7 @@ pub(super) struct Batching {
     large: Turns<Proposal>,
     proposal_bytes: usize,
     propose_at: Duration,
-    waste: Waste,
+    waste: UnusedBytes,
     /// Messages that carry only the commit index, at most one for each peer.
     notices: Vec<Envelope>,
     notify_at: Duration,

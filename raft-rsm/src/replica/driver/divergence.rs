@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use raft_core::{Configuration, LogIndex, Member, NodeId};
 
-use crate::replica::checksum::{ANEW_EACH_ENTRIES, Mark};
+use crate::replica::checksum::{ANEW_EACH_ENTRIES, ChecksumPoint};
 use crate::status::Divergence;
 
 /// This node keeps at most this many of its own marks (checksums of its state). For each other
@@ -25,7 +25,7 @@ pub(super) struct Comparison {
     /// after that mark.
     last: LogIndex,
     /// The latest marks of this node.
-    own: VecDeque<Mark>,
+    own: VecDeque<ChecksumPoint>,
     /// The checksums of the other members, at the indexes of `own` and at later ones.
     heard: BTreeMap<NodeId, BTreeMap<LogIndex, u32>>,
     /// The latest index at which this node agreed with a majority.
@@ -55,7 +55,7 @@ pub(super) struct Heard {
     pub(super) findings: Vec<Finding>,
     /// This node's mark at the index of the received mark, if the two differ. This node sends it to
     /// the other member, which might not have received it yet.
-    pub(super) answer: Option<Mark>,
+    pub(super) answer: Option<ChecksumPoint>,
 }
 
 impl Comparison {
@@ -79,7 +79,11 @@ impl Comparison {
     }
 
     /// Adds the next mark of this node.
-    pub(super) fn reached(&mut self, mark: Mark, configuration: &Configuration) -> Vec<Finding> {
+    pub(super) fn reached(
+        &mut self,
+        mark: ChecksumPoint,
+        configuration: &Configuration,
+    ) -> Vec<Finding> {
         if self.own.len() == MARKS_MAX {
             self.own.pop_front();
         }
@@ -97,7 +101,7 @@ impl Comparison {
     pub(super) fn hear(
         &mut self,
         peer: NodeId,
-        told: Mark,
+        told: ChecksumPoint,
         configuration: &Configuration,
     ) -> Heard {
         let own = self.own.iter().find(|own| own.index == told.index).copied();
@@ -134,7 +138,7 @@ impl Comparison {
         }
     }
 
-    fn compare(&mut self, own: Mark, configuration: &Configuration) -> Vec<Finding> {
+    fn compare(&mut self, own: ChecksumPoint, configuration: &Configuration) -> Vec<Finding> {
         self.heard.retain(|peer, _| configuration.contains(*peer));
         self.differing.retain(|peer, _| configuration.contains(*peer));
         if !configuration.contains(self.id) {
@@ -143,7 +147,7 @@ impl Comparison {
         let majority = self.majority(own, configuration);
         match majority {
             Some(majority) if majority != own.checksum => {
-                let Mark { index, checksum } = own;
+                let ChecksumPoint { index, checksum } = own;
                 let agreed = self.agreed;
                 return vec![Finding::Outvoted { index, agreed, own: checksum, majority }];
             }
@@ -181,7 +185,7 @@ impl Comparison {
     ///
     /// A replica stops only if a majority of all voters agrees on another checksum. That majority
     /// keeps running, so the check never costs a cluster its quorum.
-    fn majority(&self, own: Mark, configuration: &Configuration) -> Option<u32> {
+    fn majority(&self, own: ChecksumPoint, configuration: &Configuration) -> Option<u32> {
         let mut said = voters(configuration).flatten().filter_map(|voter| self.says(voter.id, own));
         said.find(|checksum| {
             voters(configuration).all(|voters| {
@@ -193,7 +197,7 @@ impl Comparison {
     }
 
     /// Returns the checksum of `member` at the index of `own`, if it is known.
-    fn says(&self, member: NodeId, own: Mark) -> Option<u32> {
+    fn says(&self, member: NodeId, own: ChecksumPoint) -> Option<u32> {
         if member == self.id {
             return Some(own.checksum);
         }
@@ -211,12 +215,12 @@ fn voters(configuration: &Configuration) -> impl Iterator<Item = &[Member]> {
 /// different while both nodes only apply entries. So one of the two nodes must have replaced its
 /// state, for example by that of a snapshot. If the checksum began anew between the two indexes,
 /// the agreement does not prove this, and the divergence is not over.
-fn is_over(since: LogIndex, own: Mark) -> bool {
+fn is_over(since: LogIndex, own: ChecksumPoint) -> bool {
     let run = |index: LogIndex| index.0.saturating_sub(1) / ANEW_EACH_ENTRIES;
     since <= own.index && run(since) == run(own.index)
 }
 
-fn is_in(marks: &VecDeque<Mark>, index: LogIndex) -> bool {
+fn is_in(marks: &VecDeque<ChecksumPoint>, index: LogIndex) -> bool {
     marks.iter().any(|mark| mark.index == index)
 }
 

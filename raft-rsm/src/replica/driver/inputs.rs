@@ -12,7 +12,7 @@ use crate::codec::payload::Draft;
 use crate::consistency::Consistency;
 use crate::error::{ProposeError, QueryError, StopReason};
 use crate::membership::MembershipChange;
-use crate::replica::checksum::Mark;
+use crate::replica::checksum::ChecksumPoint;
 use crate::replica::intake::{Completion, Request};
 use crate::replica::machine::Value;
 use crate::replica::queries::PendingQuery;
@@ -168,7 +168,7 @@ impl Driver {
     /// Sends a new mark, which is a checksum of this node's state, to the other members, and
     /// compares it with their marks. A lost mark is not sent again, because the next mark shows a
     /// divergence as well.
-    fn marked(&mut self, mark: Mark) -> Result<(), StopReason> {
+    fn marked(&mut self, mark: ChecksumPoint) -> Result<(), StopReason> {
         for member in self.node.configuration().members() {
             if member.id != self.node.id() {
                 self.tell(member.id, mark);
@@ -188,7 +188,7 @@ impl Driver {
             self.refused.packets_senseless += 1;
             return Ok(());
         }
-        let mark = Mark { index, checksum };
+        let mark = ChecksumPoint { index, checksum };
         let Heard { findings, answer } = self.comparison.hear(from, mark, configuration);
         if let Some(own) = answer {
             self.tell(from, own);
@@ -196,8 +196,8 @@ impl Driver {
         self.take_findings(findings)
     }
 
-    fn tell(&self, to: NodeId, mark: Mark) {
-        let Mark { index, checksum } = mark;
+    fn tell(&self, to: NodeId, mark: ChecksumPoint) {
+        let ChecksumPoint { index, checksum } = mark;
         let from = self.node.id();
         self.parts.transport.send(Packet::Checksum(Checksum { from, to, index, checksum }));
     }
@@ -300,7 +300,7 @@ impl Driver {
             self.clock.marked(self.now);
             let time = self.clock.stamp(term, self.now);
             // If the core refuses the time mark, another one is proposed after a short delay.
-            let _ = self.node.propose(Draft::time_mark().stamp(time));
+            let _ = self.node.propose(Draft::tick().stamp(time));
         }
     }
 

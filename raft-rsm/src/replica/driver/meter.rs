@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raft_core::LogIndex;
 
-use crate::metrics::Metrics;
+use crate::replica::metrics::Metrics;
 use crate::replica::queries::PendingQuery;
 use crate::sync::lock;
 

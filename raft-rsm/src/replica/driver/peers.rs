@@ -34,11 +34,11 @@ use self::start_check::StartCheck;
 use super::Driver;
 use super::batching::Proposal;
 use crate::Transport;
-use crate::client::status_of;
 use crate::error::ProposeError;
 use crate::options::Options;
 use crate::status::Status;
 use crate::sync::Watch;
+use crate::transport::request::status_of;
 use crate::transport::{Connector, Packet};
 
 /// The longest wait for a status, unless the election timeout is longer.
@@ -185,7 +185,7 @@ impl Peers {
         self.connector.learn(&addresses.into_iter().collect::<Vec<_>>());
         for peer in due {
             let (connector, wait) = (Arc::clone(&self.connector), self.answer_wait);
-            let call = async move { (peer, status_of(&*connector, peer, wait).await.ok()) };
+            let call = async move { (peer, status_of(&*connector, peer, wait).await) };
             self.calls.push(Box::pin(call));
         }
     }

@@ -15,9 +15,8 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use super::shards::{IdHash, Shards};
-use super::{
-    Answer, IN_FLIGHT_MAX, Kept, Named, ONCE_KEY_BYTES_MAX, Open, SessionId, Sessions, TableLimits,
-};
+use super::{Answer, IN_FLIGHT_MAX, Kept, Named, Open, SessionId, Sessions, TableLimits};
+use crate::deduplication::ONCE_KEY_BYTES_MAX;
 use crate::versions;
 
 /// A frozen copy of the session table. The copy and the table share all parts that have not changed

@@ -90,7 +90,7 @@ fn idle_session_expires_and_refuses_commands() {
     sessions.expire(seconds(119));
     assert_eq!(sessions.open.len(), 1);
     sessions.expire(seconds(120));
-    assert_eq!(sessions.fill(), Fill::default());
+    assert_eq!(sessions.usage(), TableUsage::default());
 }
 
 /// If the table dropped its oldest session, a command of a live client could be applied twice.
@@ -146,9 +146,9 @@ fn unused_session_expires_after_a_minute() {
     assert_eq!(carry_out(&mut sessions, request(late, 1, 1), 71, b"one"), Turn::First);
     assert_eq!(carry_out(&mut sessions, request(late, 2, 2), 72, b"two"), Turn::First);
     sessions.expire(seconds(3610));
-    assert_eq!(sessions.fill().sessions, 2);
+    assert_eq!(sessions.usage().sessions, 2);
     sessions.expire(seconds(3611));
-    assert_eq!(sessions.fill().sessions, 1);
+    assert_eq!(sessions.usage().sessions, 1);
 }
 
 /// There may be a hundred thousand sessions, so each of them must free the memory of its earlier
@@ -187,7 +187,7 @@ fn name_identifies_one_command_until_it_is_forgotten() {
     assert_eq!((sessions.named.len(), sessions.by_age.len()), (1, 1));
     assert_eq!(named(&mut sessions, b"a", b"two", 61), Turn::First);
     sessions.expire(seconds(1000));
-    assert_eq!((sessions.fill(), sessions.by_age.len()), (Fill::default(), 0));
+    assert_eq!((sessions.usage(), sessions.by_age.len()), (TableUsage::default(), 0));
 }
 
 /// Named commands must not take the room of sessions, and sessions must not take the room of names.
@@ -219,7 +219,7 @@ fn sessions_and_names_have_separate_limits() {
             );
         }
     }
-    let Fill { names, name_bytes, sessions: count, session_bytes, .. } = sessions.fill();
+    let TableUsage { names, name_bytes, sessions: count, session_bytes, .. } = sessions.usage();
     let name = NAME_OVERHEAD_BYTES + 1 + cost(Some(&stored(b"done"))).total();
     assert_eq!((names, name_bytes, count), (2, 2 * name, 3));
     assert_eq!(session_bytes, 6 * cost(Some(&stored(&answer))).total());
@@ -227,9 +227,9 @@ fn sessions_and_names_have_separate_limits() {
     // Names are forgotten after 10 seconds, sessions after 60.
     assert_eq!(named(&mut sessions, b"c", 9), full());
     assert_eq!(named(&mut sessions, b"c", 10), Turn::First);
-    assert_eq!((sessions.fill().names, sessions.fill().sessions), (1, 3));
+    assert_eq!((sessions.usage().names, sessions.usage().sessions), (1, 3));
     sessions.expire(seconds(61));
-    assert_eq!(sessions.fill(), Fill::default());
+    assert_eq!(sessions.usage(), TableUsage::default());
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn fill_predicts_whether_a_session_is_refused() {
             let mut would =
                 Sessions::read_from(&mut image(&sessions).as_slice(), sessions.version).unwrap();
             let refused = would.open(LogIndex(index), seconds(at), limits).is_err();
-            let fill = sessions.fill();
+            let fill = sessions.usage();
             assert_eq!(fill.has_no_room_for_a_session(&limits, seconds(at)), refused, "{fill:?}");
             if step % 3 > 0
                 && let Ok(id) = sessions.open(LogIndex(index), seconds(at), limits)
@@ -255,7 +255,7 @@ fn fill_predicts_whether_a_session_is_refused() {
         }
     }
     let none = TableLimits { count_max: 0, ..LIMITS };
-    assert!(Fill::default().has_no_room_for_a_session(&none, seconds(1000)));
+    assert!(TableUsage::default().has_no_room_for_a_session(&none, seconds(1000)));
 }
 
 fn image(sessions: &Sessions) -> Vec<u8> {

@@ -11,8 +11,8 @@ use raft_core::{Member, NodeId};
 
 use super::faults::Fate;
 use super::{Call, MemoryNetwork, Shared};
+use crate::codec::packet_codec::{decode_packet, encode_packet, packet_bytes};
 use crate::transport::net::frame::HEADER_BYTES;
-use crate::transport::net::message_codec::{decode_packet, encode_packet, packet_bytes};
 use crate::transport::{Inbox, Packet, Reply, Service, Transport};
 
 /// The transport of one node in a [`MemoryNetwork`].

@@ -7,7 +7,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use smallvec::SmallVec;
 
 use super::frame::{FrameKind, HEADER_BYTES, header};
-use super::message_codec::encode_packet_with;
+use crate::codec::packet_codec::encode_packet_with;
 use crate::transport::Packet;
 
 /// The minimum length of a payload that is written without a copy, in bytes. For a shorter payload,

@@ -14,12 +14,12 @@ use super::handshake::{
     Dialler, HANDSHAKE_BODY_BYTES_MAX, Hello, HelloAnswer, NoHandshake, PROTOCOL_VERSION, Refusal,
     Refused,
 };
-use super::message_codec::decode_packet;
 use super::pump::{CloseOnDrop, FrameReader, ReadError, add_goodbye, add_keep_alive};
 use super::runs::{Connected, Process, RunId};
 use super::security::Denial;
 use super::session::serve_client;
 use super::socket::{Listener, Network, Socket};
+use crate::codec::packet_codec::decode_packet;
 use crate::{ClusterId, Identity, Incarnation};
 
 /// The wait after a failed accept. The usual cause is too many open files, which is temporary.

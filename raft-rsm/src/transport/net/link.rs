@@ -16,12 +16,12 @@ use super::batch::WriteBatch;
 use super::dial::{DialError, Dialled, dial, hello_of_peer};
 use super::endpoint::Endpoint;
 use super::handshake::Hello;
-use super::message_codec::packet_bytes;
 use super::pump::{FrameReader, Outgoing, Setup, write_frames};
 use super::queue::{BatchQueue, PushError};
 use super::runs::{Connected, Process};
 use super::socket::{Network, Socket};
 use super::target::{ADDRESSES_MAX, Dial, Target};
+use crate::codec::packet_codec::packet_bytes;
 use crate::transport::{Packet, TcpLimits};
 use crate::{Identity, Incarnation};
 

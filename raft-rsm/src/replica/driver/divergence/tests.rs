@@ -1,7 +1,7 @@
 use super::*;
 
-fn mark(index: u64, checksum: u32) -> Mark {
-    Mark { index: LogIndex(index), checksum }
+fn mark(index: u64, checksum: u32) -> ChecksumPoint {
+    ChecksumPoint { index: LogIndex(index), checksum }
 }
 
 fn voters(count: u64) -> Configuration {
@@ -33,7 +33,7 @@ impl One {
         peer: u64,
         index: u64,
         checksum: u32,
-    ) -> (Vec<Finding>, Option<Mark>) {
+    ) -> (Vec<Finding>, Option<ChecksumPoint>) {
         let told = mark(index, checksum);
         let Heard { findings, answer } =
             self.comparison.hear(NodeId(peer), told, &self.configuration);

@@ -19,10 +19,10 @@ use futures::future::BoxFuture;
 use raft_core::{NodeId, SnapshotMeta};
 
 use self::held::Held;
+use crate::error::is_full;
 use crate::error::{StopReason, with_causes};
 use crate::replica::intake::{Completion, Intake};
 use crate::runtime::blocking;
-use crate::storage::fs::is_full;
 use crate::storage::{SnapshotWriter, StorageError};
 use crate::sync::lock;
 use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};

@@ -13,11 +13,10 @@ use raft_core::{
 use crate::codec::configuration_codec::{
     NoConfiguration, decode_configuration, encode_configuration,
 };
-
 use crate::codec::entry_codec::{
     DecodeEntryError, ENTRY_HEADER_BYTES, decode_entry, encode_without_command,
 };
-use crate::transport::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
+use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
 /// Why received bytes are not a valid packet.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]

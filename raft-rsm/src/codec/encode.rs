@@ -1,0 +1,41 @@
+//! Serializes values to the end of a buffer.
+
+use bytes::BufMut;
+use postcard::ser_flavors::Flavor;
+use serde::Serialize;
+
+/// Appends the postcard form of a value to a buffer.
+pub(crate) trait Encode {
+    /// # Errors
+    /// The value cannot be serialized. The buffer may end with a part of it.
+    fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()>;
+}
+
+impl<T: Serialize> Encode for T {
+    fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()> {
+        postcard::serialize_with_flavor(self, Append(buffer))
+    }
+}
+
+/// Serializes to the end of a buffer.
+pub(crate) struct Append<'b, B>(pub(crate) &'b mut B);
+
+impl<B: BufMut> Flavor for Append<'_, B> {
+    type Output = ();
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.put_u8(byte);
+        Ok(())
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.put_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,72 @@
+//! The ids and limits with which clients and replicas recognize a repeated command. The table that
+//! remembers the commands is in `replica/sessions.rs`.
+
+use serde::{Deserialize, Serialize};
+
+/// The maximum number of commands in flight in one session. The replicas store at most this many
+/// responses for each session.
+pub const IN_FLIGHT_MAX: u64 = 64;
+
+/// The maximum length of a name for [`crate::Raft::propose_once`], in bytes.
+pub const ONCE_KEY_BYTES_MAX: usize = 255;
+
+/// Identifies a client's session. The number is the [index](crate::Context::index) of the entry
+/// that opened the session, so it is unique.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct SessionId(pub u64);
+
+impl std::fmt::Display for SessionId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Identifies a command within a session.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionRequest {
+    /// The session.
+    pub session: SessionId,
+    /// The sequence number of the command, which is the same in each transmission. It must be less
+    /// than `answered_below` + [`IN_FLIGHT_MAX`].
+    pub sequence: u64,
+    /// The client waits for no command with a lower sequence number. The replicas forget the
+    /// responses to such commands, and refuse copies of them that arrive later.
+    pub answered_below: u64,
+}
+
+/// The limits for the sessions in the table, or for the names that clients give to commands. When a
+/// log entry adds to the table, it contains the limits of the leader that created it.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TableLimits {
+    /// How long a session lives without a command, or how long a name is remembered, in nanoseconds
+    /// of log time.
+    pub(crate) age_max_nanos: u64,
+    /// The maximum number of sessions or names.
+    pub(crate) count_max: u64,
+    /// The maximum size of everything that is stored for sessions, or for names, in bytes.
+    pub(crate) bytes_max: u64,
+}
+
+impl TableLimits {
+    pub(crate) const BYTES: usize = 24;
+
+    /// Returns the limits in the format of log entries and images.
+    pub(crate) fn to_bytes(self) -> [u8; TableLimits::BYTES] {
+        let TableLimits { age_max_nanos, count_max, bytes_max } = self;
+        let mut bytes = [0; TableLimits::BYTES];
+        for (place, number) in bytes.chunks_exact_mut(8).zip([age_max_nanos, count_max, bytes_max])
+        {
+            place.copy_from_slice(&number.to_le_bytes());
+        }
+        bytes
+    }
+
+    pub(crate) fn from_bytes(bytes: [u8; TableLimits::BYTES]) -> TableLimits {
+        let mut numbers = [0; 3];
+        for (number, place) in numbers.iter_mut().zip(bytes.as_chunks().0) {
+            *number = u64::from_le_bytes(*place);
+        }
+        let [age_max_nanos, count_max, bytes_max] = numbers;
+        TableLimits { age_max_nanos, count_max, bytes_max }
+    }
+}

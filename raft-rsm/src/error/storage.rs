@@ -1,0 +1,69 @@
+//! The error of a storage.
+
+use std::io;
+use std::path::PathBuf;
+
+/// An error of a [`crate::Storage`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StorageError {
+    /// The operating system reported an error.
+    #[error("cannot {action} {}", path.display())]
+    Io {
+        /// The operation that failed, such as "sync" or "open".
+        action: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// A file does not hold what was written to it.
+    #[error("{} is damaged at byte {offset}: {problem}", path.display())]
+    Damaged {
+        /// The damaged file.
+        path: PathBuf,
+        /// The position of the damage, in bytes from the start of the file.
+        offset: u64,
+        /// A description of the damage.
+        problem: String,
+    },
+    /// The directory or file cannot be used with the given options. For example, it belongs to
+    /// another node, or has another format.
+    #[error("{}: {problem}", path.display())]
+    Refused {
+        /// The directory or file.
+        path: PathBuf,
+        /// The reason, and how to correct it.
+        problem: String,
+    },
+    /// Another process, or another node in this process, uses the directory. Stop that node first.
+    /// If the other process was killed, the operating system may release the directory only a
+    /// moment later.
+    #[error("{}: another process, or another node in this process, uses it; stop that node first", path.display())]
+    InUse {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// The write does not follow from the stored state, so its caller has a bug. Nothing of the
+    /// write is stored.
+    #[error("a write does not follow from the stored state: {problem}")]
+    Inconsistent {
+        /// The reason.
+        problem: String,
+    },
+    /// An earlier write failed. The contents of the disk are unknown until the node is restarted.
+    #[error("an earlier write failed; restart the node")]
+    Stopped,
+}
+
+impl StorageError {
+    /// Returns whether the disk is full.
+    pub(crate) fn is_full(&self) -> bool {
+        matches!(self, StorageError::Io { source, .. } if is_full(source))
+    }
+}
+
+/// Returns whether the disk is full, or the user's quota is used up.
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
