@@ -1,5 +1,5 @@
-//! Compares the storages with a bare file, on the disk of the temporary directory. Each figure is a
-//! ratio of speeds in one run.
+//! Compares the speed of the storages with that of a plain file, on the disk of the temporary
+//! directory. Each figure is the ratio of two speeds that were measured in the same run.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -27,7 +27,7 @@ const ROUNDS: usize = 21;
 /// A round fills one file of the log, so it includes the preparation of the next file.
 const BATCHES_PER_ROUND: usize = (16_usize << 20).div_ceil(BATCH_BYTES);
 
-/// Runs the measured work on the caller's thread, like that with the bare file.
+/// Runs the storage's blocking work on the caller's thread, where the plain file is written too.
 struct Inline(ThreadRuntime);
 
 impl Runtime for Inline {

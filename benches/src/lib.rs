@@ -123,7 +123,8 @@ impl CoreCluster {
 }
 
 impl Server {
-    /// Carries out effects until the node is at rest or has messages. Returns whether it has messages.
+    /// Carries out effects until the node has none left, or has messages to send. Returns whether
+    /// it has messages.
     fn work(&mut self, effects: &mut Effects) -> bool {
         while std::mem::take(&mut self.has_input) {
             self.drain(effects);

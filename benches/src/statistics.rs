@@ -1,8 +1,8 @@
-//! Quantiles, and the ratio of two series that were measured in turn.
+//! Quantiles, and the ratio of two series that were measured alternately.
 
 use std::fmt;
 
-/// The 97.5th percentile of Student's t distribution, from one degree of freedom on. Longer series
+/// The 97.5th percentile of Student's t distribution, for 1 to 20 degrees of freedom. Longer series
 /// use the last value, which widens their interval by at most 7 %.
 const STUDENT_T: [f64; 20] = [
     12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262, 2.228, 2.201, 2.179, 2.160,
@@ -32,7 +32,7 @@ pub(crate) struct Ratio {
 }
 
 impl Ratio {
-    /// Divides pair by pair, so that a slow period of the machine cancels out.
+    /// Computes the ratio pair by pair, so that a slow period of the machine cancels out.
     pub(crate) fn paired(numerators: &[f64], denominators: &[f64]) -> Ratio {
         let logs: Vec<_> = numerators.iter().zip(denominators).map(|(a, b)| (a / b).ln()).collect();
         let pairs = logs.len() as f64;

@@ -26,11 +26,11 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 
 fn main() -> Outcome<()> {
     let mut world = World::new()?;
-    tell(&mut world, &mut |line| println!("{line}"))
+    run(&mut world, &mut |line| println!("{line}"))
 }
 
 /// Runs the example: an election, three commands, a read, and a crash and restart of the leader.
-fn tell(world: &mut World, say: &mut dyn FnMut(String)) -> Outcome<()> {
+fn run(world: &mut World, say: &mut dyn FnMut(String)) -> Outcome<()> {
     let leader = world.elect()?;
     say(format!("node {leader} leads {}", world.term(leader)?));
 
@@ -277,7 +277,7 @@ mod tests {
     fn three_nodes_agree_after_leader_loss() -> Outcome<()> {
         let mut world = World::new()?;
         let mut told = Vec::new();
-        tell(&mut world, &mut |line| told.push(line))?;
+        run(&mut world, &mut |line| told.push(line))?;
         for replica in world.replicas.values() {
             assert_eq!(replica.machine, ["set x 1", "set y 2", "set x 3", "set y 4"]);
         }

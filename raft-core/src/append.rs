@@ -120,7 +120,7 @@ impl Node {
             && self.log.terms().term(id.index).is_some_and(|term| term != id.term)
     }
 
-    /// Appends those of `entries` that the log lacks. Returns the index up to which the log is then
+    /// Appends the `entries` that the log lacks. Returns the index up to which the log is then
     /// known to match the leader's. Returns `None` if the log lacks `previous`, or if the entries
     /// contradict a committed one.
     #[cold]

@@ -1,7 +1,7 @@
-//! Hands out committed entries to the state machine, and handles the answers to fetches. A fetch is
-//! a request to the driver to read entries from disk that are no longer in memory.
+//! Passes committed entries to the state machine, and handles the answers to fetches. A fetch is a
+//! request to the driver to read entries from disk that are no longer in memory.
 //!
-//! `Node::drain_applies` hands out the entries.
+//! `Node::drain_applies` puts the entries into the effects.
 
 use alloc::collections::VecDeque;
 
@@ -9,8 +9,8 @@ use crate::{
     Applies, Effects, Entries, Entry, Fetch, FetchId, Fetched, LogIndex, Node, SnapshotMeta,
 };
 
-/// Which committed entries the state machine has been given, and which of them it has not applied
-/// yet.
+/// The progress of the state machine: the committed entries that it was given, and those that it
+/// has yet to apply.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) struct Applying {
@@ -79,8 +79,9 @@ impl Applying {
 }
 
 impl Node {
-    /// Hands out entries that are committed *and durable at this node*. Otherwise the driver could
-    /// take a snapshot that covers an entry that is missing from the node's own disk.
+    /// Passes entries to the state machine, but only if they are committed *and durable at this
+    /// node*. Otherwise the driver could take a snapshot that covers an entry that is missing from
+    /// the node's own disk.
     pub(crate) fn drain_applies(&mut self, effects: &mut Effects) {
         if self.applying.restore.is_some() {
             effects.restore = self.applying.restore.take();
@@ -184,9 +185,9 @@ impl Node {
                 entries => self.fetched_for_peer(id, Some(entries)),
             },
             Fetched::Compacted if !for_applies => self.fetched_for_peer(id, None),
-            // Like wrong entries, these results stop the node, because another fetch would give the
-            // same result. `Compacted` is an error if the fetch was for the state machine: the log
-            // only compacts entries that the state machine has already received.
+            // These results stop the node, as wrong entries do, because another fetch would give
+            // the same result. `Compacted` is an error here: the fetch was for the state machine,
+            // and the log compacts only entries that the state machine has already received.
             Fetched::Compacted | Fetched::Failed => self.stop(),
         }
     }

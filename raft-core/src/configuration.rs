@@ -74,17 +74,17 @@ impl Member {
         self.id == id && self.incarnation.is_none_or(|own| own == incarnation)
     }
 
-    /// Whether votes and acknowledgements that `speaker` sends count as those of this voter.
-    pub(crate) fn is_spoken_for_by(&self, speaker: Speaker) -> bool {
-        self.id == speaker.id
-            && self.incarnation.map_or(speaker.is_meant, |own| own == speaker.incarnation)
+    /// Whether votes and acknowledgements that `sender` sends count as those of this voter.
+    pub(crate) fn matches_sender(&self, sender: Sender) -> bool {
+        self.id == sender.id
+            && self.incarnation.map_or(sender.is_meant, |own| own == sender.incarnation)
     }
 }
 
-/// The sender of a message. The fields are those of [`crate::Envelope`].
+/// The sender of a message, as its [`crate::Envelope`] describes it.
 #[derive(Copy, Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
-pub(crate) struct Speaker {
+pub(crate) struct Sender {
     pub(crate) id: NodeId,
     pub(crate) incarnation: Incarnation,
     pub(crate) is_meant: bool,
@@ -207,9 +207,9 @@ impl Configuration {
         self.all_voters().any(|voter| voter.is(id, incarnation))
     }
 
-    /// Whether `speaker` is a voter, so that its votes and acknowledgements count.
-    pub(crate) fn is_spoken_for_by(&self, speaker: Speaker) -> bool {
-        self.all_voters().any(|voter| voter.is_spoken_for_by(speaker))
+    /// Whether `sender` is a voter, so that its votes and acknowledgements count.
+    pub(crate) fn matches_sender(&self, sender: Sender) -> bool {
+        self.all_voters().any(|voter| voter.matches_sender(sender))
     }
 
     /// Whether node `id` is a voter without a known incarnation.
@@ -328,9 +328,9 @@ impl Configuration {
         Some(Configuration::of_members(voters, outgoing, learners))
     }
 
-    /// Returns `target`, completed from this configuration: a member without an incarnation or an
-    /// address in `target` gets the one that it has here. [`Incarnation::NOBODY`] is not copied,
-    /// because it identifies no data directory. Such a member stays without an incarnation.
+    /// Returns `target` with its missing incarnations and addresses copied from this configuration.
+    /// [`Incarnation::NOBODY`] is not copied, because it identifies no data directory. Such a
+    /// member stays without an incarnation.
     pub(crate) fn complete(&self, target: &Configuration) -> Configuration {
         let complete = |member: &Member| {
             let mut member = member.clone();

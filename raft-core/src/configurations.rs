@@ -18,8 +18,8 @@ pub(crate) struct Configurations {
     /// The configurations in the log after its start, each with the index of its entry, in
     /// ascending order.
     entries: Vec<(LogIndex, Configuration)>,
-    /// The results of `is_known`, `is_settled` and `has_vote`. Each message and each call of
-    /// `Node::drain` needs them, so `changed` computes them once for each change.
+    /// Cached results of `is_known`, `is_settled` and `has_vote`, which each message and each call
+    /// of `Node::drain` needs. `changed` updates them.
     known: bool,
     settled: bool,
     votes: bool,
@@ -50,8 +50,8 @@ impl Configurations {
 
     /// Writes this node's incarnation into the configuration at the start of the log, if that
     /// configuration names none for this node. The caller must make sure that the node was given
-    /// this configuration when it was set up. A configuration that came from another node may mean
-    /// a former incarnation of this node, which has lost its disk.
+    /// this configuration when it was set up. A configuration that came from another node may refer
+    /// to a former incarnation of this node, which has lost its disk.
     pub(crate) fn take_first(&mut self) {
         self.start = self.with_own(&self.start);
         self.changed();
@@ -65,15 +65,15 @@ impl Configurations {
     }
 
     /// Whether the configuration at the start of the log names this node's current incarnation. If
-    /// so, later configurations that contain this node without an incarnation mean the current
-    /// incarnation too.
+    /// so, this node also counts as the member with its id in later configurations that name no
+    /// incarnation.
     pub(crate) fn is_known(&self) -> bool {
         self.known
     }
 
-    /// Whether the latest configuration can stay in force. If not, a leader must append another
-    /// one, because the latest one is joint, lacks the incarnation of a member, or has a learner
-    /// that is to replace a voter with the same id.
+    /// Whether the latest configuration can stay in force. It cannot if it is joint, lacks the
+    /// incarnation of a member, or has a learner that is to replace a voter with the same id. A
+    /// leader must then append another configuration.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled
     }

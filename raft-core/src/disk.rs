@@ -127,9 +127,9 @@ impl Disk {
         (id, changed)
     }
 
-    /// Records that the write `id` is durable. Returns `None` if this write is not outstanding.
-    /// Otherwise, the inner value is the snapshot after which the new log starts, or `None` if the
-    /// write did not replace the log.
+    /// Records that the write `id` is durable. Returns `None` if this write is not outstanding,
+    /// `Some(Some(snapshot))` if it replaced the log by one that starts after `snapshot`, and
+    /// `Some(None)` otherwise.
     pub(crate) fn persisted(&mut self, id: WriteId) -> Option<Option<SnapshotMeta>> {
         let out = self.out.take_if(|out| out.id == id)?;
         self.durable_vote = out.vote;

@@ -33,7 +33,7 @@ pub struct Effects {
     pub snapshots: Vec<SendSnapshot>,
     /// Reads that are confirmed or refused. Each read appears here once.
     pub reads: Vec<Read>,
-    /// The outcome of a change of membership that this node was asked for.
+    /// The outcome of a membership change that was requested at this node.
     pub change: Option<ChangeOutcome>,
 }
 

@@ -1,13 +1,17 @@
-//! Elections (§5.2, §5.4.1), pre-votes (diss. §9.6) and the contact with the leader.
+//! Elections (§5.2, §5.4.1) and pre-votes (diss. §9.6).
 //!
 //! `Node::receive_request_vote` grants votes. `Node::reset_election_timer` sets the election
 //! timeout. `Node::count_votes` decides when a candidate has won.
+//!
+//! `election/contact.rs` tracks the contact with the leader, and enters new terms.
+
+mod contact;
 
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::configuration::Speaker;
-use crate::node::{Follower, RoleState};
+use crate::configuration::Sender;
+use crate::node::RoleState;
 use crate::quorum::Tally;
 use crate::{
     Configuration, Effects, EntryId, Incarnation, Member, Message, Node, NodeId, Term, Vote,
@@ -23,7 +27,7 @@ pub(crate) struct Votes {
     /// pre-votes too. The node does so only once for each voter. Otherwise two nodes that refuse
     /// each other's requests would send them without a pause.
     rivals: Vec<NodeId>,
-    /// The voters that are forgetful, and give no answer: see `loss.rs`.
+    /// The voters that abstain because they run on an old copy of their disk: see `loss.rs`.
     abstaining: Vec<NodeId>,
     /// When the node started to ask for votes.
     pub(crate) since: Duration,
@@ -38,7 +42,7 @@ pub(crate) struct Votes {
 #[derive(Copy, Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 struct Answer {
-    from: Speaker,
+    from: Sender,
     granted: bool,
 }
 
@@ -53,7 +57,7 @@ impl Votes {
 
     /// Records an answer. A grant replaces a refusal. A refusal never replaces a grant, because the
     /// refusal may be the older answer, delivered late.
-    fn record(&mut self, from: Speaker, granted: bool) {
+    fn record(&mut self, from: Sender, granted: bool) {
         match self.answers.iter_mut().find(|answer| answer.from.id == from.id) {
             Some(answer) if granted => *answer = Answer { from, granted },
             Some(_) => {}
@@ -68,13 +72,13 @@ impl Votes {
     /// Returns the answer that counts as that of `voter`. An answer of another incarnation of the
     /// same node does not count.
     fn of(&self, voter: &Member) -> Option<bool> {
-        let answer = self.answers.iter().find(|answer| voter.is_spoken_for_by(answer.from));
+        let answer = self.answers.iter().find(|answer| voter.matches_sender(answer.from));
         answer.map(|answer| answer.granted)
     }
 
-    /// Returns the state of the election. Without a quorum, it is also won if only a minority of
-    /// the voters abstains, and all others have granted their votes. Each quorum contains one of
-    /// these, so no other node can win.
+    /// Returns the state of the election. A candidate without a quorum also wins if a minority of
+    /// the voters abstains and all other voters have granted their votes. Each quorum contains one
+    /// of these other voters, so no other node can win.
     fn tally(&self, configuration: &Configuration) -> Tally {
         let abstains = |voter: &Member| self.abstaining.contains(&voter.id);
         let is_unanimous = |voters: &[Member]| {
@@ -118,13 +122,14 @@ impl Node {
     /// leader, it does not count itself towards a majority of the new voters.
     pub(crate) fn is_electable(&self) -> bool {
         let votes = |configuration: &Configuration| self.configurations.has_vote_in(configuration);
-        // `since` includes the latest configuration too. That one is checked first, because it
-        // usually gives the answer.
+        // `since` includes the latest configuration too. `has_vote` comes first because it usually
+        // decides.
         (self.configurations.has_vote() || self.configurations.since(self.commit).any(votes))
             && self.can_campaign()
     }
 
-    /// Whether there is a next term, and the log has all entries that this node has acknowledged.
+    /// Whether this node can start an election: its term can still grow, and its log has all
+    /// entries that it has acknowledged.
     fn can_campaign(&self) -> bool {
         self.term.next() < Term(u64::MAX)
             && self.lost().is_none()
@@ -151,8 +156,8 @@ impl Node {
             && self.can_campaign()
     }
 
-    /// A learner that may have to lead ignores most of its election timeouts. On average, only one
-    /// of this many timeouts starts an election.
+    /// A learner that may have to lead starts an election at only one in this many election
+    /// timeouts, on average.
     pub(crate) const LEARNER_ONE_IN: u64 = 8;
 
     /// Whether to start an election now that the election timer has expired. A learner starts one
@@ -162,9 +167,9 @@ impl Node {
             || (self.is_needed() && self.random.next().is_multiple_of(Node::LEARNER_ONE_IN))
     }
 
-    fn as_speaker(&self) -> Speaker {
+    fn as_sender(&self) -> Sender {
         let (id, incarnation) = (self.options.id, self.incarnation);
-        Speaker { id, incarnation, is_meant: self.configurations.is_known() }
+        Sender { id, incarnation, is_meant: self.configurations.is_known() }
     }
 
     pub(crate) fn own_vote(&self) -> Vote {
@@ -177,9 +182,11 @@ impl Node {
         !configuration.is_joint() && self.configurations.is_own(voter)
     }
 
-    /// Whether this node is the only voter, and the configuration that says so is committed. Before
-    /// it is committed, the leader that proposed the configuration may still lead. Lost entries
-    /// may have added other voters. If the node hears a leader, it has forgotten such entries.
+    /// Whether no other node can be the leader: this node is the only voter, and the configuration
+    /// that says so is committed. Until that commit, the leader that proposed the configuration may
+    /// still lead. The answer is `false` if this node has lost entries, because they may have added
+    /// voters. It is also `false` if the node hears a leader, which shows that it has forgotten
+    /// such entries.
     fn has_no_other_leader(&self) -> bool {
         self.is_sole_voter()
             && self.configuration_is_committed()
@@ -243,7 +250,7 @@ impl Node {
     /// and vote do not change (diss. §9.6).
     fn pre_campaign(&mut self) {
         let mut votes = Votes::new(self.now(), self.options.heartbeat_interval);
-        votes.record(self.as_speaker(), true);
+        votes.record(self.as_sender(), true);
         self.role = RoleState::PreCandidate(votes);
         self.reset_election_timer();
         self.count_pre_votes();
@@ -262,7 +269,7 @@ impl Node {
     /// Counts the candidate's vote for itself, if that vote is durable.
     #[cold]
     pub(crate) fn own_vote_may_count(&mut self) {
-        let (term, own, own_vote) = (self.term, self.as_speaker(), self.own_vote());
+        let (term, own, own_vote) = (self.term, self.as_sender(), self.own_vote());
         if let RoleState::Candidate(votes) = &mut self.role
             && self.disk.holds_vote(term, own_vote)
         {
@@ -272,7 +279,7 @@ impl Node {
     }
 
     /// Records that a voter abstains from this node's election or pre-vote.
-    pub(crate) fn count_abstention(&mut self, from: Speaker) {
+    pub(crate) fn count_abstention(&mut self, from: Sender) {
         let counts = self.vote_counts(from);
         if let RoleState::PreCandidate(votes) | RoleState::Candidate(votes) = &mut self.role
             && counts
@@ -353,24 +360,23 @@ impl Node {
         // then elects a leader after the next election timeout.
         let is_rival = campaign == self.term.next() && self.configuration().is_voter(from);
         let (now, interval) = (self.now(), self.options.heartbeat_interval);
-        let mut stands_back = false;
+        let mut yields = false;
         if let RoleState::PreCandidate(votes) = &mut self.role
             && is_rival
         {
             let goes_first = own >= (last, from);
-            // If this node goes first, but has not been elected within a heartbeat interval, it
-            // grants the request anyway, because perhaps only the rival can be elected. This node
-            // then continues its own pre-vote. If it gave up, and the rival had given up too,
-            // neither would ask for votes.
+            // Suppose that this node goes first, but is not elected within a heartbeat interval.
+            // Perhaps only the rival can win, so this node grants the request anyway. It also
+            // continues its own pre-vote: if both nodes gave up, neither would ask for votes.
             granted &= !goes_first || now >= votes.since.saturating_add(interval);
-            stands_back = granted && !goes_first;
-            if !stands_back {
+            yields = granted && !goes_first;
+            if !yields {
                 // The rival has just asked for pre-votes, so it hears no leader any more. It may
                 // now grant a request that it refused before.
                 votes.ask_again(from);
             }
         }
-        if stands_back {
+        if yields {
             self.role = RoleState::Follower;
             self.reset_election_timer();
         }
@@ -384,7 +390,7 @@ impl Node {
     #[cold]
     pub(crate) fn receive_pre_vote_response(
         &mut self,
-        from: Speaker,
+        from: Sender,
         campaign: Term,
         granted: bool,
     ) {
@@ -401,8 +407,8 @@ impl Node {
     /// Whether the sender's vote counts. If the configuration names another incarnation of the
     /// sender, the vote does not count: the sender may have lost its disk, and with it its earlier
     /// votes.
-    fn vote_counts(&mut self, from: Speaker) -> bool {
-        let counts = self.configuration().is_spoken_for_by(from);
+    fn vote_counts(&mut self, from: Sender) -> bool {
+        let counts = self.configuration().matches_sender(from);
         let is_forgotten = !counts && self.configuration().is_voter(from.id);
         self.counters.forgotten_incarnations += u64::from(is_forgotten);
         counts
@@ -425,7 +431,7 @@ impl Node {
     /// also votes for a candidate that is not a voter in the configuration that the node knows,
     /// since the candidate may know a newer configuration.
     #[cold]
-    pub(crate) fn receive_request_vote(&mut self, from: Speaker, last: EntryId) {
+    pub(crate) fn receive_request_vote(&mut self, from: Sender, last: EntryId) {
         if self.abstains() && self.is_up_to_date(last) {
             return self.declare_abstention(from.id);
         }
@@ -445,9 +451,10 @@ impl Node {
         } else {
             let is_rival = self.vote == Some(self.own_vote()) && self.leader.is_none();
             if is_rival && last > self.log.last() && !self.configuration().is_voter(from.id) {
-                // The candidate knows a newer configuration. It gets no requests from this node, so
-                // it may enter each term only after this node has voted for itself. This node now
-                // waits longer than any election timeout, so that the candidate is first next time.
+                // The candidate knows a newer configuration. This node sends it no requests, so the
+                // candidate may reach each new term only after this node has already voted for
+                // itself. This node therefore waits longer than any election timeout, so that the
+                // candidate starts the next election first.
                 let wait = self.election_timeout.saturating_add(self.options.election_timeout);
                 self.election_deadline = self.now().saturating_add(wait);
             }
@@ -457,12 +464,12 @@ impl Node {
         }
     }
 
-    /// Whether this node may vote. Unless it knows that it lacks entries, its latest configuration
-    /// must have voters. If that configuration contains this node's id, it must contain the node's
-    /// current incarnation.
+    /// Whether this node may vote. Its latest configuration must have voters. If that configuration
+    /// contains this node's id, it must also contain the node's current incarnation. A node that
+    /// knows that it lacks entries is exempt from both conditions.
     ///
-    /// Otherwise the node is about to join as a learner, or it has lost its disk, and with it its
-    /// earlier votes and acknowledgements.
+    /// A node that fails these conditions is about to join as a learner, or has lost its disk, and
+    /// with it its earlier votes and acknowledgements.
     ///
     /// While a voter is being replaced, the configuration contains two incarnations of it: the old
     /// one as a voter and the new one as a learner. The old incarnation may still vote. It has
@@ -471,7 +478,7 @@ impl Node {
     fn has_joined(&self) -> bool {
         if self.lost().is_some() || self.vote_limits.replace_log(self.log.last()) {
             // The configuration that admitted this node may be among the missing entries. The vote
-            // counts only if the candidate's configuration means this incarnation.
+            // counts only if the candidate's configuration accepts this incarnation.
             return true;
         }
         let configuration = self.configuration();
@@ -498,7 +505,7 @@ impl Node {
     #[cold]
     pub(crate) fn receive_vote_response(
         &mut self,
-        from: Speaker,
+        from: Sender,
         candidate: Incarnation,
         granted: bool,
     ) {
@@ -513,109 +520,5 @@ impl Node {
             votes.record(from, granted);
             self.count_votes();
         }
-    }
-
-    /// Whether this node leads, or has heard a leader within the last `Options::election_timeout`.
-    fn hears_a_leader(&self) -> bool {
-        match self.role {
-            RoleState::Leader(_) => true,
-            RoleState::Follower | RoleState::PreCandidate(_) | RoleState::Candidate(_) => {
-                self.now() < self.leader_heard_until || self.may_have_promised()
-            }
-        }
-    }
-
-    /// Whether this node may have promised a leader, before a restart, to vote for no other node.
-    /// Before its first tick, the node cannot tell when this promise ends.
-    fn may_have_promised(&self) -> bool {
-        let never_ran = self.term == Term(0);
-        self.clock.is_none() && self.options.lease.is_some() && !never_ran
-    }
-
-    /// Keeps the promises that this node may have made to a leader before a restart. For an
-    /// election timeout after the first tick, the node grants no vote, except in a leadership
-    /// transfer. No leader's lease lasts longer than that (diss. §6.4.1).
-    pub(crate) fn honour_former_leases(&mut self) {
-        let never_ran = self.term == Term(0);
-        if self.options.lease.is_some() && !never_ran && !self.has_no_other_leader() {
-            self.leader_heard_until = self.now().saturating_add(self.options.election_timeout);
-            self.election_deadline = self.election_deadline.max(self.leader_heard_until);
-        }
-    }
-
-    /// Starts a pre-vote at once, because the connection to the leader's process has closed and the
-    /// leader has probably failed. The pre-vote fails as long as other nodes hear the leader. With
-    /// leases, the node first waits until the leader's lease has ended.
-    pub(crate) fn leader_disconnected(&mut self) {
-        if !self.options.pre_vote {
-            // Without pre-votes, an election would depose a leader that is still alive.
-            return;
-        }
-        self.leader = None;
-        if self.options.lease.is_none() {
-            self.leader_heard_until = self.now();
-        }
-        self.election_deadline = self.leader_heard_until.max(self.now());
-        if self.election_deadline <= self.now() && self.is_electable() {
-            self.pre_campaign();
-        }
-    }
-
-    /// Enters a later term, and resets the state that belongs to the previous one.
-    #[cold]
-    pub(crate) fn enter_term(&mut self, term: Term) {
-        debug_assert!(term > self.term, "terms only grow (§5.1)");
-        self.term = term;
-        self.vote = None;
-        self.leader = None;
-        if self.options.lease.is_none() {
-            self.leader_heard_until = Duration::ZERO;
-        }
-        // Every later leader's log contains the committed entries (§5.4.3). So this node's log is
-        // known to match the next leader's up to the commit index.
-        self.follower =
-            Follower { verified: self.commit, claimed: self.commit, ..Follower::default() };
-        self.stop_leading();
-    }
-
-    /// Becomes a follower in the current term.
-    pub(crate) fn stop_leading(&mut self) {
-        let role = core::mem::replace(&mut self.role, RoleState::Follower);
-        if let RoleState::Leader(leader) = role {
-            self.leader = None;
-            self.reset_election_timer();
-            self.lead_lost(leader);
-        }
-    }
-
-    /// Follows the sender of a leader's message, and restarts the election timer. Returns `false`
-    /// if another node leads the current term. The caller must then ignore the message.
-    #[inline]
-    pub(crate) fn hear_leader(&mut self, from: NodeId) -> bool {
-        let follows = matches!(self.role, RoleState::Follower) && self.leader == Some(from);
-        if !follows && !self.follow(from) {
-            return false;
-        }
-        let now = self.now();
-        self.leader_heard_until = now.saturating_add(self.options.election_timeout);
-        self.election_deadline = now.saturating_add(self.election_timeout);
-        true
-    }
-
-    /// Follows `from`, unless another node leads the current term.
-    #[cold]
-    fn follow(&mut self, from: NodeId) -> bool {
-        let leads = matches!(self.role, RoleState::Leader(_));
-        if leads || self.leader.is_some_and(|leader| leader != from) {
-            // Election safety (§5.2) has been violated. The node ignores the second leader.
-            self.counters.second_leader += 1;
-            return false;
-        }
-        self.role = RoleState::Follower;
-        self.leader = Some(from);
-        if self.election_timeout.is_zero() {
-            self.reset_election_timer();
-        }
-        true
     }
 }

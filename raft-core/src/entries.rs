@@ -1,4 +1,4 @@
-//! Runs of log entries with shared ownership.
+//! Slices of log entries with shared ownership.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -9,8 +9,9 @@ use core::ops::{Deref, Range};
 
 use crate::{Entry, Payload};
 
-/// A run of log entries with shared ownership. The log, the write to disk and the messages to all
-/// followers share one copy of the entries. Cloning or slicing a run copies no entry.
+/// A run of log entries, that is, a slice with shared ownership. The log, the write to disk and the
+/// messages to all followers share one copy of the entries. Cloning or slicing a run copies no
+/// entry.
 ///
 /// It dereferences to `[Entry]`. Create it from a `Vec<Entry>` or with `collect`.
 #[derive(Clone, Default)]

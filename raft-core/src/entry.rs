@@ -98,8 +98,8 @@ impl EntryId {
 }
 
 impl Entry {
-    /// The bytes that are added to the length of an entry's payload when the entry is counted
-    /// towards a limit in bytes.
+    /// The fixed cost of an entry, in bytes. Limits in bytes count it in addition to the length of
+    /// the payload.
     pub const OVERHEAD_BYTES: usize = 64;
 
     /// Creates an entry that carries a command.
@@ -108,8 +108,8 @@ impl Entry {
         Entry { id, payload: Payload::Command(command.into()) }
     }
 
-    /// Returns the size with which the entry counts towards each limit in bytes: the length of its
-    /// payload plus [`Entry::OVERHEAD_BYTES`].
+    /// Returns the size of the entry as all limits in bytes count it: the length of its payload
+    /// plus [`Entry::OVERHEAD_BYTES`].
     #[must_use]
     #[inline(always)]
     pub fn cost_bytes(&self) -> usize {

@@ -169,7 +169,7 @@ pub enum ChangeFailed {
         /// The latest configuration that this node knows, committed or not.
         configuration: Configuration,
     },
-    /// The voters that answer would be no majority of the old voters, or of the new ones
+    /// Fewer than a majority of the old voters, or of the new voters, have answered
     /// ([`crate::Node::change_membership_checked`]). The members have not changed.
     #[error("the voters that answer would be no majority")]
     NoMajority {

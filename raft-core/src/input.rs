@@ -59,7 +59,7 @@ pub enum Input {
 /// How the transfer of a snapshot ended.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub enum SnapshotOutcome {
-    /// The snapshot is durable at the peer. The last entry that it covers is this one.
+    /// The snapshot is durable at the peer. The value is the last entry that the snapshot covers.
     Delivered(EntryId),
     /// The transfer failed.
     Failed,

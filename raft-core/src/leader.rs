@@ -7,7 +7,7 @@ use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use crate::configuration::Speaker;
+use crate::configuration::Sender;
 use crate::log::Log;
 use crate::loss::Trust;
 use crate::membership::Change;
@@ -31,8 +31,9 @@ pub(crate) struct Leader {
     /// The index of the empty entry with which the leader started its term.
     pub(crate) first: LogIndex,
     /// The number of the latest heartbeat round. The first number is random, so that a late
-    /// response to a heartbeat of an earlier term confirms nothing. Such a response can have the
-    /// current term: a node that has entered it refuses the old heartbeat with its own term.
+    /// response to a heartbeat of an earlier term confirms nothing. The term of such a response
+    /// does not give it away: a node that is already in the current term puts that term into its
+    /// refusal of the old heartbeat.
     pub(crate) round: u64,
     pub(crate) heartbeat_due: Duration,
     /// Whether the next call of `Node::drain` starts a heartbeat round.
@@ -56,10 +57,10 @@ impl Leader {
     /// Returns the peer that has sent a response, if the response counts. A response does not count
     /// if the sender is not a member, or if it has another incarnation than the member. If the
     /// member's incarnation is not known, the response must also be recent.
-    fn who_answers(
+    fn responding_peer(
         &mut self,
-        from: Speaker,
-        may_be_meant: bool,
+        from: Sender,
+        may_be_member: bool,
         answered: Answered,
         counters: &mut Counters,
     ) -> Option<&mut Progress> {
@@ -70,7 +71,7 @@ impl Leader {
         if peer.incarnation.is_none() && !peer.is_recent(answered) {
             return None;
         }
-        if !peer.hears(from.incarnation, may_be_meant) {
+        if !peer.hears(from.incarnation, may_be_member) {
             counters.forgotten_incarnations += 1;
             return None;
         }
@@ -192,7 +193,7 @@ impl Node {
             // cannot elect a leader with a working disk.
             self.stop_leading();
         } else {
-            self.hand_over_if_the_disk_is_sick();
+            self.transfer_if_disk_is_stalled();
         }
     }
 
@@ -201,16 +202,16 @@ impl Node {
         self.write_waits() >= self.options.write_stall_max && !self.is_sole_voter()
     }
 
-    /// Returns the latest time `t` for which this holds: a quorum has responded at `t` or later.
+    /// Returns the latest time `t` such that a quorum has responded at or after `t`.
     fn quorum_heard_at(&self) -> Duration {
         let RoleState::Leader(leader) = &self.role else { return self.now() };
         let heard_at = self.quorum_of(leader, self.now(), Duration::ZERO, |peer| peer.heard_at);
         heard_at.unwrap_or(self.now())
     }
 
-    /// Returns the greatest value that a quorum has reached. This node has the value `own`. Each
-    /// other voter has the value that `of` returns for its progress, or `nothing` if the leader
-    /// knows only another incarnation of the voter.
+    /// Returns the greatest value that a quorum has reached. This node counts with the value `own`,
+    /// and each other voter with the value that `of` returns for its progress. A voter counts with
+    /// `nothing` if the leader knows only another incarnation of it.
     pub(crate) fn quorum_of<T: Ord + Copy>(
         &self,
         leader: &Leader,
@@ -222,13 +223,13 @@ impl Node {
             if self.configurations.is_own(voter) {
                 return own;
             }
-            leader.progress(voter.id).filter(|p| p.speaks_for(voter)).map_or(nothing, &of)
+            leader.progress(voter.id).filter(|p| p.counts_as(voter)).map_or(nothing, &of)
         })
     }
 
     #[inline(never)]
-    pub(crate) fn receive_append_response(&mut self, from: Speaker, outcome: AppendOutcome) {
-        let may_be_meant = self.may_be_meant(from);
+    pub(crate) fn receive_append_response(&mut self, from: Sender, outcome: AppendOutcome) {
+        let may_be_member = self.may_be_member(from);
         let (now, last, start) = (self.now(), self.log.last().index, self.log.start());
         let RoleState::Leader(leader) = &mut self.role else { return };
         let round = leader.round;
@@ -236,7 +237,7 @@ impl Node {
             AppendOutcome::Accepted { matched } => matched,
             AppendOutcome::Rejected { previous, hint: _ } => previous,
         });
-        let peer = leader.who_answers(from, may_be_meant, answered, &mut self.counters);
+        let peer = leader.responding_peer(from, may_be_member, answered, &mut self.counters);
         let Some(peer) = peer else { return };
         match outcome {
             AppendOutcome::Accepted { matched } if matched > last => {
@@ -260,16 +261,18 @@ impl Node {
                     ProgressState::Replicate => previous > peer.matched,
                     ProgressState::Snapshot => false,
                 };
-                // A late rejection also looks as if the peer had forgotten entries. So the leader
-                // believes this only after a heartbeat round has shown that the peer has restarted.
+                // A late rejection looks the same as a peer that has forgotten entries. So the
+                // leader concludes that entries are forgotten only after a heartbeat round has
+                // shown that the peer has restarted.
                 let lacks_acknowledged = hint.index < peer.matched;
                 if lacks_acknowledged && peer.trust == Trust::Restarted {
                     self.exclude(from.id, None);
                 } else if current && !lacks_acknowledged {
                     peer.probe(next_after_rejection(&self.log, hint));
                 } else if current {
-                    // The peer gets no entries that it can take. To limit these useless messages,
-                    // the leader sends only one after each heartbeat round that the peer answers.
+                    // The peer cannot accept any entries that the leader sends. To limit these
+                    // useless messages, the leader sends only one for each heartbeat round that the
+                    // peer answers.
                     peer.probe_later(peer.matched.next(), round);
                 }
             }
@@ -279,25 +282,25 @@ impl Node {
     #[inline(never)]
     pub(crate) fn receive_heartbeat_response(
         &mut self,
-        from: Speaker,
+        from: Sender,
         round: u64,
         received: LogIndex,
     ) {
-        let may_be_meant = self.may_be_meant(from);
+        let may_be_member = self.may_be_member(from);
         let now = self.now();
         let last = self.log.last().index;
         let RoleState::Leader(leader) = &mut self.role else { return };
         let current = leader.round;
         let answered = Answered::Round { number: round, latest: current };
-        let peer = leader.who_answers(from, may_be_meant, answered, &mut self.counters);
+        let peer = leader.responding_peer(from, may_be_member, answered, &mut self.counters);
         let Some(peer) = peer else { return };
         if received > last || round > current {
             self.counters.acknowledged_unsent += 1;
             return;
         }
         peer.heard_at = now;
-        // A peer that shows less than it has acknowledged may also have forgotten a later term. So
-        // its response confirms no read and no lease.
+        // A peer that reports fewer entries than it has acknowledged may also have forgotten a
+        // later term. So its response confirms no read and no lease.
         if received >= peer.matched {
             peer.answered = peer.answered.max(Some(round));
         }
@@ -337,7 +340,7 @@ impl Node {
             }
         }
         let round = leader.round;
-        let mut sender = Sender {
+        let mut replicator = Replicator {
             id: self.options.id,
             incarnation: self.incarnation,
             is_meant,
@@ -353,14 +356,14 @@ impl Node {
             if heartbeat {
                 peer.at_heartbeat.get_or_insert((round, peer.matched, peer.next));
                 let incarnation = peer.incarnation.unwrap_or_default();
-                sender.heartbeat(peer, Some(notice::round_for(round, incarnation)));
+                replicator.heartbeat(peer, Some(notice::round_for(round, incarnation)));
             }
-            if !peer.has_been_sent(sender.log.last().index) {
-                sender.entries(peer);
+            if !peer.has_been_sent(replicator.log.last().index) {
+                replicator.entries(peer);
             }
             if peer.commit_sent < peer.matched.min(self.commit) {
                 // No AppendEntries has carried the new commit index, so a heartbeat carries it.
-                sender.heartbeat(peer, None);
+                replicator.heartbeat(peer, None);
             }
         }
         if heartbeat {
@@ -430,7 +433,7 @@ fn next_after_rejection(log: &Log, hint: EntryId) -> LogIndex {
 
 /// The parts of the node that are needed to send messages to peers, borrowed for one call of
 /// `Node::drain`.
-struct Sender<'a> {
+struct Replicator<'a> {
     id: NodeId,
     incarnation: Incarnation,
     is_meant: bool,
@@ -443,9 +446,9 @@ struct Sender<'a> {
     effects: &'a mut Effects,
 }
 
-impl Sender<'_> {
+impl Replicator<'_> {
     fn send(&mut self, to: NodeId, message: Message) {
-        let Sender { id: from, incarnation, is_meant, term, .. } = *self;
+        let Replicator { id: from, incarnation, is_meant, term, .. } = *self;
         self.effects.messages.push(Envelope { from, incarnation, is_meant, to, term, message });
     }
 
@@ -468,7 +471,8 @@ impl Sender<'_> {
         let mut sent = false;
         while peer.may_send(self.limits) {
             if peer.next <= start || peer.fetch.is_compacted() {
-                // With a snapshot, a forgetful peer of an earlier release would vote again.
+                // An excluded peer gets no snapshot: if it runs an earlier release, the snapshot
+                // would make it vote again.
                 if !peer.is_excluded() {
                     peer.await_snapshot();
                     self.effects.snapshots.push(SendSnapshot { to: peer.id });

@@ -1,34 +1,37 @@
-//! Nodes that have lost entries after they acknowledged them.
+//! Nodes that have lost entries after they acknowledged them: by damage to the log, or by a
+//! rollback of the disk.
 //!
 //! A node with a damaged log knows what it has lost: see `Node::set_lost`. A node that starts from
-//! an old copy of its disk does not. It has *forgotten* entries, and perhaps votes in later terms.
-//! Only the leader that got the acknowledgements can notice this.
+//! an old copy of its disk does not know. It is *forgetful*: it has forgotten entries, and perhaps
+//! votes in later terms. Only the leader that got the acknowledgements can notice this.
 //!
 //! The leader then treats the node like one with a new disk: it admits the node again only after
 //! the other voters have committed a new entry. Each majority contains one of these voters. So the
 //! forgotten votes have elected no leader, and can no longer elect one (§5.4.1).
 //!
 //! 1. The node learns of its loss from a heartbeat or a [`Notice`]. From then on it *abstains*: it
-//!    sends no vote, acknowledgement or heartbeat response, but [`Notice::Abstains`].
+//!    sends [`Notice::Abstains`] in place of each vote, acknowledgement and heartbeat response.
 //! 2. Each leader that gets this notice *excludes* the node, and appends an empty entry.
 //! 3. When the entry is committed, the leader sends [`Notice::Readmitted`]. Nothing else ends the
 //!    abstention: a snapshot or late entries refill the log, but do not bring back the votes.
-//! 4. The node votes like a node under repair, for candidates that have the empty entry.
+//! 4. From then on, the node votes only for candidates that have the empty entry, like a node whose
+//!    damaged log is under repair.
 //!
-//! Sometimes no majority exists without the node, for example among two voters. Then *all* other
-//! voters take the place of a majority, for the entry and for elections. Each majority contains one
-//! of them too. The leader or candidate decides this, because the node's own configuration is old.
+//! Sometimes the other voters are no majority, for example in a cluster of two. The agreement of
+//! *all* other voters then replaces a majority, both for the empty entry and for elections. This is
+//! safe because each majority contains one of them. The leader or candidate applies this rule,
+//! because the forgetful node's own configuration is out of date.
 
 use core::time::Duration;
 
-use crate::configuration::Speaker;
+use crate::configuration::Sender;
 use crate::leader::Leader;
 use crate::node::RoleState;
 use crate::notice::{self, LossId, Notice};
 use crate::progress::Progress;
 use crate::{Entry, EntryId, LogIndex, Node, NodeId, Payload};
 
-/// A node's knowledge of whether it has forgotten entries since its process started.
+/// Whether this node has found out, since its process started, that it has forgotten entries.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) enum Memory {
@@ -36,15 +39,15 @@ pub(crate) enum Memory {
     /// The node has forgotten entries, and waits for its readmission.
     Abstains {
         loss: LossId,
-        /// Under a leader of an earlier release: the end of the log when the node had its entries
-        /// again.
+        /// The last index of the log at the moment when the node had its lost entries back. Only
+        /// used if the leader runs an earlier release, which sends no notices.
         caught_up_at: Option<LogIndex>,
     },
-    /// This entry has readmitted the node.
+    /// The node was readmitted by the commit of this entry.
     Readmitted(EntryId),
 }
 
-/// A leader's knowledge of whether a peer still has the entries that it has acknowledged.
+/// Whether a peer still has the entries that it has acknowledged, as far as the leader knows.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) enum Trust {
@@ -54,7 +57,7 @@ pub(crate) enum Trust {
     /// The peer has forgotten entries. It does not count for any quorum until the entry at this
     /// index is committed.
     Excluded(LogIndex),
-    /// The peer counts again, but does not have the entry at this index yet.
+    /// The peer counts for quorums again, but does not have the entry at this index yet.
     Readmitted(LogIndex),
 }
 
@@ -63,7 +66,7 @@ impl Progress {
         matches!(self.trust, Trust::Excluded(_))
     }
 
-    /// Lets an excluded peer count again, and starts to search for the end of its log.
+    /// Lets an excluded peer count for quorums again, and starts to search for the end of its log.
     fn readmit(&mut self, entry: LogIndex) {
         if self.matched >= entry {
             self.trust = Trust::Intact;
@@ -86,35 +89,36 @@ impl Progress {
 }
 
 impl Node {
-    /// Tells a restarted node that its disk has lost entries, and that its log ended with `last`
-    /// before. Call this before the first input, at each start until the log on the disk ends with
-    /// `last` or a greater id.
+    /// Tells a restarted node that its disk has lost entries. `last` is the last entry of the log
+    /// before the loss. Call this before the first input. Repeat the call at each start, until the
+    /// log on the disk ends with `last` or a greater id.
     ///
     /// The node may have acknowledged the lost entries. So it starts no election, and votes only
     /// for candidates that would have got its vote with the whole log (§5.4.1). A leader sends the
     /// entries again (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage").
     ///
     /// The node must restart without a vote, in a term greater than each term that its disk has
-    /// held. Then it cannot vote twice in a term, and it follows no leader that assumes that it
-    /// still has the entries. If that term or `last` is not known, the node must get a new
+    /// held. Then it cannot vote twice in a term, and it cannot follow a leader that still counts
+    /// on the lost entries. If that term or `last` is not known, the node must get a new
     /// [`crate::Incarnation`] instead.
     pub fn set_lost(&mut self, last: EntryId) {
         self.last_before_damage = last;
     }
 
-    /// Returns the entry of [`Node::set_lost`], as long as the log is less up-to-date than it was. A
-    /// node that is [forgetful](Node::forgetful) returns the entry that it must reach.
+    /// Returns the entry that was passed to [`Node::set_lost`], until the log has caught up with
+    /// that entry. A [forgetful](Node::forgetful) node returns the entry that its log must reach.
     #[must_use]
     pub fn lost(&self) -> Option<EntryId> {
         Some(self.last_before_damage).filter(|last| *last > self.log.last())
     }
 
-    /// Returns the nodes that have forgotten entries after they acknowledged them, and have not got
-    /// them back yet. Such a node runs on an old copy of its disk. A leader returns its followers,
-    /// and a follower returns only itself.
+    /// Returns the nodes whose disk was rolled back to an old copy (amnesia). Such a node has
+    /// forgotten entries that it had acknowledged, and is listed until it has them back. A leader
+    /// lists its followers, and a follower lists only itself.
     ///
-    /// The node does not vote or count until the other voters have committed a new entry without it.
-    /// The leader then readmits the node, and sends the entries again.
+    /// Such a node neither votes nor counts for a quorum until the other voters have committed a
+    /// new entry without it. The leader then readmits the node, and sends the entries again.
+    #[doc(alias("rolled_back", "amnesia"))]
     pub fn forgetful(&self) -> impl Iterator<Item = NodeId> {
         let peers = match &self.role {
             RoleState::Leader(leader) => &leader.peers[..],
@@ -136,21 +140,22 @@ impl Node {
         matches!(self.memory, Memory::Abstains { .. })
     }
 
-    /// Whether this node abstains, and its leader may be one that readmits it by a notice.
+    /// Whether this node sends no responses: it abstains, and has not found that its leader runs an
+    /// earlier release without notices.
     pub(crate) fn withholds_answers(&self) -> bool {
         self.abstains() && !self.follower.has_old_leader
     }
 
-    /// Checks whether this follower has forgotten entries, given that its log matches the leader's at
-    /// most up to `matching`.
+    /// Checks whether this follower has forgotten entries. Its log matches the leader's at most up
+    /// to `matching`.
     pub(crate) fn notice_own_loss(&mut self, matching: LogIndex) -> bool {
         self.follower.counted > matching && self.lacks_counted_entries()
     }
 
     #[cold]
     fn lacks_counted_entries(&mut self) -> bool {
-        // A leader of an earlier release does not say for which incarnation a heartbeat is meant. A
-        // node under repair may have lost the configuration that names it.
+        // A leader of an earlier release does not say which incarnation a heartbeat is addressed
+        // to. A node with a damaged log may have lost the configuration that names its incarnation.
         let is_own = |member| self.configurations.is_own(member);
         let is_meant =
             self.lost().is_some() || self.configuration().every_incarnation().any(is_own);
@@ -176,7 +181,7 @@ impl Node {
         true
     }
 
-    /// Tells a leader or a candidate that this node abstains, if it does.
+    /// If this node abstains, says so to the leader or candidate `to`.
     pub(crate) fn declare_abstention(&mut self, to: NodeId) {
         if let Memory::Abstains { loss, .. } = self.memory {
             self.notify(to, Notice::Abstains(loss));
@@ -186,8 +191,8 @@ impl Node {
     /// Handles a heartbeat round at a node that abstains.
     ///
     /// A leader of an earlier release sends no notices, and would never readmit the node. So the
-    /// node answers such a leader. It votes again when it has its entries, and all entries that it
-    /// had at that moment are committed.
+    /// node answers such a leader. The node votes again after two steps: it gets its lost entries
+    /// back, and then its whole log up to that point is committed.
     #[cold]
     pub(crate) fn abstain_in_round(&mut self, leader: NodeId, round: u64) {
         self.follower.has_old_leader = !notice::is_understood_in(round);
@@ -205,7 +210,7 @@ impl Node {
 
     /// Handles a notice of the current term.
     #[cold]
-    pub(crate) fn receive_notice(&mut self, from: Speaker, notice: Notice) {
+    pub(crate) fn receive_notice(&mut self, from: Sender, notice: Notice) {
         match notice {
             Notice::Abstains(loss) => match self.role {
                 RoleState::Leader(_) => self.answer_abstention(from, loss),
@@ -229,8 +234,9 @@ impl Node {
         }
     }
 
-    /// Excludes a peer that reports a new loss. Repeats the readmission after a known one.
-    fn answer_abstention(&mut self, from: Speaker, loss: LossId) {
+    /// Handles a peer's notice that it abstains. If the loss is new, excludes the peer. If the peer
+    /// was already readmitted after this loss, repeats the readmission.
+    fn answer_abstention(&mut self, from: Sender, loss: LossId) {
         let peer = self.leader_state().and_then(|leader| leader.progress_mut(from.id));
         let peer = peer.filter(|peer| peer.incarnation.is_none_or(|own| own == from.incarnation));
         let Some(peer) = peer else { return };
@@ -258,9 +264,9 @@ impl Node {
         }
     }
 
-    /// Readmits the excluded peers whose entries are committed. If too few voters remain for a
-    /// commit, it is enough that all of them have the entry. Reminds the other excluded peers, which
-    /// may have restarted.
+    /// Readmits each excluded peer whose empty entry is committed. If the remaining voters are too
+    /// few for a commit, it is enough that all of them have the entry. Repeats the notice to the
+    /// peers that stay excluded, because they may have restarted.
     pub(crate) fn readmit(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if !leader.peers.iter().any(Progress::is_excluded) {

@@ -12,7 +12,7 @@
 //! If a new leader finds a joint configuration in its log, it completes the change. So a change
 //! does not stop half-way when the leader fails.
 //!
-//! `check.rs` refuses a change that would leave no majority that answers.
+//! `membership/check.rs` refuses a change if too few voters answer to form a majority.
 
 mod check;
 
@@ -21,7 +21,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use self::check::Check;
-use crate::configuration::Speaker;
+use crate::configuration::Sender;
 use crate::leader::Leader;
 use crate::node::RoleState;
 use crate::progress::{Leaving, Progress};
@@ -39,7 +39,7 @@ const ROUNDS_MAX: u32 = 10;
 /// that the member learns of its removal.
 const LEAVING_TIMEOUTS: u32 = 4;
 
-/// A change of membership that this leader was asked for.
+/// A membership change that was requested at this leader.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) struct Change {
@@ -56,10 +56,10 @@ enum Phase {
     /// Waits until the configuration in force and an entry of the leader's own term are committed
     /// (§6, diss. §4.1).
     Waiting,
-    /// Waits for a response of each voter whose incarnation the requested configuration names, but
-    /// the configuration in force does not. The response shows whether the voter already has that
-    /// incarnation, or is to be replaced. If a response is still missing at the given time, the
-    /// change fails.
+    /// Waits for a response from each voter whose incarnation is named in the requested
+    /// configuration, but not in the current one. The response shows whether the voter already has
+    /// that incarnation, or is to be replaced. If a response is still missing at the given time,
+    /// the change fails.
     Hearing(Duration),
     /// Waits until the new voters, which are still learners, have caught up. If they have not done
     /// so by the given time, the change fails.
@@ -230,10 +230,10 @@ impl Node {
         }
     }
 
-    /// Returns a learner if the time to catch up is over, but the configuration that added the
-    /// learner is not committed yet. The change must then end without this commit, which might
-    /// never come. The commit may need the voter that the learner is to replace. But the leader
-    /// ignores this voter's responses as long as the learner is a member.
+    /// Returns a learner whose time to catch up has run out before the configuration that added it
+    /// is committed. The change must then end without waiting for this commit, which might never
+    /// come. The commit may need the voter that the learner is to replace, and the leader ignores
+    /// that voter's responses as long as the learner is a member.
     fn catches_up_too_late(&self) -> Option<NodeId> {
         let RoleState::Leader(leader) = &self.role else { return None };
         match &leader.change.as_ref()?.phase {
@@ -298,7 +298,7 @@ impl Node {
                 }
                 let joining = joining(configuration, &change.target);
                 // The leader ignores a replaced voter as soon as its successor is a learner. So the
-                // check comes before this step too.
+                // leader must check for a majority before it adds the learners, too.
                 if let Some(step) = self.check_majority(&mut change.check, &change.target, &joining)
                 {
                     return step;
@@ -424,11 +424,10 @@ impl Node {
     }
 
     /// Whether the leader may accept the sender of a message as the member with its id. This
-    /// matters only if the configuration names no incarnation for that member. If the member is a
-    /// voter, the message must have `is_meant` set. If the member is a learner, the leader accepts
-    /// any incarnation.
-    pub(crate) fn may_be_meant(&self, speaker: Speaker) -> bool {
-        speaker.is_meant || !self.configuration().has_unnamed_voter(speaker.id)
+    /// matters only if the configuration names no incarnation for that member. For a voter, the
+    /// message must then have `is_meant` set. For a learner, the leader accepts any incarnation.
+    pub(crate) fn may_be_member(&self, sender: Sender) -> bool {
+        sender.is_meant || !self.configuration().has_unnamed_voter(sender.id)
     }
 
     /// Returns the only incarnation of node `id` whose responses this leader accepts, if there is
@@ -462,10 +461,10 @@ impl Node {
 /// The next step of a change of membership.
 enum Step {
     Stay,
-    /// Starts a heartbeat round, which shows the voters that answer.
+    /// Starts a heartbeat round, to find out which voters answer.
     StartRound,
     Append(Configuration),
-    /// These voters do not answer, and the others are no majority.
+    /// These voters do not answer, and the others do not form a majority.
     NoMajority(Vec<NodeId>),
     /// This voter did not respond in time, so the leader does not know its incarnation.
     NotHeard(NodeId),
@@ -493,7 +492,7 @@ impl Leader {
         for member in members.iter().filter(|member| member.id != own) {
             let place = self.peers.binary_search_by_key(&member.id, |peer| peer.id);
             if let Ok(known) = place
-                && self.peers[known].is_still(member)
+                && self.peers[known].is_valid_for(member)
             {
                 let peer = &mut self.peers[known];
                 peer.leaving = None;

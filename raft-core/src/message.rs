@@ -12,12 +12,13 @@ pub struct Envelope {
     /// configuration names another incarnation of the sender, the receiver ignores the sender's
     /// votes and acknowledgements.
     pub incarnation: Incarnation,
-    /// Whether the sender's votes count if the receiver's configuration names no incarnation for
-    /// the sender ([`crate::Member::incarnation`]).
+    /// Whether the sender is a recognized member. If so, its votes count even if the receiver's
+    /// configuration names no incarnation for it ([`crate::Member::incarnation`]).
     ///
     /// This is `true` if the sender's log starts with a configuration that names the sender's
     /// incarnation, or with the configuration that the sender was given at its first start. A node
     /// that has lost its disk starts again without such a configuration, and sends `false`.
+    #[doc(alias = "is_recognized_member")]
     pub is_meant: bool,
     /// The receiver.
     pub to: NodeId,
@@ -100,8 +101,9 @@ pub enum Message {
         /// Identifies the read. A node numbers its reads, and begins at a random number after each
         /// start. So a late response to a read from before a restart cannot confirm a new read.
         ///
-        /// Numbers from 5 × 2^61 on belong to no read. With them, this message and its response
-        /// readmit a node that has [forgotten entries](crate::Node::forgetful).
+        /// Numbers from 5 × 2^61 upwards are reserved. With such a number, this message and its
+        /// response are no read, but readmit a node that has [forgotten
+        /// entries](crate::Node::forgetful).
         context: u64,
     },
     /// The answer to a [`Message::ReadIndex`].
@@ -139,9 +141,9 @@ pub enum AppendOutcome {
     Rejected {
         /// The index of the `previous` entry that the message named.
         previous: LogIndex,
-        /// The last entry of the follower's log that is before `previous` and has at most the term
-        /// of `previous`. All entries after the hint and before `previous` conflict with the
-        /// leader's log, so the leader can skip whole terms (§5.3).
+        /// The last entry of the follower's log that may match the leader's log: it is before
+        /// `previous`, and its term is at most that of `previous`. All entries between the hint and
+        /// `previous` conflict with the leader's log, so the leader can skip whole terms (§5.3).
         hint: EntryId,
     },
 }

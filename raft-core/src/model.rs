@@ -9,10 +9,10 @@
 //!   passed. All other deadlines are set to the same distance from the current time.
 //! - *The random number generators.* One draws the number of a leader's first heartbeat round, but
 //!   within a term only the distance between rounds matters. The other draws the election timeouts,
-//!   but here the checker decides when a node times out. It also decides whether a learner starts
-//!   an election when its timer expires, which can be necessary after an unfinished change of
-//!   membership. Here such a learner always starts one, because a skipped election has the same
-//!   effect as a timer that expires later.
+//!   but here the checker decides when a node times out. That generator also decides whether a
+//!   learner that may have to lead starts an election when its timer expires. Here such a learner
+//!   always starts one, because a skipped election has the same effect as a timer that expires
+//!   later.
 //! - *The ids of writes and fetches*, which only assign an answer to its request, *the counters*,
 //!   which the protocol does not read, and *the options*, which do not change.
 //! - *State that only the limits use*: how the log is divided into runs, and which messages are in
@@ -37,8 +37,8 @@ const CAMPAIGNS: u64 = 6;
 
 impl Node {
     /// Replaces state that has no effect by fixed values (see the documentation of this module), so
-    /// that nodes can be compared by their hashes. Unless `disks_forget`, this includes the state
-    /// that only serves to notice an old copy of a disk.
+    /// that nodes can be compared by their hashes. If `disks_forget` is false, the state that
+    /// detects an old copy of a disk is replaced too.
     #[doc(hidden)]
     pub fn canonicalize(&mut self, disks_forget: bool) {
         let silence = self.options.election_timeout;

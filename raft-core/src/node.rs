@@ -61,9 +61,9 @@ pub struct Node {
     pub(crate) configurations: Configurations,
     /// Draws the election timeouts.
     pub(crate) random: Random,
-    /// Draws the first numbers of this node's reads and heartbeat rounds. The time of each tick
-    /// changes it. So after a restart it draws other numbers, even from the same seed, and late
-    /// responses to messages from before the restart match no number in use.
+    /// Draws the first read id and the first heartbeat round number. The time of each tick is mixed
+    /// in, so a restarted node draws other numbers even from the same seed. Late responses to
+    /// messages from before the restart then match no number in use.
     pub(crate) first_numbers: Random,
     /// The time of the last tick. `None` before the first tick.
     pub(crate) clock: Option<Duration>,
@@ -129,8 +129,8 @@ pub(crate) struct Follower {
     pub(crate) verified: LogIndex,
     /// The greatest index that this node has acknowledged to the current leader.
     pub(crate) claimed: LogIndex,
-    /// The greatest commit index in a heartbeat round of the current leader. It covers only entries that
-    /// this node has acknowledged, perhaps before a restart.
+    /// The greatest commit index in a heartbeat round of the current leader. The leader announces
+    /// only entries that this node has acknowledged, perhaps before a restart.
     pub(crate) counted: LogIndex,
     /// The follower must send an acknowledgement once all entries up to this index are durable,
     /// even if it acknowledged them before.
@@ -534,8 +534,7 @@ impl Node {
     }
 
     /// Whether `input` may have an effect. If not, the next drain has nothing to do. Most ticks
-    /// have no effect: the driver sends one in each round of its loop, although usually no timer
-    /// has expired.
+    /// have no effect, because the driver sends one in each round of its loop.
     #[inline(always)]
     fn is_news(&self, input: &Input) -> bool {
         match input {
@@ -559,7 +558,7 @@ impl Node {
             self.honour_former_leases();
         }
         self.clock = self.clock.max(Some(now));
-        self.first_numbers.stir(now);
+        self.first_numbers.mix_in(now);
         self.reads.time_out(now, &mut self.reads_done);
         if matches!(self.role, RoleState::Leader(_)) {
             self.tick_leader();

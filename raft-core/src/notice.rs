@@ -1,8 +1,9 @@
-//! The messages that readmit a forgetful node (`loss.rs`).
+//! Notices: the messages that exclude and readmit a node whose disk was rolled back (`loss.rs`).
 //!
 //! [`Message`] cannot get new variants, because earlier releases could not decode them. So a notice
-//! travels as a message about a read, with a context that no read has: the ids of reads start below
-//! 2^63. A node of an earlier release ignores the responses, and takes the request for a read.
+//! is encoded as a `ReadIndex` or `ReadIndexResponse` with a reserved context. The ids of real
+//! reads start below 2^63. A node of an earlier release ignores such a response, and treats such a
+//! request as a read.
 
 use crate::random::Random;
 use crate::{Incarnation, LogIndex, Message, ReadOutcome};
@@ -17,9 +18,9 @@ const EXCLUDED: u64 = 0b111 << 61;
 /// earlier releases start below it.
 const ROUND_WITH_NOTICES: u64 = 1 << 63;
 
-/// In a heartbeat of such a leader, these bits of the round are a hash of the receiver's
-/// incarnation. Another incarnation may get the heartbeat, and must not conclude that it has
-/// forgotten entries.
+/// If the leader understands notices, these bits of a heartbeat's round are a hash of the
+/// receiver's incarnation. The heartbeat may reach another incarnation of the node, which must not
+/// conclude that it has forgotten entries.
 const RECEIVER: u64 = 0xffff << 47;
 
 /// Returns the number of a new leader's first heartbeat round.
@@ -27,7 +28,7 @@ pub(crate) fn first_round(random: &mut Random) -> u64 {
     ROUND_WITH_NOTICES | random.next() >> 18
 }
 
-/// Returns the number that a heartbeat of `round` to this incarnation contains.
+/// Returns the round number to send: `round` with the hash of the receiver's incarnation.
 pub(crate) fn round_for(round: u64, Incarnation(bits): Incarnation) -> u64 {
     round | (bits ^ bits >> 16 ^ bits >> 32 ^ bits >> 48) << 47 & RECEIVER
 }
@@ -42,13 +43,13 @@ pub(crate) fn is_understood_in(round: u64) -> bool {
     round & ROUND_WITH_NOTICES != 0
 }
 
-/// Whether a heartbeat with this round may be meant for `incarnation`.
+/// Whether a heartbeat with this round may be addressed to `incarnation`.
 pub(crate) fn may_be_for(round: u64, incarnation: Incarnation) -> bool {
     !is_understood_in(round) || round == round_for(plain_round(round), incarnation)
 }
 
-/// A random number that identifies one loss of a node. With it, a late notice about an earlier loss
-/// readmits no node.
+/// A random number that identifies one loss of entries. It keeps a late notice about an earlier
+/// loss from readmitting the node.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LossId(u64);
 
@@ -62,10 +63,10 @@ impl LossId {
 pub(crate) enum Notice {
     /// To a leader or a candidate: the sender is forgetful, and has not been readmitted.
     Abstains(LossId),
-    /// From the leader: this incarnation of the receiver is forgetful, and this entry is to readmit
-    /// it.
+    /// From the leader: this incarnation of the receiver is forgetful. The commit of the entry at
+    /// this index will readmit it.
     Excluded(Incarnation, LogIndex),
-    /// From the leader: this entry has readmitted the receiver after this loss.
+    /// From the leader: the entry at this index has readmitted the receiver after the given loss.
     Readmitted(LossId, LogIndex),
 }
 

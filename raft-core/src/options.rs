@@ -114,11 +114,13 @@ pub struct Limits {
     /// The most entries that the state machine has been given and has not applied yet. Default:
     /// 16,384.
     pub applying_entries_max: usize,
-    /// The most entries that stay in the log although a snapshot covers them. A follower that lags
-    /// by fewer entries needs no snapshot. Default: 1024.
+    /// The maximum number of trailing entries: entries that stay in the log although a snapshot
+    /// covers them. A follower that lags by fewer entries needs no snapshot. Default: 1024.
+    #[doc(alias("trailing_entries", "trailing_logs"))]
     pub kept_entries_max: usize,
-    /// The most bytes of entries that stay in the log although a snapshot covers them. Default: 4
-    /// MiB.
+    /// The maximum size in bytes of the trailing entries, which stay in the log although a snapshot
+    /// covers them. Default: 4 MiB.
+    #[doc(alias = "trailing_bytes")]
     pub kept_bytes_max: usize,
     /// The most bytes of entries in one write. A longer entry is written alone. Default: 8 MiB.
     pub write_bytes_max: usize,

@@ -12,25 +12,24 @@ use crate::{Entries, FetchId, Incarnation, Limits, LogIndex, Member, NodeId};
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) struct Progress {
     pub(crate) id: NodeId,
-    /// The only incarnation of the peer whose responses the leader accepts. (An incarnation
-    /// identifies one data directory of a node.) If the configuration names an incarnation, it is
-    /// that one. Otherwise it is the first one that sends a recent response
-    /// ([`Progress::is_recent`]). But if the peer is a voter, its response must also have
-    /// [`crate::Envelope::is_meant`] set.
+    /// The only incarnation (data directory) of the peer whose responses the leader accepts. It
+    /// comes from the configuration. If the configuration names none, the leader takes the first
+    /// incarnation that sends a recent response ([`Progress::is_recent`]). A voter's response must
+    /// also have [`crate::Envelope::is_meant`] set.
     pub(crate) incarnation: Option<Incarnation>,
     /// An incarnation that has responded without [`crate::Envelope::is_meant`] while `incarnation`
     /// was `None`. The leader ignores its responses, because the node may have lost its disk.
     pub(crate) unmeant: Option<Incarnation>,
-    /// The first log entry and the first heartbeat round of the leader that are newer than the
-    /// admission of this peer. They matter while `incarnation` is `None`: see
-    /// [`Progress::is_recent`].
+    /// The first log index and the first heartbeat round after this peer became a member. They
+    /// matter while `incarnation` is `None`: see [`Progress::is_recent`].
     first: (LogIndex, u64),
     /// Set if the peer was removed from the configuration.
     pub(crate) leaving: Option<Leaving>,
     /// The match index: up to here the peer's log is durable and matches the leader's.
     pub(crate) matched: LogIndex,
     pub(crate) trust: Trust,
-    /// The latest loss that the peer has reported, and the index of the entry that readmits it.
+    /// The latest loss of entries that the peer has reported, and the index of the entry that
+    /// readmits the peer.
     pub(crate) loss: Option<(LossId, LogIndex)>,
     /// The index of the next entry to send.
     pub(crate) next: LogIndex,
@@ -59,7 +58,7 @@ pub(crate) struct Progress {
     pub(crate) fetch: PeerFetch,
 }
 
-/// How a leader tells a peer that it was removed.
+/// A removed peer, which the leader keeps for a while so that the peer learns of its removal.
 #[derive(Copy, Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) struct Leaving {
@@ -150,10 +149,10 @@ impl Progress {
         }
     }
 
-    /// Whether a response shows that the peer has sent it after its admission. Otherwise it may be
-    /// a late response of a disk that the node has lost: the node was a member before, was removed,
-    /// and is now a member again. The leader must not accept the incarnation of that disk, because
-    /// it would then ignore the new one.
+    /// Whether the peer has provably sent this response after it became a member. An older response
+    /// may come from a disk that the node has since lost: the node was a member, was removed, and
+    /// was added again. The leader must not accept the incarnation of that disk, because it would
+    /// then ignore the new one.
     pub(crate) fn is_recent(&self, answered: Answered) -> bool {
         let (index, round) = self.first;
         match answered {
@@ -162,13 +161,13 @@ impl Progress {
         }
     }
 
-    /// Returns whether the leader accepts responses of this incarnation of the peer. If the leader
-    /// has accepted no incarnation of the peer yet, and `may_be_meant` is set, it accepts
-    /// `incarnation`, and from now on no other.
-    pub(crate) fn hears(&mut self, incarnation: Incarnation, may_be_meant: bool) -> bool {
+    /// Returns whether the leader accepts responses of this incarnation of the peer. The first
+    /// incarnation that arrives with `may_be_member` set is accepted, unless the leader already
+    /// knows one. All other incarnations are ignored from then on.
+    pub(crate) fn hears(&mut self, incarnation: Incarnation, may_be_member: bool) -> bool {
         match self.incarnation {
             Some(known) => known == incarnation,
-            None if may_be_meant => {
+            None if may_be_member => {
                 self.incarnation = Some(incarnation);
                 true
             }
@@ -181,14 +180,14 @@ impl Progress {
 
     /// Whether this peer counts as `voter`: both have the same id, `voter` names no other
     /// incarnation, and the peer is not excluded.
-    pub(crate) fn speaks_for(&self, voter: &Member) -> bool {
+    pub(crate) fn counts_as(&self, voter: &Member) -> bool {
         voter.id == self.id
             && !self.is_excluded()
             && (voter.incarnation.is_none() || voter.incarnation == self.incarnation)
     }
 
     /// Whether the leader's view of the peer is still valid for this member of a new configuration.
-    pub(crate) fn is_still(&self, member: &Member) -> bool {
+    pub(crate) fn is_valid_for(&self, member: &Member) -> bool {
         match (self.incarnation, member.incarnation) {
             // The leader has not accepted any response of this peer yet, so its view cannot come
             // from another incarnation.

@@ -27,7 +27,7 @@ impl Random {
     }
 
     /// Makes all later numbers depend on `time` as well as on the seed.
-    pub(crate) fn stir(&mut self, time: Duration) {
+    pub(crate) fn mix_in(&mut self, time: Duration) {
         let time = time.as_secs().rotate_left(32) ^ u64::from(time.subsec_nanos());
         self.state = Random::new(self.state ^ time).next();
     }
@@ -57,7 +57,7 @@ mod tests {
     fn stirred_generator_depends_on_each_time() {
         let first = |nanos: &[u64]| {
             let mut random = Random::new(1);
-            nanos.iter().for_each(|nanos| random.stir(Duration::from_nanos(*nanos)));
+            nanos.iter().for_each(|nanos| random.mix_in(Duration::from_nanos(*nanos)));
             random.next()
         };
         let times: [&[u64]; 5] = [&[], &[0], &[0, 0], &[1, 5_000_000_000], &[2, 5_000_000_000]];

@@ -119,8 +119,8 @@ impl LeaseHeld {
         self.rounds.push_back((round, now));
     }
 
-    /// Ends the lease. Only an answer to a later round can begin the next one. The machine may have
-    /// been suspended since the rounds so far, even if their answers arrive only now.
+    /// Ends the lease, and forgets the unanswered rounds. The machine may have been suspended since
+    /// they started, so only an answer to a later round can begin a new lease.
     pub(crate) fn give_up(&mut self) {
         self.rounds.clear();
         self.until = Duration::ZERO;

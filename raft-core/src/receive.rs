@@ -1,7 +1,7 @@
 //! Messages from peers: `Node::receive` checks the sender and the term (§5.1), then calls the
 //! method for the message.
 
-use crate::configuration::Speaker;
+use crate::configuration::Sender;
 use crate::notice::{self, Notice};
 use crate::{
     AppendOutcome, EntryId, Envelope, Incarnation, LogIndex, Message, Node, ReadOutcome, Role, Term,
@@ -11,7 +11,7 @@ impl Node {
     /// Handles one message. No message can cause a panic: the node refuses and counts invalid ones.
     pub(crate) fn receive(&mut self, envelope: Envelope) {
         let Envelope { from, incarnation, is_meant, to, term, message } = envelope;
-        let speaker = Speaker { id: from, incarnation, is_meant };
+        let sender = Sender { id: from, incarnation, is_meant };
         if to != self.options.id || from == self.options.id {
             self.counters.misaddressed += 1;
             return;
@@ -40,43 +40,43 @@ impl Node {
             return;
         }
         if term > self.term {
-            if self.comes_from_outside(speaker, &message) {
+            if self.comes_from_outside(sender, &message) {
                 self.counters.misaddressed += 1;
                 return;
             }
             self.enter_term(term);
         }
         if let Message::PreVoteResponse { campaign, granted } = message {
-            self.receive_pre_vote_response(speaker, campaign, granted);
+            self.receive_pre_vote_response(sender, campaign, granted);
             return;
         }
         if term < self.term {
-            self.refuse_old_term(speaker, &message);
+            self.refuse_old_term(sender, &message);
             return;
         }
         match message {
             // Handled above, for any term of the sender.
             Message::PreVote { .. } | Message::PreVoteResponse { .. } => {}
-            Message::RequestVote { last, transfer: _ } => self.receive_request_vote(speaker, last),
+            Message::RequestVote { last, transfer: _ } => self.receive_request_vote(sender, last),
             Message::VoteResponse { candidate, granted } => {
-                self.receive_vote_response(speaker, candidate, granted);
+                self.receive_vote_response(sender, candidate, granted);
             }
             Message::AppendEntries { previous, entries, commit } => {
                 self.receive_append_entries(from, previous, entries, commit);
             }
-            Message::AppendResponse(outcome) => self.receive_append_response(speaker, outcome),
+            Message::AppendResponse(outcome) => self.receive_append_response(sender, outcome),
             Message::Heartbeat { commit, round } => self.receive_heartbeat(from, commit, round),
             Message::HeartbeatResponse { round, received } => {
-                self.receive_heartbeat_response(speaker, notice::plain_round(round), received);
+                self.receive_heartbeat_response(sender, notice::plain_round(round), received);
             }
             Message::TimeoutNow => self.receive_timeout_now(from),
             Message::ReadIndex { context } => match Notice::in_request(context) {
-                Some(notice) => self.receive_notice(speaker, notice),
+                Some(notice) => self.receive_notice(sender, notice),
                 None => self.receive_read_index(from, context),
             },
             Message::ReadIndexResponse { context, outcome } => {
                 match Notice::in_response(context, outcome, self.incarnation) {
-                    Some(notice) => self.receive_notice(speaker, notice),
+                    Some(notice) => self.receive_notice(sender, notice),
                     None => self.receive_read_index_response(from, context, outcome),
                 }
             }
@@ -88,7 +88,7 @@ impl Node {
     /// replaced and started again. If the leader did not ignore the message, the sender's higher
     /// term would depose it.
     #[cold]
-    fn comes_from_outside(&self, from: Speaker, message: &Message) -> bool {
+    fn comes_from_outside(&self, from: Sender, message: &Message) -> bool {
         match message {
             Message::PreVoteResponse { .. }
             | Message::VoteResponse { .. }
@@ -114,7 +114,7 @@ impl Node {
     /// would continue to lead. This node could then never rejoin the cluster: it ignores messages
     /// of the old term, and the other nodes, which hear the old leader, ignore its vote requests.
     #[cold]
-    fn refuse_old_term(&mut self, from: Speaker, message: &Message) {
+    fn refuse_old_term(&mut self, from: Sender, message: &Message) {
         let answer = match message {
             Message::RequestVote { .. } => {
                 Message::VoteResponse { candidate: from.incarnation, granted: false }

@@ -1,5 +1,5 @@
-//! Limits on the votes of a node whose disk may be an old copy. The driver asks the other nodes how
-//! far they are, and passes the answers to the node.
+//! Limits on the votes of a node whose disk may be an old copy. The driver asks the other nodes for
+//! their terms and last entries, and passes the answers to the node.
 
 use crate::node::RoleState;
 use crate::{EntryId, LogIndex, Node, Term};
@@ -22,7 +22,8 @@ impl VoteLimits {
         last >= self.last && last.index >= self.index
     }
 
-    /// Whether the limits stand in for the entries that a log which ends with `last` lacks.
+    /// Whether a log that ends with `last` is below a trusted limit. The node then checks
+    /// candidates against the limit in place of its missing entries.
     pub(crate) fn replace_log(&self, last: EntryId) -> bool {
         self.is_trusted && !self.allow_log(last)
     }
@@ -37,8 +38,8 @@ impl Node {
     /// `index`. The node starts no election while its own log is below these limits. Each call
     /// replaces the limits of the previous one.
     ///
-    /// A committed entry is always a valid limit, because each future leader has it (§5.4.3).
-    /// Another entry can prevent all elections until the driver lowers the limit.
+    /// A committed entry is always a valid limit, because each future leader has it (§5.4.3). A
+    /// limit at an uncommitted entry can prevent all elections until the driver lowers the limit.
     pub fn set_vote_limit(&mut self, last: EntryId, index: LogIndex) {
         (self.vote_limits.last, self.vote_limits.index) = (last, index);
         let campaigns = matches!(self.role, RoleState::PreCandidate(_) | RoleState::Candidate(_));

@@ -78,7 +78,7 @@ impl Node {
         let candidates = leader.peers.iter().filter(|peer| {
             wanted.is_none_or(|wanted| wanted == peer.id)
                 && peer.heard_at >= heard_since
-                && voters.iter().any(|voter| peer.speaks_for(voter))
+                && voters.iter().any(|voter| peer.counts_as(voter))
         });
         candidates.max_by_key(|peer| peer.matched).map(|peer| peer.id)
     }
@@ -88,9 +88,9 @@ impl Node {
         self.disk.busy_since().map_or(Duration::ZERO, |since| self.now().saturating_sub(since))
     }
 
-    /// Transfers leadership if the leader's write takes longer than an election timeout, and a peer
+    /// Transfers leadership if the leader's write takes longer than an election timeout and a peer
     /// has more durable entries than the leader.
-    pub(crate) fn hand_over_if_the_disk_is_sick(&mut self) {
+    pub(crate) fn transfer_if_disk_is_stalled(&mut self) {
         let RoleState::Leader(leader) = &self.role else { return };
         if leader.transfer.is_some() || self.write_waits() < self.options.election_timeout {
             return;
@@ -115,7 +115,7 @@ impl Node {
         let Some(transfer) = &mut leader.transfer else { return };
         let (to, voters) = (transfer.to, self.configurations.latest().voters());
         let target = leader.peers.iter().find(|peer| peer.id == to);
-        match target.filter(|peer| voters.iter().any(|voter| peer.speaks_for(voter))) {
+        match target.filter(|peer| voters.iter().any(|voter| peer.counts_as(voter))) {
             None => leader.transfer = None,
             Some(peer) if peer.matched == last && !transfer.is_told => {
                 transfer.is_told = true;
@@ -125,9 +125,9 @@ impl Node {
         }
     }
 
-    /// Makes a leader step down that is no longer a voter (§6). It first waits until the configuration
-    /// in which it has no vote, and an entry of its own term, are committed. Then it tells the
-    /// voter with the longest log to campaign.
+    /// Steps down if this leader is no longer a voter (§6). It first waits until two entries are
+    /// committed: the configuration in which it has no vote, and an entry of its own term. Then it
+    /// tells the voter with the longest log to campaign.
     #[cold]
     pub(crate) fn retire(&mut self, effects: &mut Effects) {
         let RoleState::Leader(leader) = &self.role else { return };

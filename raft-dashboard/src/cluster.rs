@@ -21,7 +21,8 @@ use self::peers::{Peers, Report};
 use crate::Page;
 use crate::labels::{refused, role};
 
-/// The warnings compare the present with the oldest of this many readings: five seconds.
+/// The number of readings that are kept, which covers five seconds. The warnings compare the
+/// current reading with the oldest one.
 const READINGS_MAX: usize = 10;
 
 impl Page {
@@ -68,7 +69,7 @@ async fn sample<M: StateMachine>(raft: Raft<M>, mut peers: Peers<M>, page: Page)
     }
 }
 
-/// Node ids are strings, because the numbers of JavaScript have fewer than 64 bits.
+/// Node ids are written as strings, because JavaScript's numbers cannot hold 64 bits.
 fn state_json(
     own: &Status,
     earlier: Option<&Status>,

@@ -1,4 +1,5 @@
-//! The names of roles and refusals, and the warnings that the page, the metrics and `kv-example` share.
+//! Texts that the page, the metrics and `kv-example` share: the names of roles and refusals, and
+//! warnings.
 
 use std::time::UNIX_EPOCH;
 
@@ -47,7 +48,8 @@ pub fn role(status: &Status) -> &'static str {
     }
 }
 
-/// Returns the problems of a node's TLS. Each text continues a sentence that begins with the node.
+/// Returns the warnings about a node's TLS. Each text lacks its subject: put the name of the node
+/// in front of it.
 #[must_use]
 pub fn tls_warnings(status: &Status) -> Vec<String> {
     let mut warnings = Vec::new();

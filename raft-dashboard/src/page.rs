@@ -46,7 +46,7 @@ impl Page {
     /// own path.
     #[must_use]
     pub fn html(&self) -> Response {
-        // The keys of `RandomState` come from the operating system.
+        // `RandomState` serves as a source of randomness: its keys come from the operating system.
         let keys = RandomState::new();
         let nonce = format!("{:016x}{:016x}", keys.hash_one(0), keys.hash_one(1));
         let policy = format!(
@@ -93,14 +93,15 @@ impl Page {
     }
 }
 
-/// The parts from which the examples of this workspace build their own pages. They may change in any
+/// The examples of this workspace build their own pages with these methods, which may change in any
 /// release.
 #[doc(hidden)]
 impl Page {
     /// The time between two samples.
     pub const SAMPLE_EACH: Duration = Duration::from_millis(500);
 
-    /// Creates a page. The styles and functions of `common.html` replace the comment that names it.
+    /// Creates a page. If `html` has a comment that names `common.html`, the styles and functions
+    /// of that file replace the comment.
     #[must_use]
     pub fn new(html: &str) -> Page {
         Page {
@@ -117,8 +118,9 @@ impl Page {
         self.samples.receiver_count() > 0
     }
 
-    /// Sends a sample to all browsers. `values` are for the charts, so the page also keeps them for
-    /// later browsers. All streams end after a sample with `is_last`.
+    /// Sends a sample to all browsers. `values` are the points of the charts, which the page also
+    /// keeps for browsers that connect later. If `is_last` is set, all streams end after this
+    /// sample.
     pub fn publish(&self, state: &Value, values: &Value, is_last: bool) {
         let seconds = self.created_at.elapsed().as_millis() as f64 / 1000.0;
         let point = json!({ "seconds": seconds, "values": values }).to_string();

@@ -1,4 +1,4 @@
-//! A real replica for the tests. Other crates cannot construct a [`Status`].
+//! Starts a real replica for the tests, because only `raft-rsm` can construct a [`Status`].
 
 use std::io;
 

@@ -25,8 +25,8 @@ pub struct Bounds {
     /// How many crashes can happen. A crashed server restarts at once.
     pub crashes: u8,
     /// Whether server 2 can restart once from an old copy of its disk, while server 1 leads term 1.
-    /// The check then starts after this election, and after a command or the change of members,
-    /// which the copy lacks.
+    /// The check then starts in a prepared state: server 1 is elected, and has committed a command
+    /// or the change of members, which the copy lacks.
     pub old_copy: bool,
     /// How many snapshots can reach server 2 after it has restarted from the old copy.
     pub snapshots: u8,
@@ -42,9 +42,9 @@ pub struct Bounds {
     /// Whether other events can happen before a write is durable. If not, each write is durable at
     /// once.
     pub slow_disks: bool,
-    /// Whether a node that refuses a message of an old term sends this refusal as a message. If
-    /// not, refusals and denied votes are not sent. Instead, a node can learn of a later term at
-    /// any time from any node in that term.
+    /// Whether nodes send refusals of messages of an old term. If not, they send neither refusals
+    /// nor denied votes. Instead, a node can learn of a later term at any time from any node in
+    /// that term.
     pub refusals: bool,
     /// The maximum number of entries in one AppendEntries message.
     pub message_entries_max: usize,
@@ -77,7 +77,8 @@ impl Bounds {
     /// Like [`Bounds::SMALL`], with fast disks.
     const FAST: Bounds = Bounds { slow_disks: false, ..Bounds::SMALL };
 
-    /// Server 3 can win term 2 with the vote of server 2, which then forgets it.
+    /// Bounds in which server 3 can win term 2 with the vote of server 2, and server 2 then forgets
+    /// that vote.
     const OLD_COPY: Bounds = Bounds {
         name: "old-copy",
         about: "two terms, a follower restarts from an old copy and is readmitted",
@@ -88,7 +89,7 @@ impl Bounds {
         ..Bounds::FAST
     };
 
-    /// Server 1 can also step down, and campaign in term 2.
+    /// Like `OLD_COPY`, but server 1 can also step down and campaign in term 2.
     const OLD_COPY_RIVALS: Bounds =
         Bounds { candidates: &[1, 3], old_copy: true, check_quorum: true, ..Bounds::FAST };
 
@@ -227,8 +228,8 @@ impl Bounds {
     ///
     /// If all servers are alike, one choice of the first server is enough: any other choice leads
     /// to the same states, with other ids. Servers are not alike if some of them are learners, or
-    /// if the protocol compares ids. It does so if two nodes ask for pre-votes at the same time,
-    /// and when a removed leader chooses its successor.
+    /// if the protocol compares ids. The protocol compares ids when two nodes ask for pre-votes at
+    /// the same time, and when a removed leader chooses its successor.
     pub(crate) fn goes_first(&self, id: NodeId) -> bool {
         let alike = !self.pre_vote && self.change_to.is_none() && self.learners.is_empty();
         !alike || self.candidates.first() == Some(&id.0)

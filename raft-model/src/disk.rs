@@ -10,8 +10,8 @@ use raft_core::{
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
     pub(crate) entries: Vec<Entry>,
-    /// The entries that a received snapshot covers. They take the place of the snapshot in
-    /// `entries`, so that the checks always see whole logs.
+    /// The entries that a received snapshot covers. The disk keeps the entries in place of a
+    /// snapshot, so that the checks always see whole logs.
     pub(crate) snapshot: Vec<Entry>,
 }
 

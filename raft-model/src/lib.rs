@@ -31,8 +31,8 @@
 //!   short time. Such a learner decides at random whether it campaigns when it times out, but here
 //!   it always does. A leader numbers its rounds of heartbeats from a random number on, but here it
 //!   always starts with the same number. This changes nothing, because rounds are compared only
-//!   within a term. Even if a leader confused an answer of an earlier term with one of its own
-//!   term, the check would cover more behaviour than there is, not less.
+//!   within a term. At worst, a leader could confuse an answer of an earlier term with one of its
+//!   own term. The check would then cover more behaviour than a real cluster has, which is safe.
 //! - **Ids of writes and fetches**, because at most one write and one fetch are pending at a time.
 //! - **Counters**, because no node reads them.
 //! - **Limits.** The logs are shorter than any window or buffer, so values that are only compared
@@ -44,8 +44,8 @@
 //!   accepts no message with a lower term than the one on its disk. A server does not start to
 //!   campaign in a term that is already durable on its disk, and only a candidate becomes a leader.
 //!   So if a server neither campaigns nor leads in such a term, it has no use for votes and
-//!   acknowledgements of this term. Requests that are certain to be refused have one common form if
-//!   the refusals are the same.
+//!   acknowledgements of this term. Requests that are certain to get the same refusal are replaced
+//!   by one common form.
 //! - **Old leaders.** The checker remembers the leader of each term, to detect a second leader. It
 //!   forgets the leader of an old term when all disks have reached a later term and no node leads
 //!   the old term any more.
@@ -74,9 +74,9 @@
 //!
 //! # What no bounds cover
 //!
-//! - compaction, and snapshots except for one that reaches an old copy
+//! - compaction, and snapshots other than one that is sent to a node on an old copy of its disk
 //! - leases, and reads at followers
-//! - an old copy that its leader does not notice
+//! - a node on an old copy of its disk, if its leader does not notice the rollback
 //! - leadership transfer on request (only a removed leader names its successor)
 //! - lost disks, and the new ids (incarnations) with which their nodes return
 //! - a learner that does not catch up in time

@@ -184,11 +184,11 @@ struct Progress<'a> {
 }
 
 /// The time between two lines of progress.
-const LINE_EACH: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Reporter<Cluster> for Progress<'_> {
     fn report_checking(&mut self, data: ReportData) {
-        if !data.done && self.said.elapsed() >= LINE_EACH {
+        if !data.done && self.said.elapsed() >= PROGRESS_INTERVAL {
             self.said = Instant::now();
             let (name, took) = (self.name, self.began.elapsed().as_secs());
             let (states, steps, depth) = (data.unique_states, data.total_states, data.max_depth);

@@ -45,7 +45,8 @@ impl Network {
     /// Removes the messages that can have no effect any more in the current state of `servers`.
     /// Replaces messages with the same remaining effect by one common form.
     ///
-    /// All messages to the server `may_forget` stay, because the term on its disk can decrease.
+    /// All messages to the server `may_forget` stay, because a rollback can lower the term on its
+    /// disk.
     pub(crate) fn canonicalize(
         &mut self,
         servers: &[Arc<Server>],
@@ -53,11 +54,11 @@ impl Network {
         may_forget: Option<NodeId>,
     ) {
         let mut changed = Vec::new();
-        self.sent.retain(|(_, envelope)| match outlook(envelope, servers, bounds) {
-            Outlook::Open => true,
-            Outlook::None | Outlook::Only(_) if may_forget == Some(envelope.to) => true,
-            Outlook::None => false,
-            Outlook::Only(other) => {
+        self.sent.retain(|(_, envelope)| match relevance(envelope, servers, bounds) {
+            Relevance::Open => true,
+            Relevance::None | Relevance::Only(_) if may_forget == Some(envelope.to) => true,
+            Relevance::None => false,
+            Relevance::Only(other) => {
                 changed.push(other);
                 false
             }
@@ -69,7 +70,7 @@ impl Network {
 }
 
 /// The effect that a message can still have.
-enum Outlook {
+enum Relevance {
     Open,
     /// The message can have no effect.
     None,
@@ -85,13 +86,13 @@ fn server(servers: &[Arc<Server>], id: NodeId) -> Option<&Server> {
 /// Returns the effect that a message can still have. The term on a disk never decreases. So a
 /// server refuses every message with a lower term than the one on its disk, whatever the message
 /// contains.
-fn outlook(envelope: &Envelope, servers: &[Arc<Server>], bounds: &Bounds) -> Outlook {
-    let Some(to) = server(servers, envelope.to) else { return Outlook::None };
-    let Some(from) = server(servers, envelope.from) else { return Outlook::None };
+fn relevance(envelope: &Envelope, servers: &[Arc<Server>], bounds: &Bounds) -> Relevance {
+    let Some(to) = server(servers, envelope.to) else { return Relevance::None };
+    let Some(from) = server(servers, envelope.from) else { return Relevance::None };
     let (term, durable) = (envelope.term, to.disk.term());
-    let none_unless = |open| if open { Outlook::Open } else { Outlook::None };
+    let none_unless = |open| if open { Relevance::Open } else { Relevance::None };
     if !bounds.refusals && is_refusal(envelope, to) {
-        return Outlook::None;
+        return Relevance::None;
     }
     match &envelope.message {
         // A server that has this term on its disk can no longer start to campaign in it. So these
@@ -116,16 +117,16 @@ fn outlook(envelope: &Envelope, servers: &[Arc<Server>], bounds: &Bounds) -> Out
 
 /// Returns the effect that a request can still have. If its term is lower than the durable term of
 /// the receiver, the only possible effect is a refusal, which tells the sender the current term.
-fn request(envelope: &Envelope, to: &Server, from: &Server, bounds: &Bounds) -> Outlook {
+fn request(envelope: &Envelope, to: &Server, from: &Server, bounds: &Bounds) -> Relevance {
     let (term, durable) = (envelope.term, to.disk.term());
     let asks_for_vote = matches!(envelope.message, Message::RequestVote { .. });
     let is_decided = asks_for_vote && term == durable && is_decided(envelope, to, from, bounds);
     if term >= durable && !is_decided {
-        Outlook::Open
+        Relevance::Open
     } else if can_learn(from, bounds) {
         refused(envelope)
     } else {
-        Outlook::None
+        Relevance::None
     }
 }
 
@@ -177,10 +178,10 @@ fn pre_vote(
     to: &Server,
     from: &Server,
     bounds: &Bounds,
-) -> Outlook {
+) -> Relevance {
     let is_over = campaign <= to.disk.term();
     if is_over && !can_learn(from, bounds) {
-        return Outlook::None;
+        return Relevance::None;
     }
     let message = Message::PreVote {
         campaign: if is_over && campaign <= from.disk.term() { Term(0) } else { campaign },
@@ -190,12 +191,12 @@ fn pre_vote(
 }
 
 /// Replaces a message by `form`, unless the message already has that form.
-fn only(form: Envelope, envelope: &Envelope) -> Outlook {
-    if form == *envelope { Outlook::Open } else { Outlook::Only(form) }
+fn only(form: Envelope, envelope: &Envelope) -> Relevance {
+    if form == *envelope { Relevance::Open } else { Relevance::Only(form) }
 }
 
 /// Clears all fields of a refused request that do not affect the refusal.
-fn refused(envelope: &Envelope) -> Outlook {
+fn refused(envelope: &Envelope) -> Relevance {
     let message = match &envelope.message {
         Message::RequestVote { .. } => {
             Message::RequestVote { last: EntryId::ZERO, transfer: false }

@@ -1,6 +1,6 @@
 //! A follower restarts from an old copy of its disk, and its leader notices this.
 //!
-//! Without that leader, no protocol can tell an old copy from a node that was down. So the restart
+//! Only that leader can tell a rolled-back node from a node that was merely down. So the restart
 //! and the arrival of the leader's next heartbeat are one event. All other events can come before
 //! and after it, and the messages that the follower sent before its restart stay in flight.
 
@@ -67,7 +67,8 @@ impl Cluster {
 }
 
 impl State {
-    /// Returns whether the copy is still unused, and the leader that would notice it still leads.
+    /// Returns whether the copy is still unused, and the leader that would notice the rollback
+    /// still leads.
     pub(crate) fn may_restore_copy(&self) -> bool {
         self.copy.is_some() && self.server(LEADER).is_some_and(|leader| leader.leads_in(Term(1)))
     }

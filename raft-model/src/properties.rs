@@ -147,7 +147,7 @@ fn judge_leader(state: &mut State, server: &Server, before: &Server, broken: &mu
     broken.expect(Claim::LeaderAppendOnly, grew || !before.leads_in(term));
 }
 
-/// Records the entries that this server is the first to consider committed.
+/// Records the entries that this server considers committed before any other server does.
 fn commit_to(
     state: &mut State,
     server: &Server,
@@ -224,7 +224,8 @@ fn leaders_are_complete(state: &State) -> bool {
 }
 
 /// Returns whether the sender's disk holds what the message promises. After the disk has reached a
-/// later term, the promise no longer counts. An old copy of a disk breaks promises.
+/// later term, the promise no longer counts. A server that has restarted from an old copy of its
+/// disk may break its promises.
 fn is_backed(envelope: &Envelope, state: &State) -> bool {
     let Some(from) = state.server(envelope.from) else { return false };
     let term = envelope.term;

@@ -21,7 +21,8 @@ pub struct State {
     pub(crate) past: Past,
     pub(crate) left: Left,
     pub(crate) broken: Broken,
-    /// The old copy of a disk, until its server restarts from it. It is the same in all states.
+    /// The old copy of a disk. `None` once its server has restarted from it. Its content is the
+    /// same in all states.
     pub(crate) copy: Option<Arc<Disk>>,
 }
 
@@ -34,7 +35,7 @@ pub(crate) struct Past {
     /// All committed entries, in log order. The second value is the term of the node that was the
     /// first to consider the entry committed.
     pub(crate) committed: Vec<(EntryId, Term)>,
-    /// The terms of the entries on the disk that the old copy has replaced.
+    /// The terms of the entries that the disk had before it was replaced by the old copy.
     pub(crate) forgotten: Option<Vec<Term>>,
     /// The number of committed entries when the first read began.
     pub(crate) before_read: Option<u64>,

@@ -61,7 +61,8 @@ fn checker_finds_no_violation_in_a_readmission() {
     assert!(exhaust("readmission") > 20_000);
 }
 
-/// Only the exclusion of the copy appends entry 3, and only a readmitted node acknowledges it.
+/// Entry 3 is appended only when the leader excludes the rolled-back node, and the node
+/// acknowledges it only after its readmission.
 #[test]
 fn bounds_reach_the_end_of_the_readmission() {
     let is_readmitted = |action: &Action| {
@@ -86,7 +87,7 @@ fn bounds_reach_the_end_of_the_readmission() {
     panic!("no state has a readmitted node");
 }
 
-/// A node does not store that it abstains.
+/// A node does not write to its disk that it abstains, so it votes again after another restart.
 #[test]
 fn checker_finds_double_vote_of_a_restarted_old_copy() {
     let bounds = Bounds { crashes: 1, ..bounds("old-copy-join") };

@@ -8,6 +8,8 @@ mod budgets;
 mod durability;
 mod election_safety;
 mod exactly_once;
+#[cfg(test)]
+mod fixtures;
 mod leader_append_only;
 mod leader_completeness;
 pub mod linearizability;
@@ -16,8 +18,6 @@ mod log_matching;
 pub mod stale;
 mod state_machine_safety;
 mod stored;
-#[cfg(test)]
-mod told;
 mod view;
 
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! The command line of the simulator. [`run`] provides it for any state machine and workload.
+//!
+//! - `arguments.rs`: the options.
+//! - `show.rs`: prints reports, summaries and replay commands.
+//! - `html.rs`: writes the timeline of a run to a file.
 
 mod arguments;
 mod html;
@@ -14,7 +18,7 @@ use clap::Parser;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use raft_rsm::StateMachine;
 
-use self::arguments::{Arguments, What};
+use self::arguments::{Arguments, Seeds};
 pub use self::show::replay;
 use crate::plan::{Bounds, Plan};
 use crate::recorder::TraceTo;
@@ -28,7 +32,7 @@ use crate::workload::Workload;
 const VIOLATIONS_MAX: usize = 10;
 
 /// How often progress is printed when stderr is not a terminal.
-const LINE_EACH: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 const VIOLATED: u8 = 1;
 const USAGE: u8 = 2;
@@ -36,7 +40,8 @@ const USAGE: u8 = 2;
 /// Runs the command line for a state machine and a workload. `command` is what a user types before
 /// the options; the printed replay commands begin with it. Returns exit code 0 if there was no
 /// violation, 1 if there was one, and 2 if the arguments were invalid. If a range of seeds has a
-/// violation, it writes the [`Timeline`] of the first failing seed to a file and prints its name.
+/// violation, the function writes the [`Timeline`] of the first failing seed to a file and prints
+/// its name.
 ///
 /// ```no_run
 /// use raft_sim::registers::{ReadsAndWrites, Registers};
@@ -56,8 +61,8 @@ pub fn run<M: StateMachine, W: Workload<Machine = M>>(
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| ()));
     let outcome = match arguments.what() {
-        Ok(What::One(seed)) => one(&subject, command, &arguments, seed),
-        Ok(What::Many(seeds)) => many(&subject, command, &arguments, seeds, Path::new("")),
+        Ok(Seeds::One(seed)) => one(&subject, command, &arguments, seed),
+        Ok(Seeds::Many(seeds)) => many(&subject, command, &arguments, seeds, Path::new("")),
         Err(problem) => Err(problem),
     };
     std::panic::set_hook(hook);
@@ -163,7 +168,7 @@ fn many<W: Workload>(
         bar.set_message(format!("{violations} violations"));
         bar.set_position(done);
         let mut last = last_line.lock().unwrap_or_else(PoisonError::into_inner);
-        if !is_terminal && last.elapsed() >= LINE_EACH {
+        if !is_terminal && last.elapsed() >= PROGRESS_INTERVAL {
             *last = Instant::now();
             let _ = writeln!(std::io::stderr(), "{done} of {total} seeds, {violations} violations");
         }
@@ -175,7 +180,7 @@ fn many<W: Workload>(
     };
     let jobs = arguments.jobs()?;
     let summary = subject
-        .run_all_telling(seeds, &bounds, jobs, VIOLATIONS_MAX, &progress, &found)
+        .run_all_reporting(seeds, &bounds, jobs, VIOLATIONS_MAX, &progress, &found)
         .map_err(|error| error.to_string())?;
     bar.finish_and_clear();
     show::summary(&summary, began.elapsed(), &bounds, command, arguments.json);

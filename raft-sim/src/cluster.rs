@@ -10,8 +10,9 @@
 //! - `upgrades.rs`: chooses the version of the program at each start of a node.
 //! - `databases.rs`: decides whether the state of a node is in a database.
 //! - `ports.rs`: the transport and the connector of a node.
-//! - `foreign.rs`: nodes of other clusters, and copies. `choice.rs`: clients that meet them.
-//! - `witnesses.rs`: watches the start of an old copy.
+//! - `foreign.rs`: nodes of other clusters, and nodes that run on a copy of a disk. `choice.rs`
+//!   checks that clients are not misled by them.
+//! - `witnesses.rs`: watches a node that starts from an old copy of its disk.
 //! - `own_process.rs`: proposals and reads without the network, made by a service that runs in the
 //!   same process as the node.
 
@@ -110,7 +111,7 @@ struct Shared<M: StateMachine> {
     in_force: AtomicU32,
     bits_rot: AtomicBool,
     databases: OnceLock<Databases>,
-    /// See [`Cluster::requested_snapshots_end`].
+    /// The virtual time, in seconds, that [`Cluster::requested_snapshots_end`] waits for.
     snapshot_kept_until_seconds: AtomicU64,
     /// `None` unless the nodes start automatically.
     foundings: Mutex<Option<Foundings>>,
@@ -135,7 +136,7 @@ struct Node<M: StateMachine> {
     life: Option<Life<M>>,
 }
 
-/// One life of a node: from its start until it stops or crashes.
+/// One life of a node: its process, from the start until it stops or crashes.
 struct Life<M: StateMachine> {
     process: ProcessId,
     ready: Option<Ready<M>>,
@@ -278,9 +279,11 @@ impl<M: StateMachine> Cluster<M> {
         leaders.max_by_key(|status| status.term).map(|status| status.id)
     }
 
-    /// Returns all log entries that at least one state machine has received so far, in log order.
-    /// The time and context of an entry are those at the first node that applied the entry.
+    /// Returns the applied log: all entries that at least one state machine has received so far, in
+    /// log order. The time and context of an entry are those at the first node that applied the
+    /// entry.
     #[must_use]
+    #[doc(alias = "applied_entries")]
     pub fn told(&self) -> Vec<Told<M::Command>> {
         self.shared.ledger.told::<M>()
     }
@@ -291,8 +294,8 @@ impl<M: StateMachine> Cluster<M> {
         self.shared.ledger.log()
     }
 
-    /// Describes two state machines that received the same entry with different contexts, for
-    /// example with different log times. `None`: there are no such state machines.
+    /// Looks for two state machines that received the same entry with different contexts, for
+    /// example with different log times. Returns a description of the difference, if there is one.
     #[must_use]
     pub fn told_differently(&self) -> Option<String> {
         self.shared.ledger.difference()
@@ -320,7 +323,7 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     /// Returns whether the options of every node satisfy `is_allowed`. Any node can become leader,
-    /// so a client that depends on a limit for sessions or command names must check all nodes.
+    /// so a client that depends on a limit for sessions or idempotency keys must check all nodes.
     #[must_use]
     pub fn all_allow(&self, is_allowed: impl Fn(&Options) -> bool) -> bool {
         self.nodes().values().all(|node| is_allowed(&node.setup.options))
@@ -405,7 +408,7 @@ impl<M: StateMachine> Cluster<M> {
     /// Crashes a running node at once.
     pub fn crash(&self, id: NodeId, crash: Crash) {
         if self.end(id, crash) {
-            self.tell(Event::Crashed { node: id, crash });
+            self.emit(Event::Crashed { node: id, crash });
         }
     }
 
@@ -421,14 +424,14 @@ impl<M: StateMachine> Cluster<M> {
     /// node when it resumes.
     pub fn pause(&self, id: NodeId) {
         if self.process(id).is_some_and(|process| self.shared.executor.pause(process)) {
-            self.tell(Event::Paused { node: id });
+            self.emit(Event::Paused { node: id });
         }
     }
 
     /// Resumes a paused node.
     pub fn resume(&self, id: NodeId) {
         if self.process(id).is_some_and(|process| self.shared.executor.resume(process)) {
-            self.tell(Event::Resumed { node: id });
+            self.emit(Event::Resumed { node: id });
         }
     }
 
@@ -436,7 +439,7 @@ impl<M: StateMachine> Cluster<M> {
     /// transfers its leadership.
     pub async fn stop(&self, id: NodeId) {
         if let Some(replica) = self.replica(id) {
-            self.will_hand_over(id);
+            self.mark_transfer_requested(id);
             replica.shutdown().await;
         }
     }
@@ -468,7 +471,7 @@ impl<M: StateMachine> Cluster<M> {
         }
         if let Some(reason) = life.failed.take() {
             drop(nodes);
-            self.tell(Event::NotStarted { node: id, reason });
+            self.emit(Event::NotStarted { node: id, reason });
             self.end(id, Crash::Killed);
             return;
         }
@@ -482,8 +485,9 @@ impl<M: StateMachine> Cluster<M> {
         // When a replica stops, its status first says that it is not running. The reason is only
         // available some steps later.
         if !is_running && let Some(reason) = replica.stopped().now_or_never() {
-            let was_asked = reason == StopReason::Shutdown || self.returned_too_late(id, &reason);
-            self.tell(Event::Stopped { node: id, reason, was_asked });
+            let was_asked =
+                reason == StopReason::Shutdown || self.is_expected_version_stop(id, &reason);
+            self.emit(Event::Stopped { node: id, reason, was_asked });
             self.end(id, Crash::Killed);
         }
     }
@@ -511,7 +515,7 @@ impl<M: StateMachine> Cluster<M> {
         Some(self.nodes().get(&id)?.life.as_ref()?.process)
     }
 
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         self.shared.listener.event(self.shared.executor.now(), event);
     }
 

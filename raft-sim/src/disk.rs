@@ -1,12 +1,12 @@
-//! A [`Disk`] is the simulated disk of a node. Each start of a node begins a new life with a new
-//! process. The disk survives the lives of its node, and each new process sees what the last crash
-//! left.
+//! A [`Disk`] is the simulated disk of a node. It outlasts the node's processes: each new process
+//! sees what the last crash left. The time from the start of a process to its end is called a life.
 //!
 //! For each file and directory, the disk stores the visible content and a list of the changes that
 //! are not durable yet. A sync empties this list. At a power loss, the disk decides at random for
 //! each of these changes whether it survives or is undone.
 //!
 //! - `inode.rs`, `directory.rs`: the content of files, and the names in directories.
+//! - `counters.rs`: the counts of operations and faults.
 //! - `life.rs`: the file system that a process mounts.
 //! - `faults.rs`: failing, slow, stuck and full disks.
 //! - `database.rs`: the file in which a state machine keeps its database.
@@ -39,12 +39,12 @@ use self::faults::Faults;
 pub use self::faults::{Operation, Speed};
 use self::inode::Inode;
 pub use self::lie::Lie;
-use self::lie::{Image, Telling};
+use self::lie::{Image, LieState};
 use self::life::Mount;
 use crate::event::Crash;
 use crate::random::Random;
 
-/// The names of the blocking work that needs the disk. All other work takes no disk time.
+/// The names of the blocking work that uses the disk. The disk adds no delay to other work.
 const DISK_WORK: [&str; 10] = [
     "load",
     "open snapshot",
@@ -76,15 +76,15 @@ struct State {
     life: u64,
     is_mounted: bool,
     faults: Faults,
-    telling: Option<Telling>,
+    telling: Option<LieState>,
     /// See [`Disk::set_destroys_sectors`].
     destroys_sectors: bool,
     /// The inode of the latest write.
     last_written: u64,
     counters: DiskCounters,
-    /// The random numbers for the effects of faults. The times of disk work and the lengths of
-    /// short reads come from the two generators below, so that additional work or reads do not
-    /// change the effects of the faults.
+    /// The generator for the effects of faults. The two generators below draw the times of disk
+    /// work and the lengths of short reads. They are separate so that additional work or reads do
+    /// not change the effects of the faults.
     random: Random,
     time_random: Random,
     read_random: Random,
@@ -211,7 +211,7 @@ impl Disk {
         self.flip().map(|flip| flip.to_string())
     }
 
-    /// Like [`Disk::rot`], for a flip that can be undone.
+    /// Like [`Disk::rot`], but returns the flip, so that it can be undone.
     pub(crate) fn flip(&self) -> Option<Flip> {
         self.lock().rot()
     }
@@ -230,7 +230,7 @@ impl Disk {
         Image::visible(&self.lock())
     }
 
-    /// Returns to a copy. No process may use the disk.
+    /// Rolls the disk back to a copy. No process may be using the disk.
     pub(crate) fn restore(&self, copy: Image) {
         let mut state = self.lock();
         copy.restore(&mut state);
@@ -249,14 +249,15 @@ impl Disk {
         state.counters.wipes += 1;
     }
 
-    /// Makes the disk report changes as durable that are not. `None` makes it honest again.
+    /// Makes the disk falsely report changes as durable. `None` makes it honest again.
     pub fn lie(&self, lie: Option<Lie>) {
-        self.lock().telling = lie.map(Telling::new);
+        self.lock().telling = lie.map(LieState::new);
     }
 
-    /// Lets a power loss destroy the sector of 4096 bytes in which the latest write begins, if that
-    /// write is not durable yet. The synced data in this sector is lost too, and so are the unsynced
-    /// changes of all other files. The checker `durability` reports the loss of synced data.
+    /// If `destroys` is set, a power loss destroys a sector of 4096 bytes: the one in which the
+    /// latest write begins, unless that write is durable. The synced data in this sector is lost
+    /// too, and so are the unsynced changes of all other files. The checker `durability` reports
+    /// the loss of synced data.
     pub fn set_destroys_sectors(&self, destroys: bool) {
         self.lock().destroys_sectors = destroys;
     }
@@ -356,7 +357,7 @@ impl State {
         Err(self.no_directory(path))
     }
 
-    /// Returns why there is no directory with this path.
+    /// Returns the error for a path that is not a directory.
     fn no_directory(&self, path: &Path) -> io::Error {
         let is_file = path.parent().is_some() && self.file(path).is_ok();
         if is_file { io::ErrorKind::NotADirectory } else { io::ErrorKind::NotFound }.into()

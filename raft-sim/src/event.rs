@@ -67,10 +67,10 @@ pub struct EntrySummary {
 pub enum RequestKind {
     /// A command that is sent once.
     Propose(Digest),
-    /// A command with an identity, by which the nodes recognize it. The client can send the command
+    /// A command that the nodes recognize when it is repeated. The client can send the command
     /// again, and it is still applied only once.
     ProposeKnown {
-        /// The digest of the identity: session and sequence number, or name.
+        /// The digest of the session and sequence number, or of the idempotency key.
         known: Digest,
         /// The digest of the command.
         command: Digest,
@@ -116,6 +116,7 @@ pub enum OperationOutcome {
 
 /// Why a leader transfers its leadership.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[doc(alias = "TransferReason")]
 pub enum HandOver {
     /// The operator asked for the transfer, or for a shutdown of the leader.
     Asked,
@@ -232,8 +233,9 @@ pub enum Event {
         /// The node.
         node: NodeId,
     },
-    /// A node that had lost its disk is repaired. It is a voter or a learner again, as before, with
-    /// the incarnation of its new data directory. Or it is no longer a member.
+    /// A node that had lost its disk has its earlier role back: it is a voter or a learner again,
+    /// with the incarnation of its new data directory. The event is also reported if the node is no
+    /// longer a member.
     Readmitted {
         /// The node.
         node: NodeId,
@@ -384,18 +386,18 @@ pub enum Event {
     Repairing {
         /// The node.
         node: NodeId,
-        /// The last entry that the log had before, as the node has found out.
+        /// The last entry that the log had before the damage, as far as the node could find out.
         lost: EntryId,
         /// The entry after which the remaining log starts.
         start: EntryId,
         /// The remaining entries.
         entries: Vec<EntrySummary>,
     },
-    /// The disk of a node was copied, or has returned to its latest copy.
+    /// The disk of a node was copied, or rolled back to its latest copy.
     OldCopy {
         /// The node.
         node: NodeId,
-        /// Whether the disk has returned to the copy. The node is not running then.
+        /// Whether the disk was rolled back. If so, the node is not running.
         is_restored: bool,
     },
 }

@@ -22,15 +22,14 @@ pub use self::sleep::Sleep;
 use self::tasks::{Ready, TaskId, Tasks};
 use crate::random::Random;
 
-/// The maximum number of steps within a moment. More steps mean that a task loops, and hardly
-/// waits.
+/// The maximum number of steps within `MOMENT`. More steps mean that a task loops without waiting.
 const STEPS_A_MOMENT_MAX: u64 = 2_000_000;
 
-/// The length of a moment, in virtual time.
+/// The span of virtual time within which steps are counted to detect a livelock.
 const MOMENT: Duration = Duration::from_millis(100);
 
-/// The id of a process. A process is one life of a node, from its start until it stops or crashes,
-/// or anything else that can be killed separately.
+/// The id of a process, which is a group of tasks that can be killed together. A node gets a new
+/// process at each start.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProcessId(usize);
 

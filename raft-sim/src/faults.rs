@@ -44,8 +44,8 @@ pub struct Faults {
     /// one that stops nodes. The node repairs its data, one node at a time. If it refuses to start
     /// instead, the simulator restores the bit.
     pub bit_rot: bool,
-    /// A node restarts from an old copy of its disk, one node at a time. The node verifies its start
-    /// where the manual asks for it.
+    /// A node restarts from an old copy of its disk, one node at a time. The node runs with
+    /// `verify_start` in the cases in which the manual requires it.
     pub old_copies: bool,
     /// Nodes lose their disks, one node at a time. Each such node starts with a new, empty data
     /// directory and is added as a member again.
@@ -55,19 +55,22 @@ pub struct Faults {
     pub membership: bool,
     /// Leaders are asked to transfer their leadership.
     pub transfers: bool,
-    /// Nodes are backed up at any time. After the run, up to three new clusters are restored from
-    /// the backups, and meet the other faults too. Damaged copies of the backups must be refused.
+    /// Nodes are backed up at random times. After the run, up to three new clusters are restored
+    /// from the backups, and run under the other kinds of faults. Damaged copies of the backups
+    /// must be refused.
     pub restores: bool,
-    /// In some runs, all nodes start automatically. They crash and lose disks during the founding, and
-    /// no operator adds them again after a lost disk.
+    /// In some runs, all nodes start automatically. They crash and lose disks while they create the
+    /// cluster. A node that has lost its disk must rejoin without an operator.
     pub automatic_starts: bool,
     /// Processes that do not belong to the cluster run beside it: a node of another cluster at a
-    /// listed address, a second founding with the same cluster id, copies of all nodes, and clones.
+    /// member's address, a second cluster with the same id, copies of all nodes, and clones of a
+    /// single node.
     pub foreign_nodes: bool,
 }
 
-/// The names of most kinds of faults, as users type them on the command line. Programs may depend on
-/// the length of this array, so it does not grow. [`Faults::names`] knows all kinds.
+/// The names of most kinds of faults, as users type them on the command line. Programs may depend
+/// on the length of this array, so it does not grow. [`Faults::names`] also returns the newer
+/// kinds.
 pub const KINDS: [&str; 12] = [
     "kills",
     "power-losses",

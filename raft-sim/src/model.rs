@@ -1,5 +1,5 @@
-//! A [`Model`] specifies the correct answers of a service. The linearizability checker uses it to
-//! judge the answers that the clients got.
+//! A [`Model`] specifies the correct answers of a service. The linearizability checker compares the
+//! clients' answers with it.
 
 pub mod machine;
 pub mod register;
@@ -18,16 +18,16 @@ use crate::observed::Told;
 /// after the other.
 ///
 /// Only `key`, `initial` and `step` define what is correct. The other methods are hints, which make
-/// a check faster or its report easier to read. Their defaults are always correct. A wrong hint
-/// makes the verdict worthless, unless its description says otherwise.
+/// a check faster or its report easier to read. Their defaults are always correct. A wrong hint can
+/// lead to a wrong verdict, unless its documentation says otherwise.
 pub trait Model: Send + Sync + 'static {
-    /// The request of a client. The service treats equal inputs alike, whichever client sends them.
+    /// The request of a client. Its effect must not depend on which client sends it.
     type Input: Clone + Debug + Eq + Hash + Send;
     /// The answer that a client gets.
     type Output: Clone + Debug + Send;
     /// The state that answers depend on. Equal states give equal answers to all later operations.
     type State: Clone + Debug + Eq + Hash;
-    /// Divides the operations into independent groups.
+    /// Divides the operations into independent groups: see [`Model::key`].
     type Key: Clone + Debug + Ord;
 
     /// Returns the key of the part of the state that an operation touches. Operations with
@@ -63,10 +63,10 @@ pub trait Model: Send + Sync + 'static {
         0
     }
 
-    /// Hint for an operation with an unknown outcome. If the operation can only change states with
-    /// one certain [`Model::mark`], returns this mark. An example is a write that names the version
-    /// that it replaces. The checker then tries the operation only in these states, which saves
-    /// much time if thousands of outcomes are unknown. `None`: the operation can change any state.
+    /// Hint for an operation with an unknown outcome. Returns the [`Model::mark`] that a state must
+    /// have for this operation to change it. An example is a write that names the version that it
+    /// replaces. The checker then tries the operation only in these states, which saves much time
+    /// if thousands of outcomes are unknown. `None`: the operation can change any state.
     fn changes_only_at(&self, _input: &Self::Input) -> Option<u64> {
         None
     }
@@ -76,9 +76,10 @@ pub trait Model: Send + Sync + 'static {
     /// writes of values that were never read. The checker then only counts how many of these
     /// operations took effect, instead of trying each one.
     ///
-    /// `unknown` contains the inputs of the operations with an unknown outcome, and `told` all
-    /// answers of the history. Returns one input for each input in `unknown`: its replacement, or
-    /// the same input.
+    /// `unknown` contains the inputs of the operations with an unknown outcome, and `told` contains
+    /// all answers of the history. Returns one input for each input in `unknown`: its replacement,
+    /// or the same input.
+    #[doc(alias = "representatives")]
     fn stand_ins(&self, unknown: &[&Self::Input], _told: &[&Self::Output]) -> Vec<Self::Input> {
         unknown.iter().map(|input| (*input).clone()).collect()
     }
@@ -97,9 +98,9 @@ pub trait Model: Send + Sync + 'static {
         None
     }
 
-    /// Judges all answers of a run by its log, if the model can do that. The simulator then does
-    /// not search for an order of the operations. This is for models in which an answer depends on
-    /// the place of a command in the log, or on its log time.
+    /// Checks all answers of a run against its log, if the model can do that. The simulator then
+    /// does not search for an order of the operations. Implement this method if an answer depends
+    /// on the index of a command in the log, or on its log time.
     ///
     /// `log` contains all entries that the state machines received, in log order, with serialized
     /// commands. Each entry comes with the version of the state machine that was in force

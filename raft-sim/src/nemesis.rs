@@ -1,13 +1,15 @@
 //! [`Nemesis`] carries out the faults of a plan, and ends them.
 //!
 //! - `active.rs`: the faults that are in effect.
+//! - `answers.rs`: the texts of the errors that the operator receives.
 //! - `directories.rs`: deletes or replaces the data directory of a running node.
 //! - `foreign.rs`, `clones.rs`: processes that do not belong to the cluster.
-//! - `founding.rs`: crashes and wipes during an automatic founding.
+//! - `founding.rs`: crashes nodes and wipes disks while the nodes create their cluster
+//!   automatically.
 //! - `old_copies.rs`: restarts nodes from old copies of their disks.
 //! - `operator.rs`: membership changes, leadership transfers, and the repair of nodes that lost
 //!   their disks.
-//! - `slips.rs`: membership changes that the leader must refuse.
+//! - `invalid_changes.rs`: membership changes that the leader must refuse.
 
 mod active;
 mod answers;
@@ -15,9 +17,9 @@ mod clones;
 mod directories;
 mod foreign;
 mod founding;
+mod invalid_changes;
 mod old_copies;
 mod operator;
-mod slips;
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,7 +32,7 @@ use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
 use self::active::Active;
-use self::operator::{LOOKS_EACH, Operator};
+use self::operator::{Operator, POLL_INTERVAL};
 use crate::cluster::Cluster;
 use crate::disk::Speed;
 use crate::event::{Crash, Event, Listener, Site};
@@ -43,7 +45,7 @@ use crate::network::Conditions;
 const ROLLING_PAUSE: Duration = Duration::from_millis(500);
 
 /// How long the operator waits for a node to shut down before it kills the node.
-const PATIENCE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Carries out the faults of a plan.
 pub(crate) struct Nemesis<M: StateMachine> {
@@ -93,10 +95,10 @@ impl<M: StateMachine> Nemesis<M> {
                 let fault = nemesis.resolve(&planned.fault);
                 if nemesis.takes_effect(&fault) {
                     let kind = fault.kind();
-                    nemesis.tell(Event::Fault { kind, what: fault.to_string() });
+                    nemesis.emit(Event::Fault { kind, what: fault.to_string() });
                     let lasts = planned.lasts.min(until.saturating_sub(planned.at));
                     nemesis.carry_out(planned.number, &fault, lasts, until).await;
-                    nemesis.tell(Event::FaultEnded { kind });
+                    nemesis.emit(Event::FaultEnded { kind });
                 }
                 let _ = sender.send(());
             };
@@ -119,7 +121,7 @@ impl<M: StateMachine> Nemesis<M> {
         cluster.end_rot();
         cluster.install_newest();
         cluster.start_all();
-        self.tell(Event::Healed);
+        self.emit(Event::Healed);
     }
 
     async fn carry_out(&self, number: usize, fault: &Fault, lasts: Duration, until: Duration) {
@@ -179,7 +181,7 @@ impl<M: StateMachine> Nemesis<M> {
             Fault::WipedDisk { node } => self.wipe(self.pick(*node), lasts).await,
             Fault::Membership { change, pick, beside } => {
                 self.change(*change, *pick, *beside, lasts).await;
-                self.slip_after_change(*pick, until);
+                self.try_invalid_changes(*pick, until);
             }
             Fault::Transfer { to } => {
                 self.transfer(*to);
@@ -218,7 +220,9 @@ impl<M: StateMachine> Nemesis<M> {
                 return;
             }
             let stopped = cluster.stop(id).boxed();
-            if let Either::Right(_) = select(stopped, cluster.sleep(PATIENCE.min(left))).await {
+            if let Either::Right(_) =
+                select(stopped, cluster.sleep(SHUTDOWN_TIMEOUT.min(left))).await
+            {
                 cluster.crash(id, Crash::Killed);
             }
             self.start(id);
@@ -243,7 +247,7 @@ impl<M: StateMachine> Nemesis<M> {
             if let Some(found) = found() {
                 return Some(found);
             }
-            self.cluster.sleep(LOOKS_EACH).await;
+            self.cluster.sleep(POLL_INTERVAL).await;
         }
         None
     }
@@ -468,12 +472,12 @@ impl<M: StateMachine> Nemesis<M> {
     }
 
     /// Reports a fault without a duration.
-    fn tell_fault(&self, kind: &'static str, what: String) {
-        self.tell(Event::Fault { kind, what });
-        self.tell(Event::FaultEnded { kind });
+    fn emit_fault(&self, kind: &'static str, what: String) {
+        self.emit(Event::Fault { kind, what });
+        self.emit(Event::FaultEnded { kind });
     }
 
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         self.listener.event(self.cluster.now(), event);
     }
 }

@@ -5,10 +5,12 @@
 //! | file | content |
 //! |---|---|
 //! | `conditions.rs` | latency, loss, duplicates and bandwidth of a link |
+//! | `links.rs` | whether and when a parcel arrives |
 //! | `topology.rs` | links that are cut |
 //! | `packets.rs` | the transport of a node |
 //! | `calls.rs` | the connector of a client |
 //! | `lies.rs` | forbidden behaviour, which tests the checkers |
+//! | `counters.rs` | statistics of each node |
 //! | `describe.rs` | packets in words |
 
 mod calls;
@@ -16,6 +18,7 @@ mod conditions;
 mod counters;
 mod describe;
 mod lies;
+mod links;
 mod packets;
 mod topology;
 
@@ -31,18 +34,15 @@ use raft_rsm::transport::{Connector, Inbox, Service};
 
 use self::calls::{Call, ClientConnector};
 pub use self::conditions::{Conditions, Delay, Passage};
-use self::conditions::{Direction, Fate};
 pub use self::counters::NetworkCounters;
 pub use self::describe::describe;
 pub use self::lies::Lie;
+use self::links::{Cause, Link};
 use self::packets::NodeTransport;
 use self::topology::Topology;
 use crate::event::{CallId, Crash, Event, Listener, Site};
 use crate::executor::{Executor, ProcessId};
 use crate::random::Random;
-
-/// The maximum number of packets, requests and answers in flight. Any more are lost.
-const IN_FLIGHT_MAX: usize = 64 * 1024;
 
 /// The network of one run. All clones refer to the same network.
 ///
@@ -69,7 +69,7 @@ struct State {
     nodes: BTreeMap<NodeId, Node>,
     /// The calls that have not ended.
     calls: BTreeMap<u64, Call>,
-    dice: Dice,
+    random: Generators,
     lie: Option<Lie>,
     /// The last answers that arrived at a client: one to a command, and one to a query. With
     /// [`Lie::AnswersOfAnotherCall`], the network also delivers them to other calls.
@@ -83,36 +83,17 @@ struct State {
 
 /// A separate random generator for each purpose, so that, for example, additional calls of clients
 /// do not change what happens to packets.
-struct Dice {
+struct Generators {
     packets: Random,
     calls: Random,
     closings: Random,
     lies: Random,
 }
 
-/// The link from one site to another, in one direction.
-#[derive(Default)]
-struct Link {
-    /// The conditions of this link, if they differ from the general ones.
-    conditions: Option<Box<Conditions>>,
-    /// How many times [`Network::close_connection`] has closed the connection. A packet in flight
-    /// contains the count at its departure, and is lost if the count has changed when it arrives.
-    connection: u64,
-    /// The latest arrival time of all data that was sent so far. If the link keeps the order, later
-    /// data does not arrive before this time.
-    last_arrival: Duration,
-    /// The time at which the link has transmitted all data so far. Further data has to wait until
-    /// then, because the bandwidth can be limited.
-    busy_until: Duration,
-    /// The highest id of the packets that have arrived. A packet that arrives with a lower id was
-    /// overtaken.
-    last_arrived: u64,
-}
-
 /// A node. This state is kept when the node crashes and starts again.
 struct Node {
     life: Option<Life>,
-    /// How the node's machine treats connections while the node is not running.
+    /// How the node's machine treats incoming connections while the node is not running.
     absence: Absence,
     counters: NetworkCounters,
     /// The incarnation in the node's latest packet. When the network forges a packet in the node's
@@ -126,11 +107,11 @@ struct Life {
     id: u64,
     process: ProcessId,
     /// Receives packets and requests. `None` until the transport is started.
-    gate: Option<Gate>,
+    endpoint: Option<Endpoint>,
 }
 
 #[derive(Clone)]
-struct Gate {
+struct Endpoint {
     process: ProcessId,
     inbox: Arc<dyn Inbox>,
     service: Arc<dyn Service>,
@@ -145,30 +126,11 @@ enum Absence {
     Silent,
 }
 
-/// The future arrival of a packet, request or answer that was just sent.
-struct Departure {
-    at: Duration,
-    /// The time of the second arrival, if the packet is duplicated.
-    again: Option<Duration>,
-    connection: u64,
-}
-
-/// Why a packet, request or answer was lost.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-enum Cause {
-    Chance,
-    Cut,
-    Absent,
-    Closed,
-    Crowded,
-    Unreadable,
-}
-
 impl Network {
     /// Creates a [reliable](Conditions::reliable) network without any nodes.
     #[must_use]
     pub fn new(executor: Executor, random: Random, listener: Arc<dyn Listener>) -> Network {
-        let dice = Dice {
+        let random = Generators {
             packets: random.fork("packets"),
             calls: random.fork("calls"),
             closings: random.fork("closings"),
@@ -180,7 +142,7 @@ impl Network {
             links: BTreeMap::new(),
             nodes: BTreeMap::new(),
             calls: BTreeMap::new(),
-            dice,
+            random,
             lie: None,
             last_answers: [None, None],
             in_flight: 0,
@@ -205,12 +167,12 @@ impl Network {
         let entry = state.nodes.entry(node).or_insert_with(Node::new);
         let was_silent = entry.absence == Absence::Silent;
         entry.absence = Absence::Refused;
-        entry.life = Some(Life { id, process, gate: None });
+        entry.life = Some(Life { id, process, endpoint: None });
         if was_silent {
             // The machine lost power without closing its connections. Now that it runs again, it
             // rejects packets on the old connections, and so the other nodes learn that these are
             // closed.
-            self.tell_peers_closed(&mut state, node);
+            self.notify_peers_closed(&mut state, node);
         }
         drop(state);
         Arc::new(NodeTransport::new(self.clone(), node, id))
@@ -279,6 +241,7 @@ impl Network {
     }
 
     /// Reverses [`Network::cut`].
+    #[doc(alias = "reconnect")]
     pub fn mend(&self, from: Site, to: Site) {
         self.lock().topology.mend(from, to);
     }
@@ -341,7 +304,7 @@ impl Network {
         let told: Vec<_> = match (one, other) {
             (Site::Node(one), Site::Node(other)) => [(one, other), (other, one)]
                 .into_iter()
-                .filter_map(|(node, peer)| Some((self.gate(&state, node, None)?, peer)))
+                .filter_map(|(node, peer)| Some((self.endpoint(&state, node, None)?, peer)))
                 .collect(),
             (Site::Client(_), _) | (_, Site::Client(_)) => Vec::new(),
         };
@@ -351,8 +314,8 @@ impl Network {
         drop(state);
         // Dropping the calls reports the closed connection to their callers.
         drop(ended);
-        for (gate, peer) in told {
-            self.hand(gate.process, move || gate.inbox.disconnected(peer));
+        for (endpoint, peer) in told {
+            self.deliver_to(endpoint.process, move || endpoint.inbox.disconnected(peer));
         }
     }
 
@@ -411,7 +374,7 @@ impl Network {
         self.shared.executor.now()
     }
 
-    fn tell(&self, state: &State, now: Duration, event: Event) {
+    fn emit(&self, state: &State, now: Duration, event: Event) {
         if !state.is_cleared {
             self.shared.listener.event(now, event);
         }
@@ -420,18 +383,18 @@ impl Network {
     /// Returns the receiver of packets and requests at a node. Returns `None` if the node is not
     /// running. If `life` is given, also returns `None` if the node has started again since that
     /// life.
-    fn gate(&self, state: &State, node: NodeId, life: Option<u64>) -> Option<Gate> {
+    fn endpoint(&self, state: &State, node: NodeId, life: Option<u64>) -> Option<Endpoint> {
         let current = state.nodes.get(&node)?.life.as_ref()?;
         if life.is_some_and(|life| life != current.id) || self.is_dead(current) {
             return None;
         }
-        current.gate.clone()
+        current.endpoint.clone()
     }
 
     /// Calls `take` to deliver something to a process, in a separate step of the executor. A paused
     /// process gets the delivery after it resumes, and a dead process never does. Deliveries keep
     /// their order.
-    fn hand(&self, process: ProcessId, take: impl FnOnce() + Send + 'static) {
+    fn deliver_to(&self, process: ProcessId, take: impl FnOnce() + Send + 'static) {
         self.shared.executor.work_after(process, "deliver", Duration::ZERO, Box::new(take));
     }
 
@@ -452,7 +415,8 @@ impl Network {
         let Some(entry) = state.nodes.get_mut(&node) else { return };
         let is_meant = |current: &mut Life| life.is_none_or(|life| life == current.id);
         let ended = entry.life.take_if(is_meant);
-        // A process that is killed before it listens shows that its machine has power again.
+        // If a process is killed before it accepts connections, it still shows that its machine has
+        // power again.
         let has_power_again = life.is_none() && matches!(entry.absence, Absence::Silent);
         if ended.is_none() && !has_power_again {
             return;
@@ -460,8 +424,8 @@ impl Network {
         match crash {
             Crash::Killed => {
                 entry.absence = Absence::Refused;
-                self.tell_peers_closed(&mut state, node);
-                self.tell_callers_closed(&mut state, node);
+                self.notify_peers_closed(&mut state, node);
+                self.notify_callers_closed(&mut state, node);
             }
             Crash::PowerLost => entry.absence = Absence::Silent,
         }
@@ -472,7 +436,7 @@ impl Network {
     }
 
     /// Reports to the other nodes, after a delay, that their connection to this node was closed.
-    fn tell_peers_closed(&self, state: &mut State, node: NodeId) {
+    fn notify_peers_closed(&self, state: &mut State, node: NodeId) {
         let now = self.now();
         let peers: Vec<(NodeId, u64)> = state
             .nodes
@@ -492,10 +456,10 @@ impl Network {
         if state.topology.is_cut(Site::Node(node), Site::Node(peer)) {
             return;
         }
-        let Some(gate) = self.gate(&state, peer, Some(life)) else { return };
+        let Some(endpoint) = self.endpoint(&state, peer, Some(life)) else { return };
         state.node(peer).counters.disconnects += 1;
         drop(state);
-        self.hand(gate.process, move || gate.inbox.disconnected(node));
+        self.deliver_to(endpoint.process, move || endpoint.inbox.disconnected(node));
     }
 }
 
@@ -508,73 +472,6 @@ impl State {
         self.last_id += 1;
         self.last_id
     }
-
-    /// Decides at random whether and when the next packet, request or answer on this link arrives.
-    fn draw(&mut self, from: Site, to: Site, direction: Direction) -> Fate {
-        let link = self.links.entry((from, to)).or_default();
-        let conditions = link.conditions.as_deref().unwrap_or(&self.conditions);
-        match (from, to) {
-            (Site::Node(_), Site::Node(_)) => conditions.draw(direction, &mut self.dice.packets),
-            // A connection carries each request and each answer only once, so neither is ever
-            // duplicated.
-            (Site::Client(_), _) | (_, Site::Client(_)) => {
-                Fate { again: None, ..conditions.draw(direction, &mut self.dice.calls) }
-            }
-        }
-    }
-
-    /// Sends a packet, request or answer, and returns when it will arrive. It counts as in flight
-    /// until then. A duplicated packet counts twice.
-    fn depart(
-        &mut self,
-        now: Duration,
-        (from, to): (Site, Site),
-        bytes: usize,
-        fate: Fate,
-    ) -> Result<Departure, Cause> {
-        if self.topology.is_cut(from, to) {
-            return Err(Cause::Cut);
-        }
-        if fate.is_lost {
-            return Err(Cause::Chance);
-        }
-        if self.in_flight >= IN_FLIGHT_MAX {
-            return Err(Cause::Crowded);
-        }
-        let link = self.links.entry((from, to)).or_default();
-        let conditions = link.conditions.as_deref().unwrap_or(&self.conditions);
-        let sent = link.busy_until.max(now).saturating_add(conditions.transmission_time(bytes));
-        link.busy_until = sent;
-        let mut at = sent.saturating_add(fate.after);
-        if conditions.in_order && !fate.is_held {
-            at = at.max(link.last_arrival);
-            link.last_arrival = at;
-        }
-        let again = fate.again.map(|after| sent.saturating_add(after));
-        let connection = link.connection;
-        self.in_flight += 1 + usize::from(again.is_some());
-        Ok(Departure { at, again, connection })
-    }
-
-    /// Ends the flight of a packet, request or answer. Returns an error if it is lost, because the
-    /// link is cut or because `connection`, over which it was sent, was closed in the meantime.
-    fn land(&mut self, (from, to): (Site, Site), connection: u64) -> Result<&mut Link, Cause> {
-        self.in_flight -= 1;
-        if self.topology.is_cut(from, to) {
-            return Err(Cause::Cut);
-        }
-        let link = self.links.entry((from, to)).or_default();
-        if link.connection == connection { Ok(link) } else { Err(Cause::Closed) }
-    }
-
-    /// Returns when the other side learns that a connection was closed. If the link keeps the
-    /// order, everything that was sent before arrives first.
-    fn closing_time(&mut self, now: Duration, from: Site, to: Site) -> Duration {
-        let link = self.links.entry((from, to)).or_default();
-        let conditions = link.conditions.as_deref().unwrap_or(&self.conditions);
-        let at = now.saturating_add(conditions.responses.latency.draw(&mut self.dice.closings));
-        if conditions.in_order { at.max(link.last_arrival) } else { at }
-    }
 }
 
 impl Node {
@@ -584,19 +481,6 @@ impl Node {
             absence: Absence::Refused,
             counters: NetworkCounters::default(),
             incarnation: None,
-        }
-    }
-}
-
-impl Cause {
-    fn why(self) -> &'static str {
-        match self {
-            Cause::Chance => "by chance",
-            Cause::Cut => "the way is cut",
-            Cause::Absent => "nobody is there",
-            Cause::Closed => "its connection was closed",
-            Cause::Crowded => "too much is on its way",
-            Cause::Unreadable => "it cannot be read",
         }
     }
 }

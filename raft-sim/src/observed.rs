@@ -1,5 +1,9 @@
 //! Wrappers around a node's state machine and storage, which report what the node applies, reads
 //! and writes.
+//!
+//! - `machine.rs`, `storage.rs`: the wrappers.
+//! - `ledger.rs`: the log entries that the state machines have received.
+//! - `database.rs`: keeps the saved state of a state machine on the simulated disk.
 
 mod database;
 mod ledger;
@@ -48,7 +52,7 @@ impl Observer {
         Observer { node, executor, listener, look, ledger, opened: Arc::default() }
     }
 
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         self.listener.event(self.executor.now(), event);
     }
 

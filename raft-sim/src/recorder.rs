@@ -140,8 +140,8 @@ impl Recorder {
         self.lock().applications.clone()
     }
 
-    /// Returns whether an event is being recorded. This can take long if the trace goes to a reader
-    /// that does not read it.
+    /// Returns whether an event is being recorded. Recording can block for a long time if the
+    /// reader of the trace has stopped reading.
     pub(crate) fn is_busy(&self) -> bool {
         matches!(self.inner.try_lock(), Err(TryLockError::WouldBlock))
     }
@@ -162,8 +162,9 @@ impl Inner {
     }
 }
 
-/// The kind of the [`Event::Fault`] that reports a mistake of the operator which the library should
-/// have noticed. The end of the faults would hide the harm from the checkers.
+/// The kind of [`Event::Fault`] that reports an operator's mistake that the library has failed to
+/// notice. It counts as a violation, because the checkers would no longer see the harm after the
+/// faults have ended.
 pub(crate) const UNNOTICED: &str = "unnoticed mistake";
 
 impl Listener for Recorder {

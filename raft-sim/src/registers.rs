@@ -55,7 +55,8 @@ impl StateMachine for Registers {
     /// The version and value of the register, if it was ever written.
     type Answer = Option<(u64, Vec<u8>)>;
 
-    /// Version 2 adds nothing. With it, a node of version 1 can be too old for its cluster.
+    /// Version 2 changes no behaviour. It exists so that a node of version 1 can be too old for its
+    /// cluster.
     fn version() -> u32 {
         2
     }

@@ -84,8 +84,8 @@ pub struct MembershipCounts {
     pub joint_entered: u64,
     /// How many times a leader left a joint configuration.
     pub joint_left: u64,
-    /// Joint configurations that were left by another leader than the one that entered them, or by
-    /// the same leader in another term.
+    /// Joint configurations that one leader entered and another leader left. The same node in a
+    /// later term counts as another leader.
     pub joint_left_by_another: u64,
     /// Nodes that lost their disks.
     pub wiped: u64,
@@ -106,7 +106,7 @@ pub struct TransferCounts {
     pub by_sick_disks: u64,
 }
 
-/// Facts from earlier events, without which some later events cannot be counted.
+/// Facts from earlier events that are needed to count later ones.
 #[derive(Debug, Default)]
 pub(crate) struct Counting {
     /// The queries that are not answered yet: the node that was asked, and the consistency.

@@ -10,8 +10,8 @@ use crate::workload::Workload;
 /// The maximum number of runs that are tried.
 const TRIES_MAX: usize = 300;
 
-/// No run begins after this time. A run in which a state machine loops for ever takes half a
-/// minute.
+/// The time limit of the search, after which it begins no further run. A single run takes half a
+/// minute if a state machine loops forever.
 const TIME_MAX: Duration = Duration::from_secs(600);
 
 /// The smallest failing run that was found.
@@ -68,7 +68,7 @@ pub fn shrink<W: Workload>(
     loop {
         let before = search.size();
         search.shorten();
-        // Each fault that is left out changes which bits flip later.
+        // Try without bit flips first, because removing any other fault changes which bits flip.
         search.attempt(|bounds| bounds.faults.bit_rot = false);
         search.attempt(|bounds| bounds.faults.old_copies = false);
         search.attempt(|bounds| bounds.faults.foreign_nodes = false);
@@ -159,8 +159,8 @@ impl<W: Workload> Search<'_, W> {
         }
     }
 
-    /// Tries the smallest cluster first. A violation can disappear by chance with one node less and
-    /// still occur with two nodes less, so all sizes are tried.
+    /// Tries all cluster sizes, the smallest first. A violation can disappear by chance with one
+    /// node fewer, and still occur with two nodes fewer.
     fn fewer_nodes(&mut self) {
         let nodes = self.best.0.nodes.unwrap_or(0);
         for fewer in 1..nodes {

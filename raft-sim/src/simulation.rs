@@ -1,6 +1,10 @@
 //! One simulated run. [`Simulation`] draws a plan from a seed, runs the cluster with its clients
-//! and faults, and checks the result. `story.rs` is the course of the run, and `drive.rs` runs the
-//! steps of the executor.
+//! and faults, and checks the result.
+//!
+//! - `story.rs`: the phases of the run.
+//! - `drive.rs`: runs the steps of the executor.
+//! - `limits.rs`: the limits within which the nodes must stay.
+//! - `restores.rs`: backups, and the clusters that are restored from them.
 
 mod drive;
 mod limits;
@@ -226,8 +230,8 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         self.carry_out(&plan, plant)
     }
 
-    /// Runs an existing plan and checks the result. Flipped bits are no part of a plan: they depend
-    /// on [`Faults::bit_rot`] and [`Faults::old_copies`] of this simulation.
+    /// Runs an existing plan and checks the result. A plan contains no bit flips and no rollbacks
+    /// of disks: they depend on [`Faults::bit_rot`] and [`Faults::old_copies`] of this simulation.
     ///
     /// # Errors
     /// A checker found a violation, or [`Simulation::watched_by`] named an unknown checker.
@@ -241,7 +245,8 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         checkers.retain(|checker| is_watching(checker.name()));
         let trace = self.trace.clone();
         let run = Run::new(plan, checkers, Arc::clone(&self.machine), self.trace, self.timeline);
-        // A run that goes on after a violation has no data from which a restore could be judged.
+        // Restores need all checkers. Otherwise the run could continue after a violation, and a
+        // restore could not be checked against its data.
         let restores = (checkers::NAMES.iter().all(|name| is_watching(name)))
             .then(|| Restores::begin(&run, plan, &self.machine, &self.bounds.faults, trace))
             .flatten();
@@ -269,7 +274,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
             nemesis.restore_old_copies(Random::new(plan.seed).fork("old copies"), plan.duration);
         }
         if self.bounds.faults.membership {
-            nemesis.make_slips();
+            nemesis.enable_invalid_changes();
         }
         if self.bounds.faults.foreign_nodes {
             nemesis.draw_foreign_nodes(Random::new(plan.seed).fork("foreign nodes"), plan.duration);

@@ -121,11 +121,11 @@ impl<W: Workload> Subject<W> {
         violations_max: usize,
         progress: &(dyn Fn(u64, usize) + Sync),
     ) -> Result<Summary, PlanError> {
-        self.run_all_telling(seeds, bounds, jobs, violations_max, progress, &|_| ())
+        self.run_all_reporting(seeds, bounds, jobs, violations_max, progress, &|_| ())
     }
 
     /// Like [`Subject::run_all`], and passes each violation to `found` as soon as it is found.
-    pub(crate) fn run_all_telling(
+    pub(crate) fn run_all_reporting(
         &self,
         seeds: Range<u64>,
         bounds: &Bounds,
@@ -231,7 +231,7 @@ mod tests {
         let tell = |what: String| told.lock().unwrap().push(what);
         let progress = |done, _| tell(format!("{done} done"));
         let found = |bad: &SeedViolation| tell(format!("{} {}", bad.seed, bad.violation.problem));
-        let summary = subject.run_all_telling(5..7, &Bounds::default(), 1, 9, &progress, &found);
+        let summary = subject.run_all_reporting(5..7, &Bounds::default(), 1, 9, &progress, &found);
         assert_eq!(summary.unwrap().violations.len(), 2);
         let problem = "start panicked: a planted panic";
         let expected =

@@ -52,8 +52,8 @@ pub struct Timeline {
 #[derive(Default)]
 struct Recording {
     plan: Option<Plan>,
-    /// Roles, crashes and faults. They have their own queue, so that the lanes stay correct when
-    /// old messages are dropped.
+    /// Changes of roles, crashes and faults. They have their own queue, so that the diagram still
+    /// shows the state of each node after old messages were dropped.
     states: Queue,
     others: Queue,
     /// The number of events, including the dropped ones.

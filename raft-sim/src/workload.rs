@@ -42,7 +42,7 @@ const CONSISTENCIES: [Consistency; 6] = [
 /// query to any node.
 const ONE_NODE_WITHIN: Duration = Duration::from_secs(1);
 
-/// Defines the operations of a run's clients, and which answers are correct. Each client does one
+/// Defines what the clients of a run do, and which answers are correct. Each client does one
 /// operation after the other.
 #[async_trait]
 pub trait Workload: Sized + Send + Sync + 'static {
@@ -136,7 +136,7 @@ impl<W: Workload> Session<W> {
 
     /// Returns whether all faults have ended, so that every request must be answered. From then on
     /// a workload must avoid operations that can fail without a fault, such as a command in a
-    /// session for which the nodes have no room.
+    /// session that does not fit into the nodes' session table.
     #[must_use]
     pub fn must_be_answered(&self) -> bool {
         self.must_be_answered
@@ -233,7 +233,7 @@ impl<W: Workload> Session<W> {
         self.begun += 1;
         let shared = &self.shared;
         let operation = shared.model.describe_input(&input);
-        shared.tell(Event::OperationBegan { client: self.number, operation });
+        shared.emit(Event::OperationBegan { client: self.number, operation });
         let id = shared.history().begin(self.number, input.clone(), shared.executor.now());
         if is_stale {
             shared.history().may_be_stale(id);
@@ -246,13 +246,13 @@ impl<W: Workload> Session<W> {
             Ended::Failed => FAILED.to_owned(),
         };
         let answered = matches!(ended, Ended::Answered(_));
-        shared.tell(Event::OperationEnded { client: self.number, answered, outcome });
+        shared.emit(Event::OperationEnded { client: self.number, answered, outcome });
         ended
     }
 }
 
 impl<S: Model> Shared<S> {
-    fn tell(&self, event: Event) {
+    fn emit(&self, event: Event) {
         self.listener.event(self.executor.now(), event);
     }
 

@@ -90,7 +90,8 @@ impl Arguments {
         Ok(())
     }
 
-    /// Finds missing programs before the first measurement.
+    /// Returns the contestants of each scenario. Fails before the first measurement if a program is
+    /// missing.
     fn plan(&self) -> Result<Vec<(Scenario, Vec<Contestant>)>> {
         let mut plan = Vec::new();
         let all = Scenario::value_variants();
@@ -138,7 +139,8 @@ impl Arguments {
         (scenario == Scenario::Durable).then(|| kv::program(self.kv_example.as_deref())).transpose()
     }
 
-    /// A contestant that fails once has no series, and the other contestants continue.
+    /// Measures the contestants one after the other. A contestant that fails once gets no results,
+    /// and the others continue.
     async fn in_turn(&self, case: Case, contestants: &[Contestant]) -> Result<Vec<Series>> {
         let rounds = if case.scenario == Scenario::Instructions { 1 } else { self.rounds.into() };
         let mut all: Vec<_> =

@@ -1,4 +1,5 @@
-//! The interfaces through which the scenarios drive an implementation, and the rules for all.
+//! The traits through which the scenarios drive an implementation, and the settings that all
+//! implementations share.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,9 +18,11 @@ pub(crate) struct Settings {
     pub(super) heartbeat_millis: u16,
     /// The shortest election timeout. The longest is twice as long.
     pub(super) election_millis: u16,
-    /// The length at which a peer compacts its log. All contestants keep a quarter of this length.
+    /// The number of entries at which another library compacts its log. All contestants keep a
+    /// quarter of this number.
     pub(super) log_entries_max: u64,
-    /// Whether this library runs the state machine on the runtime's workers, as all peers do.
+    /// Whether this library runs the state machine on the runtime's workers, as all other libraries
+    /// do.
     pub(super) applies_inline: bool,
 }
 
@@ -31,7 +34,8 @@ impl Settings {
         applies_inline: false,
     };
 
-    /// The timeouts are long enough for a saturated machine to keep its leader.
+    /// Returns settings with timeouts so long that the cluster keeps its leader even on a saturated
+    /// machine.
     pub(super) fn steady(payload_bytes: usize) -> Settings {
         let log_entries_max = COMPACT_ENTRIES.min((16 << 20) / payload_bytes as u64);
         Settings {
@@ -45,7 +49,7 @@ impl Settings {
 
 /// Three nodes in one thread, without a runtime.
 pub(crate) trait Cores: Sized {
-    /// Every call of `commit` will have `batch` commands.
+    /// Starts the nodes. Every call of `commit` will have `batch` commands.
     fn start(batch: usize) -> Result<Self>;
     /// Returns when all nodes have applied the commands.
     fn commit(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<()>;
@@ -75,7 +79,7 @@ pub(crate) trait Cluster: Sized + Send + Sync + 'static {
     fn leads(&self, node: usize) -> bool;
     /// Returns when `node` has applied the command. Fails if `node` is not the leader.
     fn write(&self, node: usize, command: Bytes) -> impl Future<Output = Result<()>> + Send;
-    /// Cuts `node` off, without notice to the other nodes.
+    /// Disconnects `node` without telling the other nodes.
     fn silence(&self, node: usize);
     async fn counter(&self, node: usize) -> Result<Counter>;
 
@@ -100,7 +104,7 @@ pub(crate) trait Database: Sized {
     /// Returns when the cluster has a leader.
     async fn start(program: &Path) -> Result<Self>;
     async fn connect(&self) -> Result<Self::Connection>;
-    /// Reads from the state of `node` alone.
+    /// Reads a key from the local state of `node`, without asking the leader.
     async fn get_at(&self, node: usize, key: String) -> Result<Bytes>;
 
     /// Opens 32 connections, and writes all keys through them.
@@ -111,10 +115,10 @@ pub(crate) trait Database: Sized {
     }
 }
 
-/// Clones share the socket.
+/// A client's connection to a `Database`. Clones share the socket.
 pub(crate) trait Connection: Clone + Send + Sync + 'static {
     fn put(self, key: String, value: Bytes) -> impl Future<Output = Result<()>> + Send;
-    /// The read is linearizable. A missing key is an error.
+    /// Reads a key linearizably. A missing key is an error.
     fn get(self, key: String) -> impl Future<Output = Result<Bytes>> + Send;
 }
 

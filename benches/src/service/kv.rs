@@ -27,7 +27,7 @@ pub(super) struct Kv {
 /// Returns the path of `kv-example`. By default, it is in the directory of this program.
 pub(super) fn program(given: Option<&Path>) -> Result<PathBuf> {
     let mut dir = std::env::current_exe()?;
-    // Cargo keeps benchmarks one level below programs.
+    // Cargo puts benchmarks into `deps`, one level below the programs.
     while dir.pop() && dir.ends_with("deps") {}
     let path = std::path::absolute(given.unwrap_or(&dir.join("kv-example")))?;
     ensure!(
@@ -60,7 +60,7 @@ async fn leader(observer: &Clerk) -> Result<Status> {
 }
 
 impl Kv {
-    /// With `certs`, an empty folder for certificates, the cluster uses TLS.
+    /// Starts the cluster. If `certs` names an empty folder for certificates, the cluster uses TLS.
     pub(super) async fn start_with(
         program: &Path,
         certs: Option<&Path>,

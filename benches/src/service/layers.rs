@@ -1,4 +1,4 @@
-//! Running clusters behind blocking functions, for criterion.
+//! Wraps running clusters in blocking functions, which criterion can call.
 
 use std::sync::Arc;
 

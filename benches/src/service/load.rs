@@ -13,12 +13,13 @@ use super::contestant::{Cluster, Connection};
 pub(super) const PAYLOAD_BYTES: usize = 256;
 /// The number of keys that puts and gets cycle through.
 pub(super) const KEYS: u64 = 10_000;
-/// A client of a counted load stops after this many failures, so that a dead cluster ends the load.
+/// In a load with a fixed number of operations, a client stops after this many failures. Otherwise
+/// a dead cluster would delay the end.
 const FAILURES_MAX: u64 = 10;
 
 /// Allocates a new buffer, as a server does for each request. The contents depend on `number`.
 pub(super) fn payload(number: u64, bytes: usize) -> Bytes {
-    // Zeros would take another path through the allocator.
+    // Avoid zeros: the allocator has a special path for zeroed memory.
     vec![number.to_le_bytes()[0].max(1); bytes].into()
 }
 
@@ -43,7 +44,7 @@ pub(super) struct Tally {
     /// The number of successful operations, including the warm-up.
     pub(super) succeeded: u64,
     pub(super) failed: u64,
-    /// The rate of successful operations in the window of a timed load.
+    /// The successful operations per second, within the measured window of a timed load.
     pub(super) per_second: f64,
     /// The error of one failed operation.
     pub(super) error: Option<Error>,
@@ -59,18 +60,19 @@ impl Tally {
 }
 
 impl Load {
-    /// The clients share the operations with the numbers `0..operations`.
+    /// Creates a load in which the clients share the operations with the numbers `0..operations`.
     pub(super) fn counted(clients: usize, operations: u64) -> Load {
         Load { clients, extent: Extent::Operations(operations) }
     }
 
-    /// The window of the measurement follows a warm-up of a quarter of its length, from now.
+    /// Creates a load that warms up for a quarter of `window`, starting now, and is then measured
+    /// for `window`.
     pub(super) fn timed(clients: usize, window: Duration) -> Load {
         let begin = Instant::now() + window / 4;
         Load { clients, extent: Extent::Window { begin, end: begin + window } }
     }
 
-    /// Spawns a task for each client. The task calls [`Load::repeat`].
+    /// Spawns a task for each client. Each task must call [`Load::repeat`].
     pub(super) async fn run<F>(self, task: impl FnMut(usize) -> F) -> Tally
     where
         F: Future<Output = Tally> + Send + 'static,

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-/// `T` is the handle through which a node receives messages.
+/// The network of three nodes. `T` is the handle through which a node receives messages.
 pub(super) struct Network<T> {
     receivers: [OnceLock<T>; 3],
     isolated: OnceLock<usize>,
@@ -28,7 +28,8 @@ impl<T> Network<T> {
     }
 }
 
-/// The benchmarks number nodes from 0. The libraries' ids begin at 1.
+/// Returns the id of a node. The benchmarks number the nodes from 0, but the libraries' ids begin
+/// at 1.
 pub(super) fn id_of(node: usize) -> u64 {
     node as u64 + 1
 }

@@ -34,7 +34,7 @@ pub(crate) trait Node: Sized + Send + 'static {
     const TICK_MILLIS: u16;
 
     fn committed_log(commands: impl Iterator<Item = Bytes>) -> Result<Self::Log>;
-    /// The node may hold commands back until it has `batch` of them.
+    /// Creates a node. It may hold commands back until it has `batch` of them.
     fn new(node: usize, settings: Settings, batch: usize, log: Self::Log) -> Result<Self>;
     fn recipient(message: &Self::Message) -> usize;
     fn leads(&self) -> bool;
@@ -43,7 +43,8 @@ pub(crate) trait Node: Sized + Send + 'static {
     fn receive(&mut self, message: Self::Message);
     /// Returns the log index of the first command.
     fn propose(&mut self, commands: impl Iterator<Item = Bytes>) -> Result<u64>;
-    /// Stores, sends, applies and compacts. `respond` gets the index and response of each command.
+    /// Does the node's pending work: stores, sends, applies and compacts. `respond` gets the index
+    /// and the response of each command.
     fn drain(&mut self, send: impl FnMut(Self::Message), respond: impl FnMut(u64, u64));
 }
 

@@ -23,7 +23,8 @@ pub(super) fn runtime() -> Result<Runtime> {
     Ok(Builder::new_multi_thread().worker_threads(2).enable_all().build()?)
 }
 
-/// Runs `work` on a new runtime. A signal drops `work`, which removes its processes and files.
+/// Runs `work` on a new runtime. On a signal, drops `work`, which kills its processes and removes
+/// its files.
 pub(super) fn block_on<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = runtime()?;
     let result = runtime.block_on(async {
@@ -62,7 +63,8 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    /// `arguments` completes the command for a node, given its index and its data directory.
+    /// Starts the servers. `arguments` adds the arguments of one node, given its index and its data
+    /// directory.
     pub(super) fn start(
         program: &Path,
         arguments: impl Fn(&mut Command, usize, &Path),
@@ -71,7 +73,7 @@ impl Servers {
         for node in 0..3 {
             let mut command = Command::new(program);
             arguments(&mut command, node, &servers.dir.path().join(node.to_string()));
-            // The servers run as they do in production.
+            // The servers use the default allocator settings, as in production.
             for (name, _) in MALLOC_VARIABLES {
                 command.env_remove(name);
             }

@@ -63,7 +63,8 @@ impl Replicas {
         Replicas::on(storages, options).await
     }
 
-    /// Skips the first election timeout: node 1 gets the message of a leadership transfer.
+    /// Makes node 1 campaign at once, by sending it the message of a leadership transfer. This
+    /// saves the first election timeout.
     fn campaign(&self) {
         if let (Some(sender), Some(inbox)) = (self.nodes.get(1), self.network.route(1, 0)) {
             inbox.deliver(Packet::Raft(Envelope {

@@ -1,5 +1,6 @@
-//! Checks before the voters change. Afterwards it is too late: a configuration is in force as soon
-//! as it is in the log, and only a majority of its voters can commit the next one.
+//! The checks that a leader makes before it changes the voters. A later check would be too late: a
+//! configuration is in force as soon as it is in the log, and only a majority of its voters can
+//! commit the next one.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -26,8 +27,8 @@ pub(super) struct Check {
 }
 
 impl Node {
-    /// Like [`Node::change_membership`], but refuses a change that would leave no majority that
-    /// answers.
+    /// Like [`Node::change_membership`], but refuses the change if too few voters answer to form a
+    /// majority.
     ///
     /// Just before the voters change, the leader starts a heartbeat round. A majority of the old
     /// voters and a majority of the new voters must answer within two election timeouts. Replaced
@@ -58,9 +59,10 @@ impl Node {
         rounds.iter().map(|round| round.id)
     }
 
-    /// Sets whether the [joining voters](Node::joining_voters) of the current change stay learners,
-    /// although they have caught up. The driver can check them meanwhile. A change that is held until
-    /// [`crate::Options::catch_up_max`] ends with [`crate::ChangeFailed::NotCaughtUp`].
+    /// While `is_held` is set, the [joining voters](Node::joining_voters) of the current change
+    /// stay learners even if they have caught up. This gives the driver time to check them. If the
+    /// change is still held after [`crate::Options::catch_up_max`], it ends with
+    /// [`crate::ChangeFailed::NotCaughtUp`].
     pub fn hold_change(&mut self, is_held: bool) {
         if let Some(change) = self.change_mut()
             && change.check.is_held != is_held
@@ -126,7 +128,7 @@ impl Node {
         }
         if let Some((round, deadline)) = check.asked {
             let answers = |voter: &Member| {
-                let peer = leader.progress(voter.id).filter(|peer| peer.speaks_for(voter));
+                let peer = leader.progress(voter.id).filter(|peer| peer.counts_as(voter));
                 self.configurations.is_own(voter)
                     || presumed.contains(&voter)
                     || peer.is_some_and(|peer| peer.answered >= Some(round))

@@ -35,9 +35,9 @@ pub(crate) struct Server {
     /// The time that the node's latest tick reported.
     ticked: Duration,
     lives: u64,
-    /// Whether this machine has replaced another one with the same node id. It may be an earlier
-    /// machine that came back, whose pending reads the checker has forgotten. The checker therefore
-    /// ignores outcomes of reads that it does not know.
+    /// Whether this machine has taken over the node id from another one. Such a machine may have
+    /// run earlier, and the checker has forgotten its pending reads. The checker therefore ignores
+    /// the outcomes of reads that it does not know.
     was_away: bool,
 }
 

@@ -187,7 +187,7 @@ fn options(id: NodeId, settings: u16) -> Options {
 
 /// Returns `true` if all nodes use PreVote or all use CheckQuorum. A removed node that does not
 /// know of its removal then cannot disturb the others.
-fn removed_nodes_disturb_nobody(settings: u16) -> bool {
+fn removed_nodes_are_harmless(settings: u16) -> bool {
     settings & 0b101 != 0
 }
 
@@ -292,7 +292,7 @@ fn heal_and_go_on(cluster: &mut Cluster, settings: u16) {
         cluster.start(id);
         cluster.drain(id);
     }
-    quieten(cluster, settings);
+    stop_disruptive_nodes(cluster, settings);
     // If some nodes do not use PreVote, votes may be split in several elections in a row. So the
     // test waits longer.
     let tries = if settings & 1 == 0 { 6 } else { 1 };
@@ -302,7 +302,7 @@ fn heal_and_go_on(cluster: &mut Cluster, settings: u16) {
     });
     assert!(elected, "a leader within 10 s of healing");
     cluster.check_that_no_read_waits();
-    let leader = change_everybody(cluster, settings);
+    let leader = change_all_roles(cluster, settings);
     let id = cluster.propose(leader, 8).expect("a healthy leader takes proposals");
     cluster.drain(leader);
     cluster.run(Duration::from_secs(1));
@@ -316,19 +316,19 @@ fn heal_and_go_on(cluster: &mut Cluster, settings: u16) {
 }
 
 /// Stops the removed nodes if they could disturb the others.
-fn quieten(cluster: &mut Cluster, settings: u16) {
-    let quiet = removed_nodes_disturb_nobody(settings)
+fn stop_disruptive_nodes(cluster: &mut Cluster, settings: u16) {
+    let quiet = removed_nodes_are_harmless(settings)
         || (0..60).any(|_| {
             cluster.run(Duration::from_millis(500));
-            cluster.stop_who_was_removed()
+            cluster.stop_removed_nodes()
         });
     assert!(quiet, "a leader within 30 s");
 }
 
 /// Makes the first three nodes voters and all others learners. Returns their leader.
-fn change_everybody(cluster: &mut Cluster, settings: u16) -> NodeId {
+fn change_all_roles(cluster: &mut Cluster, settings: u16) -> NodeId {
     for _ in 0..6 {
-        quieten(cluster, settings);
+        stop_disruptive_nodes(cluster, settings);
         let Some(leader) = cluster.leader() else { continue };
         let target = target(cluster, 0b111, 0xff, 0xff);
         if cluster.change(leader, &target) {
@@ -347,8 +347,8 @@ fn change_everybody(cluster: &mut Cluster, settings: u16) -> NodeId {
     panic!("no change succeeds after all faults are repaired: {:#?}", nodes.collect::<Vec<_>>());
 }
 
-/// Runs random tests, `stories` in number. Returns how often each kind of event has happened in all
-/// of them together.
+/// Runs `stories` random tests. Returns how often each kind of event has happened in all of them
+/// together.
 fn check(configuration: Configuration, spares: u64, stories: u64) -> Happened {
     let all = Arc::new(Mutex::new(Happened::default()));
     let happened = Arc::clone(&all);
@@ -445,10 +445,10 @@ fn learners_keep_the_properties_of_figure_3() {
 
 /// A message that may have absurd values in its fields.
 #[derive(Clone, Debug)]
-struct Absurd(Envelope);
+struct ArbitraryEnvelope(Envelope);
 
-impl Arbitrary for Absurd {
-    fn arbitrary(g: &mut Gen) -> Absurd {
+impl Arbitrary for ArbitraryEnvelope {
+    fn arbitrary(g: &mut Gen) -> ArbitraryEnvelope {
         let number = |g: &mut Gen| *g.choose(&[0, 1, 2, 3, 5, 9, u64::MAX - 1, u64::MAX]).unwrap();
         let id = |g: &mut Gen| EntryId::new(Term(number(g)), LogIndex(number(g)));
         let message = match u8::arbitrary(g) % 12 {
@@ -507,19 +507,19 @@ impl Arbitrary for Absurd {
         let to = NodeId(if u8::arbitrary(g) % 8 == 0 { 2 } else { 1 });
         let incarnation = Incarnation(u64::arbitrary(g) % 2);
         let (term, is_meant) = (Term(number(g)), bool::arbitrary(g));
-        Absurd(Envelope { from, incarnation, is_meant, to, term, message })
+        ArbitraryEnvelope(Envelope { from, incarnation, is_meant, to, term, message })
     }
 }
 
 #[test]
 fn random_absurd_messages_cause_no_panic() {
-    fn survives(messages: Vec<Absurd>, leads: bool) -> bool {
+    fn survives(messages: Vec<ArbitraryEnvelope>, leads: bool) -> bool {
         let configuration = voters(if leads { 1 } else { 3 });
         let restored = Restored::first_start(configuration);
         let mut node = Node::new(Options::new(NodeId(1)), restored).unwrap();
         let mut effects = Effects::default();
         let mut now = Duration::ZERO;
-        for Absurd(envelope) in messages {
+        for ArbitraryEnvelope(envelope) in messages {
             now += Duration::from_millis(100);
             node.step(Input::Tick(now));
             node.step(Input::Receive(envelope));
@@ -530,7 +530,7 @@ fn random_absurd_messages_cause_no_panic() {
         }
         true
     }
-    QuickCheck::new().tests(2_000).quickcheck(survives as fn(Vec<Absurd>, bool) -> bool);
+    QuickCheck::new().tests(2_000).quickcheck(survives as fn(Vec<ArbitraryEnvelope>, bool) -> bool);
 }
 
 #[test]

@@ -25,7 +25,8 @@ impl Reading {
         let micros = |of: fn(&Metrics) -> &Latencies| {
             [0.5, 0.99].map(|share| quantile_micros(of(&before.metrics), of(&self.metrics), share))
         };
-        // A node that finds a leader learns of many old commits at once.
+        // A node that has just found a leader learns of many old commits at once, which would
+        // distort the rate.
         let committed = match before.status.leader {
             Some(_) => rate(|reading| reading.status.commit.0),
             None => 0.0,
@@ -41,8 +42,8 @@ impl Reading {
     }
 }
 
-/// Estimates a quantile of the durations that were added after `before`, if there are any. Like
-/// Prometheus, it interpolates within a bucket, and returns at most the last bound.
+/// Estimates a quantile of the durations that were recorded between `before` and `now`, if there
+/// are any. Like Prometheus, it interpolates within a bucket, and returns at most the last bound.
 fn quantile_micros(before: &Latencies, now: &Latencies, share: f64) -> Option<f64> {
     let count = now.count().checked_sub(before.count()).filter(|count| *count > 0)?;
     let rank = count as f64 * share;

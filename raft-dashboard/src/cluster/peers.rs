@@ -1,5 +1,5 @@
-//! Asks the other members for their status. Each member has at most one call in flight, and a member
-//! that hangs does not hold back the samples.
+//! Asks the other members for their status. Each member has at most one call in flight, and a
+//! member that hangs does not delay the samples.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 const WAIT_MAX: Duration = Duration::from_millis(150);
 
 /// A member counts as unreachable while a call to it has taken longer than this.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 
 /// The latest information about a member.
 #[derive(Clone, Default)]
@@ -21,7 +21,7 @@ pub(super) struct Report {
     pub(super) status: Option<Status>,
     /// Why the member counts as unreachable.
     pub(super) problem: Option<String>,
-    /// The start of the call in flight.
+    /// When the call in flight was started.
     asked_at: Option<Instant>,
 }
 
@@ -63,8 +63,10 @@ impl<M: StateMachine> Peers<M> {
             }
         }
         for report in self.reports.values_mut() {
-            if report.asked_at.is_some_and(|at| at.elapsed() > SILENCE_MAX) {
-                report.problem.get_or_insert_with(|| format!("no answer within {SILENCE_MAX:?}"));
+            if report.asked_at.is_some_and(|at| at.elapsed() > UNREACHABLE_AFTER) {
+                report
+                    .problem
+                    .get_or_insert_with(|| format!("no answer within {UNREACHABLE_AFTER:?}"));
             }
         }
         let mut reports = self.reports.clone();

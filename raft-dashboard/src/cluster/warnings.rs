@@ -1,4 +1,4 @@
-//! Describes the problems of a cluster in words, with the action that helps.
+//! Describes the problems of a cluster in words, each with its remedy.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use raft_rsm::{Divergence, NodeId, Status, TableStatus};
 use super::peers::Report;
 use crate::labels::{refused, tls_warnings};
 
-/// `earlier` is the status that this node had some seconds ago, if it has run that long.
+/// Returns the warnings about the cluster. `earlier` is this node's status of some seconds ago, if
+/// the node has run that long.
 pub(super) fn of_cluster(
     own: &Status,
     earlier: Option<&Status>,
@@ -69,7 +70,8 @@ fn of_availability(own: &Status, reports: &BTreeMap<NodeId, Report>) -> Option<&
     }
 }
 
-/// Each text continues a sentence that begins with the name of the member.
+/// Reports the warnings about one member. Each text lacks its subject: the caller puts the member's
+/// name in front of it.
 fn of_member(status: &Status, earlier: Option<&Status>, warn: &mut dyn FnMut(&str)) {
     for text in tls_warnings(status) {
         warn(&format!("{text}."));
@@ -109,7 +111,8 @@ mod tests {
     use super::*;
     use crate::testing::status_of_leader;
 
-    /// Returns the warnings of node 1. The members in `down` do not answer, and the others send no status.
+    /// Returns the warnings of node 1. The members in `down` do not answer, and the others are
+    /// reachable but have sent no status.
     fn warnings(own: &Status, earlier: Option<&Status>, down: &[u64]) -> String {
         let reports = own.configuration.members().into_iter().map(|member| {
             let mut report = Report::default();

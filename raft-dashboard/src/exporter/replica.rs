@@ -107,7 +107,7 @@ fn of_refusals(text: &mut Exporter, status: &Status) {
     text.family("raft_refused_total", "counter", help, reasons);
 }
 
-/// Without TLS, only the first of these metrics has a value.
+/// Adds the TLS metrics. Without TLS, only the first of them has a value.
 fn of_tls(text: &mut Exporter, tls: Option<&TlsStatus>) {
     let is_required = tls.is_some_and(|tls| !tls.accepts_plain);
     text.single(

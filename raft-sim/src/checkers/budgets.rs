@@ -38,9 +38,9 @@ pub struct Budgets {
     /// If a single command is longer, the part can be larger too.
     pub tail_bytes_max: u64,
     /// The greatest number of heartbeats that a leader sends to one peer within a second.
-    /// Heartbeats that only announce a commit index do not count. Each read that reached the leader
-    /// within the last two seconds allows one more, and so does each new configuration. Both can
-    /// cause a heartbeat to each peer.
+    /// Heartbeats that only announce a commit index do not count. The limit grows by one for each
+    /// read and each new configuration of the last two seconds, because each of them can cause a
+    /// heartbeat to every peer.
     pub heartbeats_a_second_max: usize,
 }
 
@@ -136,7 +136,7 @@ impl BudgetsChecker {
             times.pop_front();
         }
         times.push_back(now);
-        let caused = self.causes.of_late(now, from);
+        let caused = self.causes.recent_count(now, from);
         if times.len() > self.budgets.heartbeats_a_second_max.saturating_add(caused) {
             return Err(format!(
                 "node {from} sent node {to} {} heartbeats within a second",
@@ -157,12 +157,13 @@ fn configuration_bytes(configuration: &Configuration) -> usize {
 /// Reads and new configurations, which may each cause a round of heartbeats.
 #[derive(Debug, Default)]
 struct Causes {
-    /// All queries except stale ones. A query stays here after its client has given up, because it
-    /// may still arrive.
+    /// The calls of all queries, except stale reads. A query stays here after its client has given
+    /// up, because it may still arrive.
     queries: BTreeSet<CallId>,
     /// The packets with which followers forwarded reads to the leader.
     sent_on: BTreeSet<ParcelId>,
-    /// The times at which reads reached each node, or the node as leader changed its configuration.
+    /// For each node: the times at which a read reached it, or at which it changed the
+    /// configuration as leader.
     reached: BTreeMap<NodeId, VecDeque<Duration>>,
     /// The paused nodes, each with the time at which its pause began. A node handles the reads that
     /// reach it during a pause only after the pause.
@@ -184,7 +185,8 @@ impl Causes {
             Event::Configured { node, leads: Some(_), .. } => {
                 self.reached.entry(*node).or_default().push_back(now);
             }
-            // The leader has asked up to twice whether a majority answers.
+            // Before a membership change, the leader checks up to twice with a heartbeat round that
+            // a majority answers.
             Event::Operated { operation: Operation::Membership, .. } => {
                 self.reached.values_mut().for_each(|reached| reached.extend([now; 2]));
             }
@@ -208,10 +210,10 @@ impl Causes {
         }
     }
 
-    /// Returns the number of causes for heartbeats within the last second: those within the last
-    /// two seconds. A read that arrives during a round of heartbeats waits for the end of this
-    /// round, and then causes another round.
-    fn of_late(&mut self, now: Duration, node: NodeId) -> usize {
+    /// Returns the number of events that may have caused heartbeats in the last second. It looks
+    /// back two seconds, because a read that arrives during a heartbeat round causes another round
+    /// only after that one has ended.
+    fn recent_count(&mut self, now: Duration, node: NodeId) -> usize {
         let reached = self.reached.entry(node).or_default();
         while reached.front().is_some_and(|time| now.saturating_sub(*time) >= SECOND * 2) {
             reached.pop_front();
@@ -281,7 +283,9 @@ impl Checker for BudgetsChecker {
 mod tests {
     use raft_rsm::raft_core::LogIndex;
 
-    use super::super::told::{assert_caught, commits, sent, sent_bytes, started, tell, tell_at};
+    use super::super::fixtures::{
+        assert_caught, check_events, check_timed_events, commits, sent, sent_bytes, started,
+    };
     use super::*;
     use crate::event::CallOutcome;
 
@@ -300,7 +304,7 @@ mod tests {
     fn budgets_report_packet_above_limit() {
         let check = |bytes| {
             let packet = sent_bytes(1, 2, 1, heartbeat(None), bytes);
-            tell(BudgetsChecker::new(BUDGETS), &[packet])
+            check_events(BudgetsChecker::new(BUDGETS), &[packet])
         };
         assert_eq!(check(1000 + PACKET_BYTES), Ok(()));
         assert_caught(check(1001 + PACKET_BYTES), "a packet of 1257 bytes");
@@ -312,7 +316,7 @@ mod tests {
         let call = CallId(1);
         let asked = Event::Asked { call, client: 1, to, kind, bytes: 100_000 };
         let packet = sent_bytes(1, 2, 1, heartbeat(None), 100_200);
-        assert_eq!(tell(BudgetsChecker::new(BUDGETS), &[asked, packet]), Ok(()));
+        assert_eq!(check_events(BudgetsChecker::new(BUDGETS), &[asked, packet]), Ok(()));
     }
 
     #[test]
@@ -323,7 +327,7 @@ mod tests {
                 (*log_bytes, *tail_bytes, *image_bytes) = (log, tail, image);
             }
             let story = [&[started(1), progress], rest].concat();
-            tell(BudgetsChecker::new(BUDGETS), &story)
+            check_events(BudgetsChecker::new(BUDGETS), &story)
         };
         let (entry, healed) = (ENTRY_BYTES as u64, [Event::Healed]);
         assert_eq!(check(5000 + 2 * entry, 600 + entry, 0, &healed), Ok(()));
@@ -347,11 +351,11 @@ mod tests {
         let check = |before: &[(u64, Event)], count| {
             let story = before.iter().cloned().chain(beats(9000, count));
             let story = story.map(|(at, event)| (Duration::from_millis(at), event));
-            tell_at(&mut BudgetsChecker::new(BUDGETS), story)
+            check_timed_events(&mut BudgetsChecker::new(BUDGETS), story)
         };
-        let of_late = [(8000, asked.clone()), (8001, arrived.clone())];
-        assert_eq!(check(&of_late, 11), Ok(()));
-        assert_caught(check(&of_late, 12), "12 heartbeats within a second");
+        let recent_count = [(8000, asked.clone()), (8001, arrived.clone())];
+        assert_eq!(check(&recent_count, 11), Ok(()));
+        assert_caught(check(&recent_count, 12), "12 heartbeats within a second");
         // A read raises the limit by one heartbeat, even if its client gives up before the read
         // arrives.
         let ended = Event::CallEnded { call, outcome: CallOutcome::Maybe };
@@ -385,7 +389,7 @@ mod tests {
                 Event::Configured { node: NodeId(1), incarnation, configuration, leads: None };
             let known = is_known.then_some(configured);
             let story = [started(1)].into_iter().chain(known).chain([progress]);
-            tell(BudgetsChecker::new(BUDGETS), &story.collect::<Vec<_>>())
+            check_events(BudgetsChecker::new(BUDGETS), &story.collect::<Vec<_>>())
         };
         let entry = ENTRY_BYTES as u64;
         let configuration = 3 * MEMBER_BYTES as u64 + entry;
@@ -399,7 +403,7 @@ mod tests {
         let check = |each: u32, count: u32, event: fn(u64) -> Event| {
             let times = (0..count).map(|number| Duration::from_millis(1) * each * number);
             let story = times.zip((0..).map(event));
-            tell_at(&mut BudgetsChecker::new(BUDGETS), story)
+            check_timed_events(&mut BudgetsChecker::new(BUDGETS), story)
         };
         let one_peer = |round| sent(1, 2, 1, heartbeat(Some(round)));
         assert_eq!(check(100, 50, one_peer), Ok(()));

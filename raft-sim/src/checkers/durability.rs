@@ -77,9 +77,9 @@ impl Checker for Durability {
 mod tests {
     use raft_rsm::raft_core::{EntryId, HardState};
 
-    use super::super::told::{
-        assert_caught, commits, crashed, entry, follows, hard_state, node, started, started_with,
-        summary, tell, writes, writes_state, written,
+    use super::super::fixtures::{
+        assert_caught, check_events, commits, crashed, entry, follows, hard_state, node, started,
+        started_with, summary, writes, writes_state, written,
     };
     use super::*;
 
@@ -93,7 +93,7 @@ mod tests {
             writes_state(1, 2, &[], Some(hard_state(3, Some(2), 1))),
             written(1, 2),
         ];
-        tell(Durability::default(), &[&durable, then].concat())
+        check_events(Durability::default(), &[&durable, then].concat())
     }
 
     fn restarts(hard_state: HardState, last: EntryId) -> [Event; 2] {

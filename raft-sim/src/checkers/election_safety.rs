@@ -95,11 +95,11 @@ impl Checker for ElectionSafety {
 
 #[cfg(test)]
 mod tests {
-    use super::super::told::{assert_caught, entry, follows, leads, sent, tell};
+    use super::super::fixtures::{assert_caught, check_events, entry, follows, leads, sent};
     use super::*;
 
     fn check(story: &[Event]) -> Result<(), String> {
-        tell(ElectionSafety::default(), story)
+        check_events(ElectionSafety::default(), story)
     }
 
     #[test]

@@ -16,8 +16,9 @@ use crate::event::{CallId, CallOutcome, Digest, Event, RequestKind};
 pub struct ExactlyOnce {
     commands: BTreeMap<Digest, Count>,
     calls: BTreeMap<CallId, Sent>,
-    /// The commands that a node recognizes when they are sent again, because they have a name or
-    /// belong to a session. The flag is true if a client has received an answer to the command.
+    /// The commands that a node recognizes when they are sent again, because they have an
+    /// idempotency key or belong to a session. The flag is true if a client has received an answer
+    /// to the command.
     known: BTreeMap<Digest, bool>,
     applied: LogIndex,
 }
@@ -68,8 +69,8 @@ impl Checker for ExactlyOnce {
                 self.commands.entry(*command).or_default().sent += 1;
                 Ok(())
             }
-            // A command with a name or in a session is applied only once, however often it is sent.
-            // So it counts as sent once.
+            // A command with an idempotency key or in a session is applied only once, however often
+            // it is sent. So it counts as sent once.
             Event::Asked { call, kind: RequestKind::ProposeKnown { known, command }, .. } => {
                 self.calls.insert(*call, Sent::Known(*known, *command));
                 if !self.known.contains_key(known) {
@@ -115,13 +116,13 @@ impl Checker for ExactlyOnce {
 
 #[cfg(test)]
 mod tests {
-    use super::super::told::{assert_caught, entry, node, tell};
+    use super::super::fixtures::{assert_caught, check_events, entry, node};
     use super::*;
 
     const COMMAND: Digest = Digest(7);
 
     fn check(story: &[Event]) -> Result<(), String> {
-        tell(ExactlyOnce::default(), story)
+        check_events(ExactlyOnce::default(), story)
     }
 
     fn asked(call: u64) -> Event {

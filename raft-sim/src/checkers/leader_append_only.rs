@@ -119,14 +119,14 @@ impl Lead {
 mod tests {
     use raft_rsm::raft_core::WriteId;
 
-    use super::super::told::{
-        assert_caught, commits, crashed, entry, follows, leads, node, sent, summary, tell, writes,
-        written,
+    use super::super::fixtures::{
+        assert_caught, check_events, commits, crashed, entry, follows, leads, node, sent, summary,
+        writes, written,
     };
     use super::*;
 
     fn check(story: &[Event]) -> Result<(), String> {
-        tell(LeaderAppendOnly::default(), story)
+        check_events(LeaderAppendOnly::default(), story)
     }
 
     #[test]

@@ -81,8 +81,8 @@ impl Checker for LeaderCompleteness {
 
 #[cfg(test)]
 mod tests {
-    use super::super::told::{
-        assert_caught, commits, entry, follows, leads, started, summary, tell, writes,
+    use super::super::fixtures::{
+        assert_caught, check_events, commits, entry, follows, leads, started, summary, writes,
     };
     use super::*;
 
@@ -96,7 +96,7 @@ mod tests {
             writes(1, 1, &[summary(2, 1), summary(2, 2)]),
             commits(1, 2, entry(2, 2)),
         ];
-        tell(LeaderCompleteness, &[&committed, then].concat())
+        check_events(LeaderCompleteness, &[&committed, then].concat())
     }
 
     #[test]

@@ -19,9 +19,9 @@
 //! - *Just in time* (Lowe 2017): the search adds an operation to the order at the latest possible
 //!   point, just before the operation's answer reaches the client. Before this operation, the
 //!   search may add other operations that were called by then. This restriction rejects no
-//!   linearizable history: if an order exists, this search can find one too. A place in the search
-//!   consists of the next answer, the state, the operations that are in the order but answered
-//!   later, and the unknown operations in the order.
+//!   linearizable history: if an order exists, this search can find one too. A *place* is a node of
+//!   the search. It consists of the next answer, the state, the operations that are in the order
+//!   but answered later, and the unknown operations in the order.
 //! - *No place is searched twice* (Lowe 2017). If two places only differ in their unknown
 //!   operations, and those of the first place are a subset of those of the second, only the first
 //!   place is searched. Every continuation of the second place is also possible from the first.
@@ -87,8 +87,8 @@ pub enum Verdict {
 /// A search that took too long.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Undecided {
-    /// The key of the operations that the search could not order, because there are too many of
-    /// them in total or at the same time. `None`: the operations were not separated by key.
+    /// The key whose operations the search could not order, because there are too many in total or
+    /// at the same time. `None` if the operations were not separated by key.
     pub key: Option<String>,
     /// The number of operations on this key.
     pub operations: usize,

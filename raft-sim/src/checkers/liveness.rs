@@ -10,8 +10,8 @@ use super::{Checker, View};
 use crate::event::Event;
 
 /// The longest time that the cluster is allowed to take to elect a leader after all faults have
-/// ended, in virtual time. An operation must be answered if it begins at least this long after all
-/// faults have ended, unless a node catches up meanwhile.
+/// ended, in virtual time. Each operation that begins after this time must be answered, unless a
+/// node is still catching up.
 pub const LEADER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Checks how long clients wait, and how long the cluster has no leader.
@@ -25,8 +25,9 @@ pub struct Liveness {
     healed_at: Option<Duration>,
     /// The commit index at `healed_at`.
     healed_commit: LogIndex,
-    /// When a node last applied an entry up to `healed_commit`. A node that applies its log again
-    /// after a restart may answer queries too late. A node that is stuck excuses nothing.
+    /// When a node last applied an entry up to `healed_commit`. A restarted node that still replays
+    /// its log may answer queries too late, which is no violation. A node that has stopped making
+    /// progress gets no such allowance.
     catching_up_at: Option<Duration>,
     led_since: bool,
 }
@@ -163,8 +164,8 @@ impl Checker for Liveness {
 mod tests {
     use raft_rsm::raft_core::{Configuration, EntryId, Incarnation, NodeId};
 
-    use super::super::told::{
-        assert_caught, commits, crashed, follows, leads, started, tell_at, writes,
+    use super::super::fixtures::{
+        assert_caught, check_timed_events, commits, crashed, follows, leads, started, writes,
     };
     use super::*;
 
@@ -173,7 +174,7 @@ mod tests {
     /// Runs the checker over the events, with the time of each in seconds.
     fn check(story: &[(u64, Event)]) -> Result<(), String> {
         let story = story.iter().map(|(at, event)| (Duration::from_secs(*at), event.clone()));
-        tell_at(&mut Liveness::new(MAX), story)
+        check_timed_events(&mut Liveness::new(MAX), story)
     }
 
     fn began() -> Event {
@@ -237,7 +238,7 @@ mod tests {
 
     #[test]
     fn liveness_expects_answers_unless_a_node_catches_up() {
-        let last = super::super::told::entry(1, 1);
+        let last = super::super::fixtures::entry(1, 1);
         let lags = [
             (0, started(1)),
             (0, started(2)),
@@ -283,7 +284,7 @@ mod tests {
 
     #[test]
     fn liveness_ignores_removed_members() {
-        let last = super::super::told::entry(1, 1);
+        let last = super::super::fixtures::entry(1, 1);
         let story = [
             (0, started(1)),
             (0, started(2)),
@@ -298,8 +299,8 @@ mod tests {
 
     #[test]
     fn liveness_reports_stopped_or_lagging_node() {
-        let entries = [super::super::told::summary(1, 1)];
-        let last = super::super::told::entry(1, 1);
+        let entries = [super::super::fixtures::summary(1, 1)];
+        let last = super::super::fixtures::entry(1, 1);
         let story = [
             (0, started(1)),
             (0, started(2)),

@@ -45,8 +45,8 @@ impl Checker for LogMatching {
     }
 
     fn observe(&mut self, _: Duration, before: &View, event: &Event) -> Result<(), String> {
-        // The founder can lose its disk before another node has any entry. The next founding has
-        // another first entry.
+        // The node that founded the cluster can lose its disk before another node has any entry.
+        // The cluster is then founded again, with a different first entry.
         if let Event::Wiped { node } = event
             && before
                 .nodes()
@@ -72,11 +72,11 @@ impl Checker for LogMatching {
 
 #[cfg(test)]
 mod tests {
-    use super::super::told::{assert_caught, started, summary, tell, writes};
+    use super::super::fixtures::{assert_caught, check_events, started, summary, writes};
     use super::*;
 
     fn check(story: &[Event]) -> Result<(), String> {
-        tell(LogMatching::default(), story)
+        check_events(LogMatching::default(), story)
     }
 
     #[test]

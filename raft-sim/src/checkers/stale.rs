@@ -15,7 +15,7 @@ use crate::model::Model;
 pub struct StaleRead {
     /// The node that answered.
     pub node: NodeId,
-    /// The life of the node: a number that changes with each restart.
+    /// The life of the node: the number of its current process, which changes with each restart.
     pub life: u64,
     /// The position of the call in the history: the number of earlier events. An event is the call
     /// or the end of an operation.

@@ -41,8 +41,8 @@ impl StateMachineSafety {
                 "node {node} applied {index} after {before} and left out {left_out}"
             ));
         }
-        // If this is the first node that applies an entry at this index, all nodes that have
-        // already applied a later entry have left this one out.
+        // No node has applied an entry at this index before. So each node that has already applied
+        // a later entry has skipped this one.
         if !self.applied.contains_key(&index)
             && let Some((other, position)) = self.positions.iter().find(|(_, at)| **at > index)
         {
@@ -120,11 +120,11 @@ impl Checker for StateMachineSafety {
 
 #[cfg(test)]
 mod tests {
-    use super::super::told::{assert_caught, entry, node, started, tell};
+    use super::super::fixtures::{assert_caught, check_events, entry, node, started};
     use super::*;
 
     fn check(story: &[Event]) -> Result<(), String> {
-        tell(StateMachineSafety::default(), story)
+        check_events(StateMachineSafety::default(), story)
     }
 
     fn applies(id: u64, index: u64) -> Event {

@@ -83,8 +83,8 @@ impl Stored {
         }
     }
 
-    /// Returns the last entry of the acknowledged log, or that after the write in progress if it is
-    /// less up-to-date.
+    /// Returns the last entry that a crash must leave on the disk: the less up-to-date of the log's
+    /// ends before and after the write in progress.
     pub(super) fn least_last(&self) -> EntryId {
         let last = |state: &State| {
             state.log.entries.values().next_back().map_or(state.log.start, |entry| entry.id)

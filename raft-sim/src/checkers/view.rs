@@ -13,13 +13,14 @@ use crate::event::{EntrySummary, Event};
 /// The state of a cluster, as the events so far show it.
 #[derive(Clone, Debug, Default)]
 pub struct View {
-    /// The state of each node's disk when it was last copied.
+    /// For each node: the state of its disk when the disk was last copied.
     copies: BTreeMap<NodeId, Stored>,
     nodes: BTreeMap<NodeId, NodeView>,
     committed: BTreeMap<LogIndex, Committed>,
     /// The greatest commit index that any node has reported.
     commit: LogIndex,
-    /// Each entry up to this index is in `committed`, or was compacted before it could be added.
+    /// Each entry up to this index is in `committed`, unless it was compacted before the view
+    /// learned of its commit.
     learned: LogIndex,
 }
 

@@ -101,16 +101,16 @@ fn faults_help() -> String {
 
 /// The seeds to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum What {
+pub(super) enum Seeds {
     One(u64),
     Many(Range<u64>),
 }
 
 impl Arguments {
-    pub(super) fn what(&self) -> Result<What, String> {
+    pub(super) fn what(&self) -> Result<Seeds, String> {
         match (self.seed, &self.seeds) {
-            (Some(seed), _) => Ok(What::One(seed)),
-            (None, Some(range)) => parse_range(range).map(What::Many),
+            (Some(seed), _) => Ok(Seeds::One(seed)),
+            (None, Some(range)) => parse_range(range).map(Seeds::Many),
             (None, None) => {
                 Err("say which seed to run: --seed 42 for one, or --seeds 0..1000 for a range"
                     .to_owned())
@@ -118,7 +118,7 @@ impl Arguments {
         }
     }
 
-    /// Checks the name before the run, which can take hours.
+    /// Returns the file of `--html`. Its name is checked now, because the run can take hours.
     pub(super) fn html(&self) -> Result<Option<&Path>, String> {
         let Some(file) = &self.html else { return Ok(None) };
         let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
@@ -202,8 +202,8 @@ mod tests {
     fn arguments_require_one_seed_or_a_range() {
         let parse = |arguments: &[&str]| Arguments::try_parse_from(["sim"].iter().chain(arguments));
         assert!(parse(&[]).unwrap().what().is_err());
-        assert_eq!(parse(&["--seed", "7"]).unwrap().what(), Ok(What::One(7)));
-        assert_eq!(parse(&["--seeds", "0..3"]).unwrap().what(), Ok(What::Many(0..3)));
+        assert_eq!(parse(&["--seed", "7"]).unwrap().what(), Ok(Seeds::One(7)));
+        assert_eq!(parse(&["--seeds", "0..3"]).unwrap().what(), Ok(Seeds::Many(0..3)));
         assert!(parse(&["--seed", "7", "--seeds", "0..3"]).is_err());
         let bounds = parse(&["--seed", "7", "--keep", "1,4", "--nodes", "3"]).unwrap().bounds();
         let bounds = bounds.unwrap();
@@ -229,7 +229,7 @@ mod tests {
             let command = crate::cli::replay("sim", 42, &bounds);
             let words = command.split(' ').map(|word| word.trim_matches('"'));
             let arguments = Arguments::try_parse_from(words).unwrap();
-            assert_eq!(arguments.what(), Ok(What::One(42)), "{command}");
+            assert_eq!(arguments.what(), Ok(Seeds::One(42)), "{command}");
             assert_eq!(arguments.bounds(), Ok(bounds), "{command}");
         }
     }

@@ -8,8 +8,8 @@ use crate::swarm::Subject;
 use crate::timeline::Timeline;
 use crate::workload::Workload;
 
-/// Returns the file for a failing seed if the user has named none. It is in `folder/target` if that
-/// exists, because version control ignores that folder.
+/// Returns the default file for the timeline of a failing seed. The file is in `folder/target` if
+/// that exists, because version control ignores that folder.
 pub(super) fn default_file(folder: &Path, seed: u64) -> PathBuf {
     let (target, name) = (folder.join("target"), format!("timeline-{seed}.html"));
     if target.is_dir() { target.join(name) } else { folder.join(name) }

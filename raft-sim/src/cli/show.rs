@@ -26,7 +26,8 @@ pub(super) fn note(text: &str) {
 }
 
 fn print(mut to: impl Write, text: &str) {
-    // The test harness captures only `println!`, and planted violations would look like real ones.
+    // In tests, print through `println!`, which the test harness captures. Otherwise planted
+    // violations would look like real ones in the output.
     if cfg!(test) {
         println!("{text}");
     } else {

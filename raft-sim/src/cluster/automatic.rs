@@ -22,13 +22,13 @@ use super::foreign::OTHER_CLUSTER;
 use super::start::{DATA, Start};
 use crate::executor::ProcessId;
 
-/// The listed address of a node is this text, followed by its id.
+/// The address of a node in the list of members is this prefix, followed by the node's id.
 pub(super) const HOST: &str = "node:";
 
-/// The longest wait for one answer, as with the default options.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long a starting node waits for one answer. The value is that of the default options.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the node that is listed with this address.
+/// Returns the node that has this address in the list of members.
 pub(super) fn node_at(address: &str) -> Option<NodeId> {
     address.strip_prefix(HOST)?.parse().ok().map(NodeId)
 }
@@ -52,7 +52,7 @@ impl<M: StateMachine> Cluster<M> {
         self.foundings().is_some()
     }
 
-    /// Returns whether the node runs automatically, and has no data yet.
+    /// Returns whether the node starts automatically and still waits to create its data directory.
     pub(crate) fn is_waiting(&self, id: NodeId) -> bool {
         let is_empty =
             self.nodes().get(&id).is_some_and(|node| node.life.is_some() && !node.has_data);
@@ -64,7 +64,8 @@ impl<M: StateMachine> Cluster<M> {
         self.nodes().iter().filter(|(_, node)| !node.setup.is_spare).map(|(id, _)| *id).collect()
     }
 
-    /// Lets a node start with its present address and a complete list after the loss of its disk.
+    /// Records the current address of a node that loses its disk. The node then starts again with
+    /// this address and with a list of all nodes.
     pub(crate) fn remember_address(&self, id: NodeId) {
         let Some(leader) = self.leader().and_then(|leader| self.status(leader)) else { return };
         let member = leader.configuration.member(id);
@@ -97,10 +98,12 @@ impl<M: StateMachine> Cluster<M> {
 }
 
 impl Start {
-    /// Returns the automatic start of this node, if the run has automatic starts.
+    /// Returns the settings for this node's automatic start. `None` if the run has no automatic
+    /// starts.
     pub(super) fn automatic<M: StateMachine>(&self, cluster: &Cluster<M>) -> Option<Automatic> {
         let moved = cluster.foundings().as_ref()?.addresses.get(&self.id).cloned();
-        // All first members may have left, so a node that starts later needs the other nodes too.
+        // All initial members may have left the cluster. So a node that starts later gets a list of
+        // all nodes.
         let is_later = moved.is_some() || self.setup.is_spare;
         let listed = if is_later { cluster.ids() } else { cluster.listed() };
         let list: Vec<_> = listed.iter().map(|id| format!("{id}={HOST}{id}")).collect();
@@ -108,7 +111,7 @@ impl Start {
         Some(Automatic {
             cluster: list.join(",").parse().ok()?,
             address: moved.or_else(|| Some(format!("{HOST}{id}"))),
-            patience: PATIENCE,
+            patience: ANSWER_TIMEOUT,
             ports: Arc::new(NodePorts { cluster: cluster.clone(), id, process, runtime }),
             runtime: Arc::clone(&self.runtime),
         })
@@ -144,7 +147,7 @@ impl<M: StateMachine> Ports for NodePorts<M> {
     fn connector(&self, only: Option<ClusterId>) -> Arc<dyn Connector> {
         let calls = self.cluster.connector_of(self.id, false);
         let mut options = ClientOptions::default();
-        (options.deadline, options.call_timeout) = (PATIENCE, PATIENCE);
+        (options.deadline, options.call_timeout) = (ANSWER_TIMEOUT, ANSWER_TIMEOUT);
         let client = Client::new(Arc::clone(&calls), Arc::clone(&self.runtime), options);
         Arc::new(Identifying {
             cluster: self.cluster.clone(),
@@ -164,7 +167,7 @@ struct Identifying<M: StateMachine> {
     cluster: Cluster<M>,
     calls: Arc<dyn Connector>,
     client: Client<M>,
-    /// Whether the connector calls no nodes of other clusters.
+    /// Whether the connector refuses to call nodes of other clusters.
     is_restricted: bool,
 }
 

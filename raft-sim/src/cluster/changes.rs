@@ -46,18 +46,18 @@ impl<M: StateMachine> Cluster<M> {
         }
         drop(nodes);
         self.saw_version(&status);
-        self.tell_changes(id, before, now, &status);
+        self.emit_changes(id, before, now, &status);
         if is_configured {
-            self.tell_configuration(id, &status);
+            self.emit_configuration(id, &status);
         }
         if let Some(to) = now.transferring.filter(|_| before.transferring.is_none()) {
             let why = if was_asked { HandOver::Asked } else { HandOver::SickDisk };
-            self.tell(Event::HandingOver { node: id, to, why });
+            self.emit(Event::HandingOver { node: id, to, why });
         }
         Some((replica, status.running))
     }
 
-    fn tell_changes(&self, node: NodeId, before: Seen, now: Seen, status: &Status) {
+    fn emit_changes(&self, node: NodeId, before: Seen, now: Seen, status: &Status) {
         if before == now {
             return;
         }
@@ -70,7 +70,7 @@ impl<M: StateMachine> Cluster<M> {
                     old.map(|(role, _)| role) != Some(status.role)
                 }
             };
-            self.tell(Event::Role {
+            self.emit(Event::Role {
                 node,
                 role: status.role,
                 term: status.term,
@@ -80,7 +80,7 @@ impl<M: StateMachine> Cluster<M> {
             });
         }
         if (before.commit, before.applied, before.last) != (now.commit, now.applied, now.last) {
-            self.tell(Event::Progress {
+            self.emit(Event::Progress {
                 node,
                 commit: now.commit,
                 applied: now.applied,
@@ -92,8 +92,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    fn tell_configuration(&self, node: NodeId, status: &Status) {
-        self.tell(Event::Configured {
+    fn emit_configuration(&self, node: NodeId, status: &Status) {
+        self.emit(Event::Configured {
             node,
             incarnation: status.incarnation,
             configuration: status.configuration.clone(),

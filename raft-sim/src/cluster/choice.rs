@@ -1,7 +1,8 @@
-//! Lets the real client choose between the cluster and a node of another one, and checks its choice.
+//! Checks that a client chooses its own cluster when one of its addresses leads to a node of
+//! another cluster (a foreign node).
 //!
-//! A client cannot notice the foreign node if no other node answers in time. The connector then
-//! ignores the choice, as if an operator had corrected it.
+//! If no node of its own cluster answers in time, the client cannot recognize the foreign node. The
+//! connector then ignores the wrong choice, as if an operator had corrected it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +21,7 @@ use super::automatic::{HOST, node_at};
 use super::ports::{LATENCY, unreachable};
 use super::start::CLUSTER;
 
-/// The longest time for which a client waits for further answers.
+/// The longest time that a client waits for further answers before it chooses a cluster.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 struct Comparing<M: StateMachine> {
@@ -35,14 +36,15 @@ struct Comparing<M: StateMachine> {
 #[derive(Default)]
 struct Choice {
     has_chosen: bool,
-    /// The number of foreign nodes so far, when the client chose the cluster. Each new one ends the
-    /// choice, so that it meets a client that has just started.
+    /// How many foreign nodes had started when the client chose its cluster. The next foreign node
+    /// cancels the choice, so that the client must choose again, as if it had just started.
     holds_for: Option<u64>,
-    /// The recent rounds, by the time of their questions. Several clients can share a connector.
+    /// The recent rounds, by their start time. There can be several, because clients can share a
+    /// connector.
     rounds: BTreeMap<Duration, Round>,
 }
 
-/// The questions that a client has asked at one moment.
+/// The requests that a client has sent at one moment to identify the nodes.
 #[derive(Default)]
 struct Round {
     /// The longest wait for an answer.
@@ -54,7 +56,8 @@ struct Round {
 }
 
 impl Round {
-    /// Whether the client had to take the foreign cluster, at this time after its questions.
+    /// Whether the client had no choice but the foreign cluster. `age` is the time since the round
+    /// began.
     fn is_misleading(&self, age: Duration) -> bool {
         let has_waited = self.open == 0 || age >= OTHERS_WAIT_MAX.min(self.wait / 2);
         self.has_foreign_node && !self.is_answered && has_waited

@@ -1,7 +1,7 @@
 //! Decides at each start of a node whether its state is in a database.
 //!
-//! The simulator provides the database, so a seed can draw one for any state machine. A machine that
-//! has a database of its own gets one in every run.
+//! The simulator provides the database, so a seed can give one to any state machine. A state
+//! machine that declares a database of its own gets one in every run.
 
 use std::io;
 use std::path::Path;
@@ -18,14 +18,15 @@ use crate::observed::{Database, ObservedMachine};
 
 const WITHOUT: &str = "program without the database";
 
-/// A node keeps a requested snapshot for a minute of its own clock, after it has written it.
+/// How long a node keeps a snapshot that an operator has requested. The node keeps it for a minute
+/// after writing it, by its own clock, so this value has a margin.
 const REQUESTED_KEPT: Duration = Duration::from_secs(70);
 
-/// The programs of a run that have a database.
+/// Which versions of the program keep their state in a database.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Databases {
     All,
-    /// The newest version of the state machine has brought the database.
+    /// Only the newest version of the state machine has a database.
     Newest,
 }
 
@@ -46,7 +47,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Waits until no node with a database keeps a requested snapshot. Its log grows until then.
+    /// Waits until the nodes with a database have released their requested snapshots. Their logs
+    /// can grow until then.
     pub(crate) async fn requested_snapshots_end(&self) {
         let until = self.shared.snapshot_kept_until_seconds.load(Ordering::Relaxed);
         if let Some(left) = Duration::from_secs(until).checked_sub(self.now()) {
@@ -67,7 +69,8 @@ impl<M: StateMachine> Cluster<M> {
         let own = machine.has_own_database().then_some(Databases::All);
         let Some(databases) = shared.databases.get().copied().or(own) else { return Ok(machine) };
         let mut database = Database::open(disk.open_database(Path::new(DATA))?)?;
-        // A node that offers an old version runs the old program, or the new one with `version_max`.
+        // A node that offers an old version runs either the old program, or the new program limited
+        // by `version_max`.
         let offers_old = options.version_max < M::version();
         let is_old_program = databases == Databases::Newest
             && offers_old
@@ -82,8 +85,8 @@ impl<M: StateMachine> Cluster<M> {
             Some(_) => format!("node {id} returns from a program with a database"),
             None => format!("node {id}"),
         };
-        self.tell(Event::Fault { kind: WITHOUT, what });
-        self.tell(Event::FaultEnded { kind: WITHOUT });
+        self.emit(Event::Fault { kind: WITHOUT, what });
+        self.emit(Event::FaultEnded { kind: WITHOUT });
         Ok(machine)
     }
 }

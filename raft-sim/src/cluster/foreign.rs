@@ -1,6 +1,7 @@
-//! Starts real nodes that do not belong to the cluster, with the ids of its nodes.
+//! Starts foreign nodes: real nodes that do not belong to the cluster, but use the ids of its
+//! nodes.
 //!
-//! They report no events, so the checkers see only what they do to the cluster.
+//! Foreign nodes report no events, so the checkers see only their effects on the cluster.
 
 use std::io;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use raft_rsm::{
     StateMachine, Status, Transport,
 };
 
-use super::ports::{Gate, unreachable};
+use super::ports::{Endpoint, unreachable};
 use super::start::{CLUSTER, DATA};
 use super::{Cluster, first_members};
 use crate::disk::Disk;
@@ -25,14 +26,15 @@ use crate::executor::ProcessId;
 use crate::random::Random;
 use crate::runtime::{Clock, ProcessRuntime};
 
-/// The id of the cluster of a foreign node, unless it comes from a second founding.
+/// The cluster id of foreign nodes. Only the nodes of a second founding (see `nemesis/foreign.rs`)
+/// use the id of the real cluster instead.
 pub(super) const OTHER_CLUSTER: ClusterId = ClusterId(0xf0e1);
 
-/// The listed address of each copy.
+/// The address of a node that runs on a copy of another node's disk.
 const COPY: &str = "copy:1";
 
 /// The leader of a foreign cluster gets a command at this interval.
-const COMMAND_EACH: Duration = Duration::from_millis(100);
+const COMMAND_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state machine of a foreign node.
 struct Stateless;
@@ -63,7 +65,7 @@ struct Port<M: StateMachine> {
     process: ProcessId,
 }
 
-/// The connector of a copy, which asks only for its original.
+/// The connector of a node that runs on a copied disk. It can only identify the original node.
 struct ToOriginal<M: StateMachine> {
     cluster: Cluster<M>,
     id: NodeId,
@@ -81,7 +83,8 @@ impl<M: StateMachine> Cluster<M> {
         self.start_foreign(id, OTHER_CLUSTER, alone, random)
     }
 
-    /// Starts the node `id`, which must be down, as a founder again, on an empty disk.
+    /// Starts the node `id`, which must be down, on an empty disk, as if it founded the cluster a
+    /// second time.
     pub(crate) fn found_again(&self, id: NodeId, random: &Random) -> ProcessId {
         self.start_foreign(id, CLUSTER, self.founders(), random)
     }
@@ -92,13 +95,13 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     pub(crate) fn kill_foreign(&self, id: NodeId, process: ProcessId) {
-        let gate = self.ports().foreign.remove(&id);
-        drop(gate);
+        let endpoint = self.ports().foreign.remove(&id);
+        drop(endpoint);
         self.executor().kill(process);
     }
 
-    /// Starts a copy of a node's disk at another address, from which it reaches its original. The
-    /// copy must refuse to run.
+    /// Starts a second process on a copy of a node's disk, at another address. The process can
+    /// reach the original node, so it must refuse to run.
     pub(crate) fn start_copy(&self, id: NodeId, random: &Random) {
         let Some(status) = self.status(id) else { return };
         let disk = Disk::new(random.fork("disk"));
@@ -110,7 +113,8 @@ impl<M: StateMachine> Cluster<M> {
             let files = FileStorageOptions::new(DATA, None, id);
             let original = ToOriginal { cluster: cluster.clone(), id };
             let opened = Begin::Again.storage(&list, files, &original, disk.mount(), runtime).await;
-            // A node that is no member of its own configuration has no address to ask.
+            // The copy learns the original's address from its configuration, so the node must be a
+            // member there.
             let has_address =
                 status.configuration.contains(id) && status.durable == status.last.index;
             if opened.is_ok() && has_address && cluster.life(id) == life {
@@ -141,7 +145,7 @@ impl<M: StateMachine> Cluster<M> {
             while node.status().running {
                 // Only the leader takes the command.
                 let _ = node.propose(()).await;
-                clock.sleep(COMMAND_EACH).await;
+                clock.sleep(COMMAND_INTERVAL).await;
             }
             Ok(())
         };
@@ -157,14 +161,19 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     /// Returns the node of another cluster at the address of the node `id`, if there is one.
-    pub(super) fn other_cluster_at(&self, id: NodeId) -> Option<Gate> {
-        self.ports().foreign.get(&id).filter(|gate| gate.identity.cluster == OTHER_CLUSTER).cloned()
+    pub(super) fn other_cluster_at(&self, id: NodeId) -> Option<Endpoint> {
+        self.ports()
+            .foreign
+            .get(&id)
+            .filter(|endpoint| endpoint.identity.cluster == OTHER_CLUSTER)
+            .cloned()
     }
 
-    /// Returns the node `second` of a second founding, if the node `id` of the cluster reaches it.
-    /// They do not meet in the case that the manual lists as undetectable.
-    pub(super) fn second_node(&self, id: NodeId, second: NodeId) -> Option<Gate> {
-        let gate = {
+    /// Returns the node `second` of a second founding, if the node `id` of the real cluster can
+    /// reach it. The simulator keeps the two apart in the case that the manual lists as
+    /// undetectable.
+    pub(super) fn second_node(&self, id: NodeId, second: NodeId) -> Option<Endpoint> {
+        let endpoint = {
             let ports = self.ports();
             ports.foreign.get(&second).filter(|_| ports.second_is_connected)?.clone()
         };
@@ -173,38 +182,41 @@ impl<M: StateMachine> Cluster<M> {
         let can_tell = self.shared.ledger.first_command().is_some_and(|first| first <= commit)
             && named(id) == Some(Some(incarnation))
             && named(second).is_none_or(|named| named.is_some_and(|it| it != Incarnation::NOBODY));
-        (gate.identity.cluster == CLUSTER && can_tell && !self.are_apart(id, second))
-            .then_some(gate)
+        (endpoint.identity.cluster == CLUSTER && can_tell && !self.are_apart(id, second))
+            .then_some(endpoint)
     }
 }
 
 impl<M: StateMachine> Port<M> {
-    /// Returns the process that accepts a connection of this node at the address of the node `to`.
-    fn gate(&self, to: NodeId) -> Option<Gate> {
+    /// Returns the process that accepts the connection when this node dials the address of the node
+    /// `to`.
+    fn endpoint(&self, to: NodeId) -> Option<Endpoint> {
         let (cluster, own) = (&self.cluster, self.identity);
         let foreign = cluster.ports().foreign.get(&to).cloned();
-        let gate = foreign.or_else(|| {
+        let endpoint = foreign.or_else(|| {
             cluster.second_node(to, own.node)?;
             cluster.ports().nodes.get(&to).cloned()
         });
-        gate.filter(|gate| gate.identity.cluster == own.cluster && !cluster.are_apart(own.node, to))
+        endpoint.filter(|endpoint| {
+            endpoint.identity.cluster == own.cluster && !cluster.are_apart(own.node, to)
+        })
     }
 }
 
 #[async_trait]
 impl<M: StateMachine> Transport for Port<M> {
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
-        let gate = Gate { identity: self.identity, process: self.process, inbox, service };
+        let endpoint = Endpoint { identity: self.identity, process: self.process, inbox, service };
         let mut ports = self.cluster.ports();
         ports.arrivals = ports.arrivals.map(|arrivals| arrivals + 1);
-        ports.foreign.insert(self.identity.node, gate);
+        ports.foreign.insert(self.identity.node, endpoint);
     }
 
     fn set_peers(&self, _: &[Member]) {}
 
     fn send(&self, packet: Packet) {
-        if let Some(gate) = self.gate(packet.to()) {
-            self.cluster.deliver(gate, packet);
+        if let Some(endpoint) = self.endpoint(packet.to()) {
+            self.cluster.deliver(endpoint, packet);
         }
     }
 
@@ -214,7 +226,7 @@ impl<M: StateMachine> Transport for Port<M> {
 #[async_trait]
 impl<M: StateMachine> Connector for Port<M> {
     async fn call(&self, to: NodeId, request: Bytes, wait: Duration) -> Result<Bytes, CallError> {
-        self.cluster.call(self.gate(to).ok_or_else(|| unreachable(to))?, request, wait).await
+        self.cluster.call(self.endpoint(to).ok_or_else(|| unreachable(to))?, request, wait).await
     }
 
     fn nodes(&self) -> Vec<NodeId> {

@@ -38,19 +38,20 @@ impl<M: StateMachine> Cluster<M> {
         self.lose_disk(id, incarnation.map_or(Lost::Noticed, Lost::Unnoticed));
     }
 
-    /// Ends the run with a violation, because the library has not noticed a mistake.
+    /// Ends the run with a violation, because the library has not noticed a mistake of the
+    /// operator.
     pub(crate) fn report_unnoticed(&self, what: String) {
-        self.tell(Event::Fault { kind: UNNOTICED, what });
+        self.emit(Event::Fault { kind: UNNOTICED, what });
     }
 
-    /// Returns the identity and the [life](Cluster::life) of a node that listens.
+    /// Returns the identity and the [life](Cluster::life) of a node, if it accepts connections.
     pub(crate) fn listening(&self, id: NodeId) -> Option<(Identity, u64)> {
         let (identity, process) =
             self.ports().nodes.get(&id).map(|it| (it.identity, it.process))?;
         Some((identity, self.life(id)?)).filter(|_| self.process(id) == Some(process))
     }
 
-    /// Returns random numbers for a decision about a node at this moment.
+    /// Returns a random generator that depends on the node, the purpose and the current time.
     pub(crate) fn random_of(&self, id: NodeId, purpose: &str) -> Random {
         self.shared.random.fork(&format!("{purpose} {id} {:?}", self.now()))
     }
@@ -62,7 +63,7 @@ impl<M: StateMachine> Cluster<M> {
         if let Some(node) = self.nodes().get_mut(&id) {
             (node.has_data, node.lost, node.incarnation) = (false, Some(lost), None);
         }
-        self.tell(Event::Wiped { node: id });
+        self.emit(Event::Wiped { node: id });
     }
 
     /// Returns how many times a running node was started. `None`: the node is not running.
@@ -73,17 +74,16 @@ impl<M: StateMachine> Cluster<M> {
         node.life.as_ref().map(|_| node.lives)
     }
 
-    /// From now on, `Event::HandingOver` says that the operator asked this node to transfer its
-    /// leadership.
-    pub(crate) fn will_hand_over(&self, id: NodeId) {
+    /// Marks the node's next leadership transfers as requested by the operator, for
+    /// `Event::HandingOver`.
+    pub(crate) fn mark_transfer_requested(&self, id: NodeId) {
         if let Some(life) = self.nodes().get_mut(&id).and_then(|node| node.life.as_mut()) {
             life.is_to_hand_over = true;
         }
     }
 
-    /// From now on, `Event::HandingOver` says that this node itself decided to transfer its
-    /// leadership.
-    pub(crate) fn will_lead_on(&self, id: NodeId) {
+    /// Marks the node's next leadership transfers as its own decision, for `Event::HandingOver`.
+    pub(crate) fn clear_transfer_requested(&self, id: NodeId) {
         if let Some(life) = self.nodes().get_mut(&id).and_then(|node| node.life.as_mut()) {
             life.is_to_hand_over = false;
         }

@@ -52,8 +52,8 @@ impl<M: StateMachine> Cluster<M> {
     }
 }
 
-/// Reports the start of a proposal to the checkers when it is created, and the outcome when it is
-/// dropped.
+/// Reports a proposal to the checkers: its start when this value is created, and its outcome when
+/// this value is dropped.
 struct ReportedProposal<M: StateMachine> {
     cluster: Cluster<M>,
     call: CallId,
@@ -64,14 +64,14 @@ impl<M: StateMachine> ReportedProposal<M> {
     fn new(cluster: Cluster<M>, to: NodeId, command: Digest, bytes: usize) -> ReportedProposal<M> {
         let call = cluster.network().local_call();
         let kind = RequestKind::Propose(command);
-        cluster.tell(Event::Asked { call, client: OWN_PROCESS, to, kind, bytes });
+        cluster.emit(Event::Asked { call, client: OWN_PROCESS, to, kind, bytes });
         ReportedProposal { cluster, call, outcome: CallOutcome::Maybe }
     }
 }
 
 impl<M: StateMachine> Drop for ReportedProposal<M> {
     fn drop(&mut self) {
-        self.cluster.tell(Event::CallEnded { call: self.call, outcome: self.outcome });
+        self.cluster.emit(Event::CallEnded { call: self.call, outcome: self.outcome });
     }
 }
 

@@ -1,5 +1,6 @@
-//! Wraps the transport and the connector of each node. The wrappers lead to the foreign nodes that
-//! listen at the addresses of the cluster, and let the operator watch the start of an old copy.
+//! Wraps the transport and the connector of each node. The wrappers route traffic to the foreign
+//! nodes that listen at addresses of the cluster. They also let `witnesses.rs` watch a node that
+//! starts from an old copy of its disk.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,9 +23,9 @@ use crate::executor::ProcessId;
 /// How long a packet or a request to or from a foreign node takes.
 pub(super) const LATENCY: Duration = Duration::from_micros(50);
 
-/// The receivers of a process.
+/// The identity of a process, and the handlers that receive its packets and requests.
 #[derive(Clone)]
-pub(super) struct Gate {
+pub(super) struct Endpoint {
     pub(super) identity: Identity,
     pub(super) process: ProcessId,
     pub(super) inbox: Arc<dyn Inbox>,
@@ -33,11 +34,12 @@ pub(super) struct Gate {
 
 #[derive(Default)]
 pub(super) struct Ports {
-    /// The latest life of each node of the cluster.
-    pub(super) nodes: BTreeMap<NodeId, Gate>,
-    /// The foreign node at the address of each node that has one.
-    pub(super) foreign: BTreeMap<NodeId, Gate>,
-    /// How many foreign nodes have started. `None` in a run whose clients compare no clusters.
+    /// The current process of each node of the cluster.
+    pub(super) nodes: BTreeMap<NodeId, Endpoint>,
+    /// The foreign nodes, by the id of the node whose address they have taken.
+    pub(super) foreign: BTreeMap<NodeId, Endpoint>,
+    /// How many foreign nodes have started. `None` if the clients of this run do not compare
+    /// cluster ids.
     pub(super) arrivals: Option<u64>,
     /// Whether the nodes of a second founding reach the cluster.
     pub(super) second_is_connected: bool,
@@ -54,7 +56,8 @@ struct NodeTransport<M: StateMachine> {
 struct NodeConnector<M: StateMachine> {
     cluster: Cluster<M>,
     id: NodeId,
-    /// Whether the check of the node's start gets the answers.
+    /// Whether the node uses this connector to check its start. If so, the answers are recorded for
+    /// `witnesses.rs`.
     checks_start: bool,
     inner: Arc<dyn Connector>,
 }
@@ -69,13 +72,13 @@ impl<M: StateMachine> Cluster<M> {
         Arc::new(NodeTransport { cluster: self.clone(), identity, process, inner })
     }
 
-    /// Returns the connector with which a node asks the other nodes.
+    /// Returns the connector that a node uses to send requests to the other nodes.
     pub(super) fn connector_of(&self, id: NodeId, checks_start: bool) -> Arc<dyn Connector> {
         let inner = self.network().connector_to(FIRST_CLIENT.saturating_add(id.0), &self.ids());
         Arc::new(NodeConnector { cluster: self.clone(), id, checks_start, inner })
     }
 
-    /// Drops all receivers, which refer to the cluster.
+    /// Drops the handlers of all processes, because they hold references to the cluster.
     pub(crate) fn close_ports(&self) {
         let ports = std::mem::take(&mut *self.ports());
         drop(ports);
@@ -87,14 +90,14 @@ impl<M: StateMachine> Cluster<M> {
         one != other && (network.is_cut(one, other) || network.is_cut(other, one))
     }
 
-    pub(super) fn deliver(&self, Gate { process, inbox, .. }: Gate, packet: Packet) {
+    pub(super) fn deliver(&self, Endpoint { process, inbox, .. }: Endpoint, packet: Packet) {
         let deliver = Box::new(move || inbox.deliver(packet));
         self.executor().work_after(process, "deliver", LATENCY, deliver);
     }
 
     pub(super) async fn call(
         &self,
-        Gate { identity, process, service, .. }: Gate,
+        Endpoint { identity, process, service, .. }: Endpoint,
         request: Bytes,
         wait: Duration,
     ) -> Result<Bytes, CallError> {
@@ -124,13 +127,13 @@ pub(super) fn unreachable(to: NodeId) -> CallError {
 impl<M: StateMachine> Transport for NodeTransport<M> {
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
         self.inner.start(Arc::clone(&inbox), Arc::clone(&service));
-        let gate = Gate { identity: self.identity, process: self.process, inbox, service };
+        let endpoint = Endpoint { identity: self.identity, process: self.process, inbox, service };
         let mut ports = self.cluster.ports();
         ports
             .old_copies
             .entry(self.identity.node)
             .and_modify(|all| all.restart(self.cluster.now()));
-        let before = ports.nodes.insert(self.identity.node, gate);
+        let before = ports.nodes.insert(self.identity.node, endpoint);
         drop(ports);
         drop(before);
     }
@@ -144,10 +147,10 @@ impl<M: StateMachine> Transport for NodeTransport<M> {
         if !cluster.may_send(&packet) {
             return;
         }
-        if let Some(gate) = cluster.second_node(packet.from(), packet.to())
+        if let Some(endpoint) = cluster.second_node(packet.from(), packet.to())
             && !cluster.executor().is_dead(self.process)
         {
-            cluster.deliver(gate, packet.clone());
+            cluster.deliver(endpoint, packet.clone());
         }
         self.inner.send(packet);
     }
@@ -164,10 +167,11 @@ impl<M: StateMachine> Connector for NodeConnector<M> {
         let may_lead_alone =
             cluster.ports().old_copies.get(&self.id).is_some_and(|all| all.may_lead_alone);
         let second = cluster.second_node(self.id, to).filter(|_| !may_lead_alone);
-        // In the network, the node is a client, so partitions would not affect its calls.
+        // The network treats this connector as a client, so it would ignore partitions between
+        // nodes. They are checked here instead.
         let (is_apart, is_second) = (cluster.are_apart(self.id, to), second.is_some());
         let result = match second {
-            Some(gate) => cluster.call(gate, request, wait).await,
+            Some(endpoint) => cluster.call(endpoint, request, wait).await,
             None if is_apart => Err(unreachable(to)),
             None => self.inner.call(to, request, wait).await,
         };

@@ -1,8 +1,8 @@
 //! Flips a bit on the disk of a node that is about to start again.
 //!
-//! The node repairs the damage with the data of other nodes, or refuses to start. After a refusal,
-//! the bit is restored, and the checkers expect all data of the node. So a bit can flip in a cluster
-//! of any size, and during any other fault.
+//! The node either repairs the damage with the data of other nodes, or refuses to start. After a
+//! refusal, the simulator restores the bit, and the checkers expect the node to have all its data.
+//! So a bit can flip in a cluster of any size, and during any other fault.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -15,15 +15,16 @@ use super::{Cluster, Node};
 use crate::disk::{Disk, Flip};
 use crate::event::{Crash, Event};
 
-/// The share of the restarts before which a bit flips.
+/// The probability that a bit flips before a restart.
 const CHANCE: f64 = 0.25;
 
 #[derive(Default)]
 pub(super) struct Rot {
     /// The flipped bit, until the node has opened its storage.
     flip: Option<Flip>,
-    /// Whether a power failure has lost the mark that names the last synced record. The node would
-    /// take damage in this record for a torn write, so no bit flips until it has written a new mark.
+    /// Whether a power failure has lost the sync marker, which names the last synced record. The
+    /// node would then mistake damage in this record for a torn write. So no bit flips until the
+    /// node has written a new marker.
     mark_is_lost: bool,
 }
 
@@ -56,7 +57,8 @@ impl<M: StateMachine> Cluster<M> {
         self.shared.bits_rot.store(true, Ordering::Relaxed);
     }
 
-    /// Flips no more bits. Kills a node that still waits for a repair, and restores its bit.
+    /// Ends the flipping of bits. If a node still waits for a repair, kills it and restores its
+    /// bit.
     pub(crate) fn end_rot(&self) {
         self.shared.bits_rot.store(false, Ordering::Relaxed);
         let waiting =
@@ -71,7 +73,7 @@ impl<M: StateMachine> Cluster<M> {
         self.nodes().values().any(Node::is_damaged)
     }
 
-    /// Flips a bit by chance, unless the disk of another node is damaged.
+    /// Flips a bit with the probability `CHANCE`, unless the disk of another node is damaged.
     pub(super) fn rot_before_start(&self, id: NodeId) {
         let mut nodes = self.nodes();
         if self.shared.bits_rot.load(Ordering::Relaxed)
@@ -91,8 +93,8 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Reports what a flipped bit has caused. Returns whether the bit was restored, because the node
-    /// has not opened its storage.
+    /// Reports the effect of a flipped bit on the node's start. If the node could not open its
+    /// storage, restores the bit and returns true.
     pub(super) fn rot_after_start(&self, id: NodeId, has_opened: bool) -> bool {
         let mut nodes = self.nodes();
         let Some(node) = nodes.get_mut(&id) else { return false };
@@ -107,8 +109,8 @@ impl<M: StateMachine> Cluster<M> {
             "bit rot (harmless)"
         };
         drop(nodes);
-        self.tell(Event::Fault { kind, what: format!("node {id}, {flip}") });
-        self.tell(Event::FaultEnded { kind });
+        self.emit(Event::Fault { kind, what: format!("node {id}, {flip}") });
+        self.emit(Event::FaultEnded { kind });
         !has_opened
     }
 }

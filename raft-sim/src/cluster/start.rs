@@ -20,8 +20,8 @@ pub(super) const DATA: &str = "/data";
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x51a1);
 
-/// A node asks the others for their status. In the network, it is then the client with this number
-/// plus its id.
+/// When a node asks the others for their status, the network treats it as a client. Its client
+/// number is this constant plus its id.
 pub(super) const FIRST_CLIENT: u64 = 1_000_000;
 
 pub(super) struct Start {

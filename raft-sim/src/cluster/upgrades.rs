@@ -1,4 +1,5 @@
-//! The operator upgrades the program of a node when it starts the node, or returns to an older one.
+//! Simulates upgrades and downgrades: at each start of a node, the operator may install another
+//! version of its program.
 //!
 //! The program is really the same at each start. But with the option `version_max`, a node behaves
 //! like an older program: it offers only an earlier version of the state machine, and stops when a
@@ -13,7 +14,7 @@ use super::{Cluster, Node};
 use crate::event::Crash;
 use crate::random::Random;
 
-/// The versions of the state machine that a node has had.
+/// The versions of the state machine that a node has run.
 #[derive(Debug, Default)]
 pub(super) struct Versions {
     /// The greatest version that the node has offered since its first start.
@@ -23,7 +24,8 @@ pub(super) struct Versions {
     /// Whether the node was not a member when a version came into force. The cluster did not wait
     /// for this node, so the node may be too old when it becomes a member.
     was_outside: bool,
-    /// The version that the node offers in its next life, although a later one is in force.
+    /// A version that the node will offer at its next start by mistake: a later one is already in
+    /// force.
     mistaken: Option<u32>,
 }
 
@@ -39,8 +41,8 @@ impl<M: StateMachine> Cluster<M> {
         older.into_iter().for_each(|id| self.crash(id, Crash::Killed));
     }
 
-    /// Restarts a node with a program that is too old for the version in force. Returns the number
-    /// of this life, as [`Cluster::lives`] counts it.
+    /// Restarts a node with a program that is too old for the version in force. Returns how many
+    /// times the node has now been started.
     pub(crate) fn restart_with_version(&self, id: NodeId, version: u32) -> u64 {
         self.crash(id, Crash::Killed);
         if let Some(node) = self.nodes().get_mut(&id) {
@@ -64,14 +66,15 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    pub(super) fn returned_too_late(&self, id: NodeId, reason: &StopReason) -> bool {
-        self.nodes().get_mut(&id).is_some_and(|node| node.returned_too_late(reason))
+    pub(super) fn is_expected_version_stop(&self, id: NodeId, reason: &StopReason) -> bool {
+        self.nodes().get_mut(&id).is_some_and(|node| node.is_expected_version_stop(reason))
     }
 }
 
 impl<M: StateMachine> Node<M> {
     /// Chooses the program for the next life of the node. `in_force` is the greatest version that
-    /// any node has reported as being in force. An older program cannot start any more.
+    /// any node has reported as being in force. A program that lacks this version can no longer
+    /// start.
     ///
     /// Without a limit in its options, the node always runs the newest program.
     pub(super) fn install(&mut self, random: &mut Random, in_force: u32) {
@@ -93,10 +96,10 @@ impl<M: StateMachine> Node<M> {
         self.versions.offered = self.versions.offered.max(self.versions.now);
     }
 
-    /// Returns whether the operator has to expect this stop: the node returned to an older program
-    /// at the moment when the newer one came into force, or joined with an older one. The node then
-    /// gets the newest program.
-    fn returned_too_late(&mut self, reason: &StopReason) -> bool {
+    /// Returns whether the node has stopped for an expected reason: its program is too old. That
+    /// happens if the node was downgraded just as the newer version came into force, or if it
+    /// joined with an older program. The node then gets the newest program.
+    fn is_expected_version_stop(&mut self, reason: &StopReason) -> bool {
         let Versions { offered, now, was_outside, mistaken: _ } = self.versions;
         let offer = format!("this node offers only version {now}");
         let lacks_version =

@@ -1,7 +1,8 @@
-//! Watches a node that runs on an old copy of its disk, and does not verify its start.
+//! Watches a node that starts from an old copy of its disk without the option `verify_start`.
 //!
-//! The manual promises safety only if the other members answer the node in time. As soon as one has
-//! not, no packet leaves the node any more, and the operator restarts it with verification.
+//! The manual promises safety only if all other members answer the node in time. As soon as one
+//! member has missed that time, the simulator drops all packets of the node, and the operator
+//! restarts it with `verify_start`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,20 +13,21 @@ use raft_rsm::transport::Packet;
 
 use super::Cluster;
 
-/// A node respects the uncommitted entries of its peers for four election timeouts. Its clock can be
-/// fast.
+/// For how many election timeouts the simulator relies on the node's vote limit. The node itself
+/// respects the uncommitted entries of its peers for four timeouts, but its clock can be fast.
 const CAREFUL_TIMEOUTS: u32 = 3;
 
-/// A node waits for answers for a second. Its clock can be fast, and the operator needs a moment.
+/// How long the simulator relies on the node to wait for answers. The node itself waits for a
+/// second, but its clock can be fast, and the operator needs a moment to stop it.
 const WAITS_FOR: Duration = Duration::from_millis(800);
 
-/// The nodes that may know what the watched node has forgotten.
+/// The other members, which may know what the watched node has forgotten, and their answers so far.
 pub(super) struct Witnesses {
     members: BTreeSet<NodeId>,
-    /// Whether the node may take itself for the only voter. It then needs no packet to do harm, so
-    /// the operator must stop it before its wait ends.
+    /// Whether the node may believe that it is the only voter. It can then do harm without sending
+    /// a packet, so the operator must stop it while it still waits for answers.
     pub(super) may_lead_alone: bool,
-    /// `None` until the node listens.
+    /// When the node began to accept connections. `None` before that.
     started_at: Option<Duration>,
     /// The nodes that have answered since the latest start.
     answered: BTreeSet<NodeId>,
@@ -60,7 +62,8 @@ impl Witnesses {
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Begins to watch a node. `members` are those that it had before it got the old copy.
+    /// Begins to watch a node. `members` is the configuration that the node had before its disk was
+    /// rolled back.
     pub(crate) fn watch_old_copy(&self, id: NodeId, members: &Configuration, may_lead_alone: bool) {
         let timeout = self.nodes()[&id].setup.options.core.election_timeout;
         let witnesses = Witnesses {
@@ -85,7 +88,8 @@ impl<M: StateMachine> Cluster<M> {
         self.ports().old_copies.remove(&id);
     }
 
-    /// Whether the node is watched, and must be restarted with verification.
+    /// Whether this watched node has not got its answers in time, and must be restarted with
+    /// `verify_start`.
     pub(crate) fn lacks_witnesses(&self, id: NodeId) -> bool {
         self.ports().old_copies.get(&id).is_some_and(|all| {
             let is_late = all.is_one_silent() && !all.is_waited_for(self.now());

@@ -40,8 +40,8 @@ pub struct DiskCounters {
     pub rotten_bits: u64,
     /// How many times the whole disk was wiped.
     pub wipes: u64,
-    /// Changes that a crash undid although a lying disk ([`Lie`](super::Lie)) had reported them as
-    /// durable.
+    /// Changes that a lying disk ([`Lie`](super::Lie)) had reported as durable, and that a crash
+    /// then undid.
     pub forgotten: u64,
     /// How many times a lying disk returned to an earlier state.
     pub fallbacks: u64,

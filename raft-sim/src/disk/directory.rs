@@ -20,8 +20,8 @@ pub(super) enum Node {
 }
 
 /// A change of the names in a directory. Renames and removals identify the file by its inode, not
-/// by its old name, because a power loss can undo an earlier rename and keep this change. In any
-/// case, a rename leaves the file only under its new name, and a removal leaves it without a name.
+/// by its old name, because a power loss can undo an earlier rename and keep this change. Even
+/// then, a rename leaves the file only under its new name, and a removal leaves it without a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum NameChange {
     Create(String, Node),

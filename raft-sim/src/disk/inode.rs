@@ -8,9 +8,9 @@ pub(super) struct Inode {
     bytes: Vec<u8>,
     /// For each change that is not durable, the data that undoes it. The oldest change comes first.
     pending: Vec<Undo>,
-    /// The durable bytes, or `None` if undoing the `pending` changes in `bytes` gives the durable
-    /// bytes. After a failed sync, this is not possible: some changes stay visible, but never
-    /// become durable. The durable bytes are then stored here.
+    /// The durable bytes. Usually `None`, because undoing the `pending` changes in `bytes` gives
+    /// them. That no longer works after a failed sync, when some changes stay visible but never
+    /// become durable.
     durable: Option<Vec<u8>>,
     /// How many changes each recent sync falsely reported as durable, the oldest sync first.
     /// Together, these are the oldest changes in `pending`.

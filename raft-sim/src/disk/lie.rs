@@ -14,11 +14,10 @@ const CACHED_SYNCS_MAX: usize = 64;
 
 /// A way in which a disk breaks its promises.
 ///
-/// With the first two variants, a node's log lacks only its end after a power loss, so the node
-/// continues to work. For this purpose, two kinds of syncs do make changes durable: those of
-/// directories, and the first sync of each file. The first sync of a file also makes all falsely
-/// reported changes of the other files durable. So when the log continues in a new file, the
-/// earlier files are complete.
+/// With the first two variants, a power loss removes only the end of a node's log, so that the node
+/// can still start. To ensure this, syncs of directories and the first sync of each file are
+/// honest. The first sync of a file also makes all falsely reported changes of the other files
+/// durable. So when the log continues in a new file, the earlier files are complete.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Lie {
     /// The changes of a sync become durable only 64 syncs later. A power loss before that can undo
@@ -39,7 +38,7 @@ pub enum Lie {
 
 /// The state of a lying disk.
 #[derive(Debug)]
-pub(super) struct Telling {
+pub(super) struct LieState {
     pub(super) lie: Lie,
     syncs: u32,
     /// The state to which the disk returns when the process ends.
@@ -53,9 +52,9 @@ pub(crate) struct Image {
     directories: BTreeMap<PathBuf, Names>,
 }
 
-impl Telling {
-    pub(super) fn new(lie: Lie) -> Telling {
-        Telling { lie, syncs: 0, image: None }
+impl LieState {
+    pub(super) fn new(lie: Lie) -> LieState {
+        LieState { lie, syncs: 0, image: None }
     }
 }
 

@@ -1,17 +1,17 @@
-//! An operator changes the names of files while a process has them open.
+//! Simulates an operator who deletes or replaces files while a process has them open.
 
 use super::directory::{Directory, Node};
 use super::inode::Inode;
 use super::{Disk, Operation};
 
 impl Disk {
-    /// Makes all paths lead nowhere, as if the data directory was deleted or moved. Open files
+    /// Makes all lookups of paths fail, as if the data directory was deleted or moved. Open files
     /// still work. The paths work again when the process ends.
     pub(crate) fn hide_names(&self) {
         self.lock().faults.names_are_hidden = true;
     }
 
-    /// Gives the name of each file to a copy of the file. Open files remain the originals.
+    /// Replaces each file by a copy with the same name. Open handles still refer to the originals.
     pub(crate) fn replace_files_by_copies(&self) {
         let mut guard = self.lock();
         let state = &mut *guard;

@@ -10,7 +10,8 @@ use crate::random::Random;
 /// The size of a sector. A disk usually writes a sector completely or not at all.
 const SECTOR_BYTES: usize = 512;
 
-/// The size of a sector that a power loss can destroy. Most disks rewrite this many bytes at least.
+/// The size of the sector that a power loss can destroy. Most disks rewrite at least this many
+/// bytes at a time.
 const PHYSICAL_SECTOR_BYTES: usize = 4096;
 
 impl State {

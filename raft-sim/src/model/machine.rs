@@ -176,8 +176,8 @@ impl<M: StateMachine> MachineModel<M> {
         }
     }
 
-    /// Returns whether the commands of a log lead to other states or responses if all of them get
-    /// the same [`Context`], as in [`Model::step`].
+    /// Returns whether the commands of a log depend on their [`Context`]: whether states or
+    /// responses change if all commands get the same context, as in [`Model::step`].
     fn depends_on_context(&self, log: &[(u32, Told<Bytes>)]) -> Result<bool, Failure> {
         let (mut machine, mut other) = ((self.machine)(), (self.machine)());
         for (version, entry) in log {
@@ -271,9 +271,9 @@ impl<M: StateMachine> Model for MachineModel<M> {
         if verdict.is_linearizable() && !replay.has_extra_commands {
             return Some(verdict);
         }
-        // If the context does not matter, a search decides: another order may explain the answers,
-        // and a command that takes effect twice may contradict them. If the context matters, a
-        // search uses the wrong one, which can even make a command panic.
+        // If the commands ignore their context, a search has the last word: another order may
+        // explain the answers, and a command that takes effect twice may contradict them. If they
+        // depend on it, a search would pass the wrong context, which can even make a command panic.
         let depends = catch_unwind(AssertUnwindSafe(|| self.depends_on_context(log)));
         depends.unwrap_or(Ok(true)).ok()?.then_some(verdict)
     }

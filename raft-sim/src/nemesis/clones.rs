@@ -1,7 +1,9 @@
-//! A clone runs on a copy of a node's disk, does not reach its original, and dials its peers.
+//! Simulates a clone: a process that runs on a copy of a node's disk, cannot reach the original
+//! node, and dials the original's peers.
 //!
-//! The simulated network has no connections. So each peer gets the table with which the TCP
-//! transports decide, and the crashes and partitions of the run open and close its connections.
+//! The simulated network has no connections. So this module gives each peer the table (`Runs`) that
+//! the TCP transports use to accept or refuse a connection. It opens and closes the connections in
+//! that table according to the crashes and partitions of the run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,28 +16,31 @@ use raft_rsm::{Identity, StateMachine};
 use super::Nemesis;
 use crate::executor::WORLD;
 
-/// The run id of the clone. The original has the number of its life.
+/// The run id of the clone. The run id of the original is its number of starts.
 const CLONE: u64 = u64::MAX;
 
-const DIALS_EACH: Duration = Duration::from_secs(1);
+const DIAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this many refusals in a row, a peer must refuse the clone even without its original.
+/// After this many refusals in a row, a peer must refuse the clone even if the original is not
+/// connected.
 const KNOWN_AFTER: u32 = 13;
 
-/// The connections of one life of a peer.
+/// The connections of one process of a peer.
 struct Peer {
     runs: Runs,
-    /// The life of the original, and its connection.
+    /// The run id of the original, and its connection.
     original: Option<(u64, Box<dyn Send>)>,
     refusals: u32,
 }
 
 impl Peer {
-    /// Lets the clone dial, and then the life `original` of the node, if that reaches the peer.
+    /// Lets the clone dial this peer. Then lets the original dial, if `original` has its run id.
+    /// `None` means that the original cannot reach the peer.
     fn dial(&mut self, own: Identity, original: Option<u64>, now: Duration) -> Result<(), &str> {
         self.original.take_if(|(life, _)| Some(*life) != original);
-        // The manual lists a new clone without a connected original as undetectable. Its connection
-        // ends at once here.
+        // The manual says that a peer cannot detect a new clone while the original is not
+        // connected. The peer may accept the clone then, and the connection is closed again at
+        // once.
         if self.runs.simulate(own, CLONE, now).is_none() {
             self.refusals += 1;
         } else if self.original.is_some() || self.refusals >= KNOWN_AFTER {
@@ -56,7 +61,7 @@ impl<M: StateMachine> Nemesis<M> {
     pub(super) fn start_clone(&self, id: NodeId, until: Duration) {
         let cluster = self.cluster.clone();
         let Some((own, _)) = cluster.listening(id) else { return };
-        self.tell_fault("clone", format!("of node {id}"));
+        self.emit_fault("clone", format!("of node {id}"));
         let task = async move {
             let mut peers: BTreeMap<(NodeId, u64), Peer> = BTreeMap::new();
             while cluster.now() < until {
@@ -74,7 +79,7 @@ impl<M: StateMachine> Nemesis<M> {
                             .report_unnoticed(format!("node {other} {what} of node {id}"));
                     }
                 }
-                cluster.sleep(DIALS_EACH).await;
+                cluster.sleep(DIAL_INTERVAL).await;
             }
         };
         self.cluster.executor().spawn(WORLD, "fault", task.boxed());

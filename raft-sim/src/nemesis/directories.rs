@@ -1,4 +1,4 @@
-//! An operator deletes or replaces the data directory of a running node.
+//! Simulates an operator who deletes or replaces the data directory of a running node.
 //!
 //! The node must stop by itself. The operator then treats it like a node that has lost its disk.
 
@@ -8,15 +8,16 @@ use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
 use super::Nemesis;
-use super::operator::LOOKS_EACH;
+use super::operator::POLL_INTERVAL;
 use crate::event::{Crash, Event};
 
 /// How long a node may run without its directory. Pauses do not count.
 const NOTICE_WITHIN: Duration = Duration::from_millis(1500);
 
 impl<M: StateMachine> Nemesis<M> {
-    /// By chance, deletes or replaces the directory of a node whose disk is about to be wiped. Returns
-    /// when the node has stopped, or at the time `end`. The caller must then wipe the disk at once.
+    /// Sometimes deletes or replaces the directory of a node whose disk is about to be wiped.
+    /// Returns when the node has stopped, or at the time `end`. The caller must then wipe the disk
+    /// at once.
     pub(super) async fn lose_directory(&self, id: NodeId, end: Duration) {
         let disk = self.cluster.disk(id);
         let kind = match self.cluster.random_of(id, "directory").index(5) {
@@ -35,11 +36,11 @@ impl<M: StateMachine> Nemesis<M> {
         self.active().down.remove(&id);
     }
 
-    /// Reports the fault `kind`, and waits until the present life of the node ends. At the time
-    /// `end`, the operator kills a node that still runs.
+    /// Reports the fault `kind`, and waits until the node's process ends. If the node still runs at
+    /// the time `end`, the operator kills it.
     async fn expect_stop(&self, id: NodeId, kind: &'static str, end: Duration) {
         let cluster = &self.cluster;
-        self.tell(Event::Fault { kind, what: format!("node {id}") });
+        self.emit(Event::Fault { kind, what: format!("node {id}") });
         let (life, mut ran_for) = (cluster.life(id), Duration::ZERO);
         while cluster.life(id) == life && cluster.now() < end {
             if !self.active().paused.contains(&id)
@@ -50,13 +51,13 @@ impl<M: StateMachine> Nemesis<M> {
                     cluster.report_unnoticed(what);
                     break;
                 }
-                ran_for += LOOKS_EACH;
+                ran_for += POLL_INTERVAL;
             }
-            cluster.sleep(LOOKS_EACH.min(end.saturating_sub(cluster.now()))).await;
+            cluster.sleep(POLL_INTERVAL.min(end.saturating_sub(cluster.now()))).await;
         }
         if cluster.life(id) == life {
             cluster.crash(id, Crash::Killed);
         }
-        self.tell(Event::FaultEnded { kind });
+        self.emit(Event::FaultEnded { kind });
     }
 }

@@ -1,8 +1,8 @@
 //! Starts processes that do not belong to the cluster. All other faults go on meanwhile.
 //!
 //! - A node of another cluster listens at the address of a node that is down.
-//! - In a second founding, a majority of the founders starts as a new cluster with the same id,
-//!   because their disks are not mounted. Later the operator starts them on their disks again.
+//! - A second founding: a majority of the initial members start without their disks mounted, and
+//!   create a second cluster with the same id. Later the operator starts them on their disks again.
 //! - Copies of all disks start as a test cluster.
 //! - A clone dials the peers of its original: see `clones.rs`.
 
@@ -23,7 +23,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const CHANCE: f64 = 0.4;
 
 impl<M: StateMachine> Nemesis<M> {
-    /// By chance, starts a task that runs foreign nodes until the time `until`.
+    /// With the probability `CHANCE`, starts a task that runs foreign nodes until the time `until`.
     pub(crate) fn draw_foreign_nodes(&self, mut random: Random, until: Duration) {
         if !random.chance(CHANCE) {
             return;
@@ -50,17 +50,17 @@ impl<M: StateMachine> Nemesis<M> {
 
     async fn run_other_cluster(&self, id: NodeId, random: &Random, lasts: Duration) {
         let (cluster, kind) = (&self.cluster, "foreign node");
-        self.tell(Event::Fault { kind, what: format!("at the address of node {id}") });
+        self.emit(Event::Fault { kind, what: format!("at the address of node {id}") });
         self.keep_down(id);
         let process = cluster.start_other_cluster(id, random);
         cluster.sleep(lasts).await;
         cluster.kill_foreign(id, process);
         self.let_start(id);
-        self.tell(Event::FaultEnded { kind });
+        self.emit(Event::FaultEnded { kind });
     }
 
     fn copy_cluster(&self, random: &Random) {
-        self.tell_fault("copied cluster", "all nodes that run".to_owned());
+        self.emit_fault("copied cluster", "all nodes that run".to_owned());
         for id in self.cluster.running() {
             self.cluster.start_copy(id, &random.fork(&id.to_string()));
         }
@@ -70,14 +70,15 @@ impl<M: StateMachine> Nemesis<M> {
         let (cluster, kind) = (&self.cluster, "second founding");
         let mut ids: Vec<NodeId> = cluster.founders().voters().iter().map(|it| it.id).collect();
         let (all, majority) = (ids.len(), ids.len() / 2 + 1);
-        // An automatic founding gives the cluster a random id, which no other founding has.
+        // A cluster that starts automatically gets a random id, so no second cluster can have the
+        // same id.
         if majority >= all || cluster.is_automatic() {
             return;
         }
         random.shuffle(&mut ids);
         ids.truncate(majority + random.index(all - majority));
         let numbers: Vec<u64> = ids.iter().map(|id| id.0).collect();
-        self.tell(Event::Fault { kind, what: format!("nodes {numbers:?}") });
+        self.emit(Event::Fault { kind, what: format!("nodes {numbers:?}") });
         ids.iter().for_each(|id| self.keep_down(*id));
         let start = |id: &NodeId| (*id, cluster.found_again(*id, &random.fork(&id.to_string())));
         let processes: Vec<_> = ids.iter().map(start).collect();
@@ -90,6 +91,6 @@ impl<M: StateMachine> Nemesis<M> {
             cluster.kill_foreign(id, process);
             self.let_start(id);
         }
-        self.tell(Event::FaultEnded { kind });
+        self.emit(Event::FaultEnded { kind });
     }
 }

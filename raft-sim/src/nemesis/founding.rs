@@ -1,7 +1,8 @@
-//! Crashes nodes and wipes their disks while they found their cluster automatically.
+//! Crashes nodes and wipes their disks while they create (found) their cluster automatically.
 //!
-//! Any node can crash. Only a minority loses its disks, each as often as the seed says, because the
-//! loss of a majority needs a recovery. For the same reason, no disk is lost while one is damaged.
+//! Any node can crash. Only a minority of the nodes lose their disks, possibly several times,
+//! because a cluster cannot survive the loss of a majority without a recovery. For the same reason,
+//! no disk is lost while another one is damaged.
 
 use std::time::Duration;
 
@@ -18,13 +19,14 @@ use crate::random::Random;
 /// The share of the runs in which the nodes start automatically.
 const CHANCE: f64 = 0.3;
 
-/// The most faults during one founding.
+/// The maximum number of faults while the cluster is being created.
 const FAULTS_MAX: usize = 8;
 
-/// The longest pause between two faults. An undisturbed founding takes about as long.
+/// The longest pause between two faults. Creating a cluster without faults takes about as long.
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
-/// A crash comes after at most this many steps of the node. Its start takes about as many.
+/// A crash comes after at most this many steps of the node. A node needs about as many steps to
+/// start.
 const STEPS_MAX: usize = 60;
 
 impl<M: StateMachine> Nemesis<M> {
@@ -50,7 +52,7 @@ impl<M: StateMachine> Nemesis<M> {
         let nemesis = self.clone();
         let task = async move {
             let cluster = &nemesis.cluster;
-            nemesis.tell_fault("automatic start", "all nodes".to_owned());
+            nemesis.emit_fault("automatic start", "all nodes".to_owned());
             let mut wiped = Vec::new();
             for _ in 0..random.index(FAULTS_MAX + 1) {
                 let (id, steps) = (listed[random.index(listed.len())], random.index(STEPS_MAX));
@@ -62,11 +64,11 @@ impl<M: StateMachine> Nemesis<M> {
                 cluster.crash_after_steps(id, u32::try_from(steps).unwrap_or(0), crash);
                 cluster.sleep(pause).await;
                 if minority.contains(&id) && random.chance(0.7) && !cluster.has_damaged_disk() {
-                    nemesis.tell_fault("wipe during founding", format!("node {id}"));
+                    nemesis.emit_fault("wipe during founding", format!("node {id}"));
                     cluster.wipe(id);
                     wiped.push(id);
                 } else {
-                    nemesis.tell_fault("crash during founding", format!("node {id}"));
+                    nemesis.emit_fault("crash during founding", format!("node {id}"));
                     cluster.crash(id, crash);
                 }
                 nemesis.start(id);

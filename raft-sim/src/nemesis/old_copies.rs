@@ -1,4 +1,5 @@
-//! Restarts nodes from old copies of their disks, of any age and during any other fault.
+//! Restarts nodes from old copies of their disks. A copy can have any age, and any other fault can
+//! be in effect.
 //!
 //! The checkers demand safety in every run. The manual promises it in three cases: see [`Start`].
 
@@ -9,19 +10,21 @@ use raft_rsm::raft_core::{Configuration, EntryId, Member, NodeId};
 use raft_rsm::{StateMachine, Status};
 
 use super::Nemesis;
-use super::operator::LOOKS_EACH;
+use super::operator::POLL_INTERVAL;
 use crate::event::{Crash, Event};
 use crate::executor::WORLD;
 use crate::random::Random;
 
-/// The reason why the start from an old copy is safe.
+/// Why it is safe to start the node from an old copy of its disk.
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum Start {
-    /// The node verifies its start.
+    /// The node runs with the option `verify_start`.
     Verified,
-    /// The other members answer in time. Otherwise the start becomes a verified one.
+    /// The other members answer the node in time. If they do not, the operator restarts it with
+    /// `verify_start`.
     Witnessed,
-    /// A majority without the node has its entries, so any node may be silent.
+    /// A majority of the voters, not counting this node, has all of its entries. So it does not
+    /// matter which nodes answer.
     Dispensable,
 }
 
@@ -32,7 +35,7 @@ impl<M: StateMachine> Nemesis<M> {
         let task = async move {
             let ids = nemesis.cluster.ids();
             while let Some(id) = ids.get(random.index(ids.len())) {
-                let age = random.duration(&(LOOKS_EACH..LOOKS_EACH * 2 + until / 2));
+                let age = random.duration(&(POLL_INTERVAL..POLL_INTERVAL * 2 + until / 2));
                 let start =
                     *random.choose(&[Start::Verified, Start::Witnessed, Start::Dispensable]);
                 if nemesis.copy_and_restore(*id, age, start, until).await.is_none() {
@@ -43,7 +46,8 @@ impl<M: StateMachine> Nemesis<M> {
         self.cluster.executor().spawn(WORLD, "fault", task.boxed());
     }
 
-    /// Returns `None` if the time is over.
+    /// Copies the disk of `node`, and rolls it back to this copy after `age`. Returns `None` if the
+    /// time `until` has come.
     async fn copy_and_restore(
         &self,
         node: NodeId,
@@ -58,12 +62,12 @@ impl<M: StateMachine> Nemesis<M> {
         };
         let before = self.when(until, status).await?;
         let copy = cluster.disk(node).copy();
-        self.tell(Event::OldCopy { node, is_restored: false });
+        self.emit(Event::OldCopy { node, is_restored: false });
         cluster.sleep(age).await;
         // In a cluster of three, the loss of data on a second disk would be a loss of the majority.
         let others_are_intact = || self.operator().wiped.is_empty() && !cluster.has_damaged_disk();
         let now = self.when(until, || status().filter(|_| others_are_intact())).await?;
-        // A copy of the only voter is a copy of the majority.
+        // If the node is the only voter, a rollback of its disk is a loss of the majority's data.
         if now.incarnation != before.incarnation
             || votes_alone(&now.configuration, node)
             || self.verifies_start(node)
@@ -77,7 +81,8 @@ impl<M: StateMachine> Nemesis<M> {
         if !before.configuration.member(node).is_some_and(is_named)
             && now.configuration.contains(node)
         {
-            // The node may have forgotten that it is a member. It then votes only after a verification.
+            // The node may have forgotten that it is a member. It then votes only if it runs with
+            // `verify_start`.
             start = Start::Verified;
         } else if start == Start::Dispensable
             && (now.configuration != before.configuration || !now.configuration.contains(node))
@@ -85,10 +90,10 @@ impl<M: StateMachine> Nemesis<M> {
             start = Start::Witnessed;
         }
         let kind = if start == Start::Verified { "old copy (verified start)" } else { "old copy" };
-        self.tell_fault(kind, format!("node {node}, from entry {} to {}", now.last, before.last));
+        self.emit_fault(kind, format!("node {node}, from entry {} to {}", now.last, before.last));
         cluster.crash(node, Crash::Killed);
         cluster.disk(node).restore(copy);
-        self.tell(Event::OldCopy { node, is_restored: true });
+        self.emit(Event::OldCopy { node, is_restored: true });
         match start {
             Start::Verified => self.verify_start(node, true),
             Start::Witnessed => cluster.watch_old_copy(node, &now.configuration, may_lead_alone),
@@ -102,8 +107,9 @@ impl<M: StateMachine> Nemesis<M> {
         Some(())
     }
 
-    /// Waits until the node has all that it had with the status `before`. A node that is no member
-    /// gets no entries, so it verifies each start until it is one again.
+    /// Waits until the node has regained the entries that it had in the status `before`. A node
+    /// that is not a member gets no entries. It keeps the option `verify_start` until it is a
+    /// member again.
     async fn await_recovery(&self, before: Status) {
         let (cluster, node) = (&self.cluster, before.id);
         while !self.has_recovered(&before) {
@@ -119,12 +125,12 @@ impl<M: StateMachine> Nemesis<M> {
             if is_outside {
                 break;
             }
-            cluster.sleep(LOOKS_EACH).await;
+            cluster.sleep(POLL_INTERVAL).await;
         }
         let nemesis = self.clone();
         let task = async move {
             while !nemesis.has_recovered(&before) {
-                nemesis.cluster.sleep(LOOKS_EACH).await;
+                nemesis.cluster.sleep(POLL_INTERVAL).await;
             }
             nemesis.verify_start(node, false);
         };
@@ -177,7 +183,7 @@ impl<M: StateMachine> Nemesis<M> {
     }
 }
 
-/// Whether the node is the only voter of the old or the new members.
+/// Whether the node is the only voter of the old or of the new configuration.
 fn votes_alone(configuration: &Configuration, node: NodeId) -> bool {
     [configuration.voters(), configuration.outgoing()]
         .iter()

@@ -28,15 +28,15 @@ use crate::trace;
 const VOTERS_MAX: usize = 7;
 
 /// The time between two checks whether the operator can take its next step.
-pub(super) const LOOKS_EACH: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The operations that the operator has begun.
 #[derive(Default)]
 pub(super) struct Operator {
     /// The number of requests for membership changes that are not answered yet.
     changing: usize,
-    /// Whether slips follow the planned changes of members: see `slips.rs`.
-    pub(super) makes_slips: bool,
+    /// Whether the operator tries invalid changes after the planned ones: see `invalid_changes.rs`.
+    pub(super) tries_invalid_changes: bool,
     /// The nodes that lost their disks and have not regained their earlier role yet. The flag is
     /// true for a former voter.
     pub(super) wiped: BTreeSet<(NodeId, bool)>,
@@ -62,11 +62,13 @@ impl<M: StateMachine> Nemesis<M> {
         let cluster = &self.cluster;
         let Some((leader, replica)) = self.leading() else { return };
         let configuration = replica.status().configuration;
-        let Some(wish) = Wish::new(self, &configuration, pick).change(change) else { return };
+        let Some(wish) = ChangeGenerator::new(self, &configuration, pick).change(change) else {
+            return;
+        };
         match beside {
             Beside::Nothing => self.ask_to_change(vec![(replica, wish)]),
             Beside::AnotherOne => {
-                let other = Wish::new(self, &configuration, pick.rotate_left(17));
+                let other = ChangeGenerator::new(self, &configuration, pick.rotate_left(17));
                 let other = other.change(Change::Any).unwrap_or_else(|| wish.clone());
                 self.ask_to_change(vec![(replica.clone(), wish), (replica, other)]);
             }
@@ -93,7 +95,7 @@ impl<M: StateMachine> Nemesis<M> {
     }
 
     async fn ask(&self, replica: Replica<M>, wish: MembershipChange) -> bool {
-        let patience = self.patience(&replica);
+        let change_timeout = self.change_timeout(&replica);
         let what = describe(&wish);
         let result = replica.change_membership(wish).await;
         let outcome = match &result {
@@ -113,16 +115,16 @@ impl<M: StateMachine> Nemesis<M> {
         self.operated(Operation::Membership, outcome, format!("{what}: {said}"));
         if is_open {
             // The outcome is unknown, so the leader might still complete the change within the time
-            // `patience`. Until then, the operator treats the request as unanswered.
-            self.cluster.sleep(patience).await;
+            // `change_timeout`. Until then, the operator treats the request as unanswered.
+            self.cluster.sleep(change_timeout).await;
         }
         result.is_ok()
     }
 
-    /// Returns how long a leader might continue with a change after it has answered that the
-    /// outcome is unknown. A leader gives up after `catch_up_max` by its own clock. The result is
-    /// twice as long, because the leader's clock can be slow.
-    fn patience(&self, replica: &Replica<M>) -> Duration {
+    /// Returns how long a leader might continue with a change after it has reported an unknown
+    /// outcome. A leader gives up after `catch_up_max` by its own clock. The result is twice that
+    /// time, because the leader's clock can be slow.
+    fn change_timeout(&self, replica: &Replica<M>) -> Duration {
         let mut catch_up_max = Duration::ZERO;
         self.cluster.set_up(replica.status().id, |setup| {
             catch_up_max = setup.options.core.catch_up_max;
@@ -133,7 +135,7 @@ impl<M: StateMachine> Nemesis<M> {
     /// Asks the leader to transfer its leadership.
     pub(super) fn transfer(&self, to: Option<NodeId>) {
         let Some((leader, replica)) = self.leading() else { return };
-        self.cluster.will_hand_over(leader);
+        self.cluster.mark_transfer_requested(leader);
         let nemesis = self.clone();
         let task = async move {
             let result = replica.transfer_leadership(to).await;
@@ -144,7 +146,7 @@ impl<M: StateMachine> Nemesis<M> {
                 }
                 Err(_) => OperationOutcome::Refused,
             };
-            nemesis.cluster.will_lead_on(leader);
+            nemesis.cluster.clear_transfer_requested(leader);
             let to = to.map_or("whoever is best prepared".to_owned(), |to| format!("node {to}"));
             let said = match result {
                 Ok(leader) => format!("node {leader} leads"),
@@ -169,7 +171,7 @@ impl<M: StateMachine> Nemesis<M> {
             if cluster.now() >= end {
                 return;
             }
-            cluster.sleep(LOOKS_EACH.min(end.saturating_sub(cluster.now()))).await;
+            cluster.sleep(POLL_INTERVAL.min(end.saturating_sub(cluster.now()))).await;
         };
         self.operator().wiped.insert((id, is_voter));
         cluster.remember_address(id);
@@ -211,7 +213,7 @@ impl<M: StateMachine> Nemesis<M> {
     /// - Any other node has the same configuration too, or its log is too old to win an election.
     fn settled(&self) -> Option<Configuration> {
         let cluster = &self.cluster;
-        // An automatic node has no data until it is added.
+        // A node that starts automatically has no data until it is added as a member.
         let members = self.committed()?;
         let is_outside = |id: &NodeId| cluster.is_waiting(*id) && !members.contains(*id);
         let statuses: Option<Vec<Status>> =
@@ -239,10 +241,10 @@ impl<M: StateMachine> Nemesis<M> {
     /// voter first becomes a learner.
     pub(super) async fn readmit(&self, id: NodeId, as_voter: bool) {
         while !self.try_to_readmit(id, as_voter).await {
-            self.cluster.sleep(LOOKS_EACH).await;
+            self.cluster.sleep(POLL_INTERVAL).await;
         }
         self.operator().wiped.remove(&(id, as_voter));
-        self.tell(Event::Readmitted { node: id });
+        self.emit(Event::Readmitted { node: id });
     }
 
     /// Requests the next membership change that the node needs to regain its role, if there is a
@@ -268,7 +270,7 @@ impl<M: StateMachine> Nemesis<M> {
             MembershipChange::AddLearner(member)
         };
         if self.cluster.is_automatic() {
-            // The node asks for its place by itself.
+            // The node asks the leader to add it, without the operator.
             return false;
         }
         self.operator().changing += 1;
@@ -303,12 +305,13 @@ impl<M: StateMachine> Nemesis<M> {
                     return;
                 }
             }
-            self.cluster.sleep(LOOKS_EACH).await;
+            self.cluster.sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Whether a learner was a voter when it last heard of the cluster, and knows none of the present
-    /// members. It cannot tell them from a second founding, so the manual says to empty its directory.
+    /// Whether this learner's own configuration is so old that it shows the node as a voter and
+    /// contains none of the present members. The node cannot tell these members from a second
+    /// cluster with the same id, so the manual says to empty its directory.
     fn is_outdated(&self, id: NodeId, present: &Configuration) -> bool {
         let Some(own) = self.cluster.status(id) else { return false };
         let is_present = |known: &&Member| {
@@ -337,7 +340,7 @@ impl<M: StateMachine> Nemesis<M> {
                 others.into_iter().for_each(|id| cluster.crash(id, Crash::Killed));
                 members.into_iter().for_each(|id| self.start(id));
             }
-            cluster.sleep(LOOKS_EACH).await;
+            cluster.sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -367,7 +370,7 @@ impl<M: StateMachine> Nemesis<M> {
     }
 
     fn operated(&self, operation: Operation, outcome: OperationOutcome, what: String) {
-        self.tell(Event::Operated { operation, outcome, what });
+        self.emit(Event::Operated { operation, outcome, what });
     }
 
     pub(super) fn operator(&self) -> MutexGuard<'_, Operator> {
@@ -392,19 +395,19 @@ fn describe(change: &MembershipChange) -> String {
 }
 
 /// Draws a membership change that fits the current configuration.
-struct Wish<'c> {
+struct ChangeGenerator<'c> {
     configuration: &'c Configuration,
     /// The nodes that are not members, each as the [`Member`] that a change would add.
     others: Vec<Member>,
     pick: u64,
 }
 
-impl<'c> Wish<'c> {
+impl<'c> ChangeGenerator<'c> {
     fn new<M: StateMachine>(
         nemesis: &Nemesis<M>,
         configuration: &'c Configuration,
         pick: u64,
-    ) -> Wish<'c> {
+    ) -> ChangeGenerator<'c> {
         let cluster = &nemesis.cluster;
         let others = cluster.ids().into_iter().filter(|id| !configuration.contains(*id));
         let others = others.map(|id| {
@@ -414,7 +417,7 @@ impl<'c> Wish<'c> {
                 ..Member::new(id, "")
             }
         });
-        Wish { configuration, others: others.collect(), pick }
+        ChangeGenerator { configuration, others: others.collect(), pick }
     }
 
     /// Returns a change of this kind, if the current members allow one.

@@ -57,8 +57,8 @@ struct Flight {
     id: u64,
     client: u64,
     to: NodeId,
-    /// Identifies the process that the node `to` ran when the request was sent. If the node
-    /// restarts before the request arrives, the request is lost.
+    /// Identifies the process of the node `to` at the time of sending. If the node restarts before
+    /// the request arrives, the request is lost.
     life: u64,
     connection: u64,
     request: Bytes,
@@ -141,7 +141,7 @@ impl Drop for CallGuard {
         let mut state = self.network.lock();
         let call = state.calls.remove(&self.id);
         let event = Event::CallEnded { call: CallId(self.id), outcome: self.outcome };
-        self.network.tell(&state, self.network.now(), event);
+        self.network.emit(&state, self.network.now(), event);
         drop(state);
         drop(call);
     }
@@ -159,22 +159,22 @@ impl Network {
         }
         let kind = request_kind(&request);
         let bytes = request.len();
-        self.tell(&state, now, Event::Asked { call: CallId(id), client, to, kind, bytes });
+        self.emit(&state, now, Event::Asked { call: CallId(id), client, to, kind, bytes });
         state.calls.insert(id, Call { client, to, kind, end });
 
         let way = (Site::Client(client), Site::Node(to));
-        let fate = state.draw(way.0, way.1, Direction::Request);
+        let delivery = state.draw(way.0, way.1, Direction::Request);
         let notices_after = state.draw_notice(way.0, way.1);
         if let Some(node) = state.nodes.get_mut(&to) {
             node.counters.requests_asked += 1;
         }
         let reached = state.nodes.get(&to).and_then(|node| node.life.as_ref());
-        let reached = reached.filter(|life| life.gate.is_some() && !self.is_dead(life));
+        let reached = reached.filter(|life| life.endpoint.is_some() && !self.is_dead(life));
         let reached = reached.map(|life| life.id);
         let is_silent = state.nodes.get(&to).is_some_and(|node| node.absence == Absence::Silent);
         if is_silent || state.topology.is_cut(way.0, way.1) {
             let cause = if is_silent { Cause::Absent } else { Cause::Cut };
-            self.lose_of_call(&mut state, id, to, cause);
+            self.lose_call_parcel(&mut state, id, to, cause);
             if let Some(after) = notices_after {
                 let at = now.saturating_add(after);
                 self.end_call_at(at, id, End::NotSent("it cannot be reached"));
@@ -182,12 +182,12 @@ impl Network {
             return id;
         }
         let Some(life) = reached else {
-            self.lose_of_call(&mut state, id, to, Cause::Absent);
-            let at = now.saturating_add(fate.after);
+            self.lose_call_parcel(&mut state, id, to, Cause::Absent);
+            let at = now.saturating_add(delivery.after);
             self.end_call_at(at, id, End::NotSent("the connection was refused"));
             return id;
         };
-        match state.depart(now, way, request.len(), fate) {
+        match state.depart(now, way, request.len(), delivery) {
             Ok(departure) => {
                 let connection = departure.connection;
                 let flight =
@@ -195,12 +195,12 @@ impl Network {
                 self.maybe_repeat(&mut state, departure.at, &flight);
                 self.carry_request(departure.at, flight);
             }
-            Err(cause @ Cause::Crowded) => {
-                self.lose_of_call(&mut state, id, to, cause);
+            Err(cause @ Cause::Congested) => {
+                self.lose_call_parcel(&mut state, id, to, cause);
                 self.end_call_at(now, id, End::NotSent(cause.why()));
             }
             // The caller does not learn of the loss and waits for its deadline.
-            Err(cause) => self.lose_of_call(&mut state, id, to, cause),
+            Err(cause) => self.lose_call_parcel(&mut state, id, to, cause),
         }
         id
     }
@@ -214,13 +214,14 @@ impl Network {
         let Flight { id, client, to, life, connection, request, is_repeated } = flight;
         let mut state = self.lock();
         let landed = state.land((Site::Client(client), Site::Node(to)), connection).map(drop);
-        let gate = landed.and_then(|()| self.gate(&state, to, Some(life)).ok_or(Cause::Absent));
-        let gate = match gate {
-            Ok(gate) => gate,
-            Err(cause) => return self.lose_of_call(&mut state, id, to, cause),
+        let endpoint =
+            landed.and_then(|()| self.endpoint(&state, to, Some(life)).ok_or(Cause::Absent));
+        let endpoint = match endpoint {
+            Ok(endpoint) => endpoint,
+            Err(cause) => return self.lose_call_parcel(&mut state, id, to, cause),
         };
         state.node(to).counters.requests += 1;
-        self.tell(&state, self.now(), Event::RequestArrived { call: CallId(id), at: to });
+        self.emit(&state, self.now(), Event::RequestArrived { call: CallId(id), at: to });
         drop(state);
         let network = self.clone();
         let reply = Reply::new(move |answer| {
@@ -229,7 +230,7 @@ impl Network {
                 network.answer(id, client, (to, life), answer);
             }
         });
-        self.hand(gate.process, move || gate.service.call(request, reply));
+        self.deliver_to(endpoint.process, move || endpoint.service.call(request, reply));
     }
 
     /// Sends the answer of a node to the client. `answer` is `None` if the node's service dropped
@@ -240,15 +241,15 @@ impl Network {
             return;
         }
         let way = (Site::Node(node), Site::Client(client));
-        let fate = state.draw(way.0, way.1, Direction::Response);
+        let delivery = state.draw(way.0, way.1, Direction::Response);
         let bytes = answer.as_ref().map_or(0, Bytes::len);
-        match state.depart(self.now(), way, bytes, fate) {
+        match state.depart(self.now(), way, bytes, delivery) {
             Ok(departure) => {
                 let (network, connection) = (self.clone(), departure.connection);
                 let arrive = move || network.answer_arrives(id, way, connection, answer);
                 self.shared.executor.call_at(departure.at, arrive);
             }
-            Err(cause) => self.lose_of_call(&mut state, id, node, cause),
+            Err(cause) => self.lose_call_parcel(&mut state, id, node, cause),
         }
     }
 
@@ -258,7 +259,7 @@ impl Network {
         // If the call has already ended, for example at its deadline, the answer is ignored.
         let Some(to) = state.calls.get(&id).map(|call| call.to) else { return };
         if let Err(cause) = landed {
-            return self.lose_of_call(&mut state, id, to, cause);
+            return self.lose_call_parcel(&mut state, id, to, cause);
         }
         let Some(call) = state.calls.remove(&id) else { return };
         state.node(to).counters.answers += 1;
@@ -272,7 +273,7 @@ impl Network {
 
     /// Reports to all clients with an open call to this node, after a delay, that the connection
     /// was closed.
-    pub(super) fn tell_callers_closed(&self, state: &mut State, node: NodeId) {
+    pub(super) fn notify_callers_closed(&self, state: &mut State, node: NodeId) {
         let now = self.now();
         let calls = state.calls.iter().filter(|(_, call)| call.to == node);
         let calls: Vec<(u64, u64)> = calls.map(|(id, call)| (*id, call.client)).collect();
@@ -301,16 +302,16 @@ impl Network {
         }
     }
 
-    fn lose_of_call(&self, state: &mut State, id: u64, node: NodeId, cause: Cause) {
+    fn lose_call_parcel(&self, state: &mut State, id: u64, node: NodeId, cause: Cause) {
         if let Some(node) = state.nodes.get_mut(&node) {
             node.counters.requests_lost += 1;
         }
-        self.tell(state, self.now(), Event::Lost { parcel: ParcelId(id), why: cause.why() });
+        self.emit(state, self.now(), Event::Lost { parcel: ParcelId(id), why: cause.why() });
     }
 
     /// With [`Lie::RepeatsRequests`], sends some requests a second time.
     fn maybe_repeat(&self, state: &mut State, at: Duration, flight: &Flight) {
-        if state.lie == Some(Lie::RepeatsRequests) && state.dice.lies.chance(LIE_CHANCE) {
+        if state.lie == Some(Lie::RepeatsRequests) && state.random.lies.chance(LIE_CHANCE) {
             state.in_flight += 1;
             self.carry_request(at, Flight { is_repeated: true, ..flight.clone() });
         }
@@ -324,8 +325,8 @@ impl State {
     fn draw_notice(&mut self, from: Site, to: Site) -> Option<Duration> {
         let link = self.links.entry((from, to)).or_default();
         let conditions = link.conditions.as_deref().unwrap_or(&self.conditions);
-        let after = self.dice.calls.duration(&conditions.unreachable_delay);
-        self.dice.calls.chance(NOTICE_CHANCE).then_some(after)
+        let after = self.random.calls.duration(&conditions.unreachable_delay);
+        self.random.calls.chance(NOTICE_CHANCE).then_some(after)
     }
 
     /// Returns the answer that a client receives: usually `answer`. With
@@ -342,7 +343,7 @@ impl State {
             return answer;
         }
         let before = self.last_answers[place].replace(answer.clone());
-        before.filter(|_| self.dice.lies.chance(LIE_CHANCE)).unwrap_or(answer)
+        before.filter(|_| self.random.lies.chance(LIE_CHANCE)).unwrap_or(answer)
     }
 }
 

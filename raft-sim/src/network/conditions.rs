@@ -79,7 +79,7 @@ pub enum Delay {
 
 /// The random outcome for one parcel: loss and delay.
 #[derive(Copy, Clone, Debug)]
-pub(super) struct Fate {
+pub(super) struct Delivery {
     pub(super) is_lost: bool,
     pub(super) is_held: bool,
     pub(super) after: Duration,
@@ -144,7 +144,7 @@ impl Conditions {
 
     /// Draws what happens to a parcel. This method always draws the same number of random numbers,
     /// so that a changed probability does not change the random numbers of later parcels.
-    pub(super) fn draw(&self, direction: Direction, random: &mut Random) -> Fate {
+    pub(super) fn draw(&self, direction: Direction, random: &mut Random) -> Delivery {
         let passage = match direction {
             Direction::Request => &self.requests,
             Direction::Response => &self.responses,
@@ -157,7 +157,7 @@ impl Conditions {
         let second = passage.latency.draw(random);
         let hold_time = if is_held { hold_time } else { Duration::ZERO };
         let after = latency.saturating_add(hold_time);
-        Fate { is_lost, is_held, after, again: is_doubled.then_some(second) }
+        Delivery { is_lost, is_held, after, again: is_doubled.then_some(second) }
     }
 
     /// Returns how long the link takes to send `bytes` bytes.
@@ -174,7 +174,7 @@ impl Conditions {
 }
 
 impl Passage {
-    /// Returns a passage without any loss, with this latency.
+    /// Returns a passage with this latency and without any loss.
     #[must_use]
     pub fn through(latency: Delay) -> Passage {
         Passage { latency, loss: 0.0, hold: 0.0, hold_time: Delay::none() }

@@ -19,7 +19,7 @@ pub enum Lie {
 pub(super) const LIE_CHANCE: f64 = 0.2;
 
 /// Returns the packet with another node as its sender.
-pub(super) fn in_the_name_of(
+pub(super) fn with_sender(
     mut packet: Packet,
     from: NodeId,
     incarnation: Option<Incarnation>,

@@ -12,8 +12,8 @@ use raft_rsm::transport::{Inbox, Packet, Service};
 use raft_rsm::wire::{decode_packet, encode_packet};
 
 use super::conditions::Direction;
-use super::lies::{LIE_CHANCE, Lie, in_the_name_of};
-use super::{Cause, Gate, Network, State};
+use super::lies::{LIE_CHANCE, Lie, with_sender};
+use super::{Cause, Endpoint, Network, State};
 use crate::event::{Crash, Digest, Event, ParcelId, Site};
 
 /// The length that the framing of a connection adds to each packet, in bytes.
@@ -32,13 +32,13 @@ struct Flight {
     id: u64,
     from: NodeId,
     to: NodeId,
-    /// Identifies the process that the node `to` ran when the packet was sent. If the node restarts
-    /// before the packet arrives, the packet is lost.
+    /// Identifies the process of the node `to` at the time of sending. If the node restarts before
+    /// the packet arrives, the packet is lost.
     life: u64,
     connection: u64,
     packet: Bytes,
     /// The forged sender. `None`: the sender is `from`.
-    in_the_name_of: Option<(NodeId, Option<Incarnation>)>,
+    forged_sender: Option<(NodeId, Option<Incarnation>)>,
 }
 
 impl NodeTransport {
@@ -54,7 +54,7 @@ impl Transport for NodeTransport {
         if let Some(life) = &mut state.node(self.node).life
             && life.id == self.life
         {
-            life.gate = Some(Gate { process: life.process, inbox, service });
+            life.endpoint = Some(Endpoint { process: life.process, inbox, service });
         }
     }
 
@@ -92,31 +92,26 @@ impl Network {
             state.node(from).incarnation = Some(envelope.incarnation);
         }
         let event = Event::Sent { parcel: ParcelId(id), packet: Arc::new(packet), bytes, digest };
-        self.tell(&state, now, event);
+        self.emit(&state, now, event);
         let counters = &mut state.node(from).counters;
         counters.packets_out += 1;
         counters.bytes_out += bytes as u64;
 
         let way = (Site::Node(from), Site::Node(to));
-        let fate = state.draw(way.0, way.1, direction);
+        let delivery = state.draw(way.0, way.1, direction);
         let reached = state.nodes.get(&to).and_then(|node| node.life.as_ref());
-        let reached = reached.filter(|life| life.gate.is_some()).map(|life| life.id);
+        let reached = reached.filter(|life| life.endpoint.is_some()).map(|life| life.id);
         let departed = match reached {
-            Some(life) => state.depart(now, way, bytes, fate).map(|departure| (life, departure)),
+            Some(life) => {
+                state.depart(now, way, bytes, delivery).map(|departure| (life, departure))
+            }
             None => Err(Cause::Absent),
         };
         match departed {
             Ok((life, departure)) => {
                 let connection = departure.connection;
-                let flight = Flight {
-                    id,
-                    from,
-                    to,
-                    life,
-                    connection,
-                    packet: encoded,
-                    in_the_name_of: None,
-                };
+                let flight =
+                    Flight { id, from, to, life, connection, packet: encoded, forged_sender: None };
                 if direction == Direction::Response {
                     self.maybe_forge(&mut state, departure.at, &flight);
                 }
@@ -137,23 +132,25 @@ impl Network {
 
     fn lose(&self, state: &mut State, from: NodeId, id: u64, cause: Cause) {
         state.node(from).counters.lost += 1;
-        self.tell(state, self.now(), Event::Lost { parcel: ParcelId(id), why: cause.why() });
+        self.emit(state, self.now(), Event::Lost { parcel: ParcelId(id), why: cause.why() });
     }
 
     fn arrive(&self, flight: Flight) {
-        let Flight { id, from, to, life, connection, packet, in_the_name_of: name } = flight;
+        let Flight { id, from, to, life, connection, packet, forged_sender: name } = flight;
         let mut state = self.lock();
         let bytes = packet.len() + FRAME_BYTES;
         let way = (Site::Node(from), Site::Node(to));
-        let (is_late, gate) = match state.land(way, connection) {
+        let (is_late, endpoint) = match state.land(way, connection) {
             Err(cause) => return self.lose(&mut state, from, id, cause),
             Ok(link) => {
                 let is_late = id < link.last_arrived;
                 link.last_arrived = link.last_arrived.max(id);
-                (is_late, self.gate(&state, to, Some(life)))
+                (is_late, self.endpoint(&state, to, Some(life)))
             }
         };
-        let Some(gate) = gate else { return self.lose(&mut state, from, id, Cause::Absent) };
+        let Some(endpoint) = endpoint else {
+            return self.lose(&mut state, from, id, Cause::Absent);
+        };
         let counters = &mut state.node(to).counters;
         let Ok(packet) = decode_packet(packet) else {
             counters.unreadable += 1;
@@ -162,19 +159,19 @@ impl Network {
         counters.packets_in += 1;
         counters.bytes_in += bytes as u64;
         counters.reordered += u64::from(is_late);
-        self.tell(&state, self.now(), Event::Delivered { parcel: ParcelId(id), to });
+        self.emit(&state, self.now(), Event::Delivered { parcel: ParcelId(id), to });
         drop(state);
         let packet = match name {
-            Some((name, incarnation)) => in_the_name_of(packet, name, incarnation),
+            Some((name, incarnation)) => with_sender(packet, name, incarnation),
             None => packet,
         };
-        self.hand(gate.process, move || gate.inbox.deliver(packet));
+        self.deliver_to(endpoint.process, move || endpoint.inbox.deliver(packet));
     }
 
     /// With [`Lie::AnswersForAnother`], sends some responses a second time, with a third node as
     /// their sender.
     fn maybe_forge(&self, state: &mut State, at: Duration, flight: &Flight) {
-        if state.lie != Some(Lie::AnswersForAnother) || !state.dice.lies.chance(LIE_CHANCE) {
+        if state.lie != Some(Lie::AnswersForAnother) || !state.random.lies.chance(LIE_CHANCE) {
             return;
         }
         let others = state.nodes.keys().filter(|node| **node != flight.from && **node != flight.to);
@@ -182,10 +179,10 @@ impl Network {
         if others.is_empty() {
             return;
         }
-        let name = *state.dice.lies.choose(&others);
+        let name = *state.random.lies.choose(&others);
         let name = (name, state.node(name).incarnation);
         state.in_flight += 1;
-        self.carry(at, Flight { in_the_name_of: Some(name), ..flight.clone() });
+        self.carry(at, Flight { forged_sender: Some(name), ..flight.clone() });
     }
 }
 

@@ -12,6 +12,7 @@ use futures::FutureExt;
 use raft_rsm::raft_core::{EntryId, Envelope, Incarnation, LogIndex, Message, Term};
 use raft_rsm::transport::{CallError, Packet, Reply};
 
+use super::links::IN_FLIGHT_MAX;
 use super::*;
 use crate::event::CallOutcome;
 use crate::executor::{Step, WORLD};
@@ -28,14 +29,14 @@ const C: Site = Site::Node(THREE);
 const CLIENT: Site = Site::Client(0);
 
 /// Three nodes on one network.
-struct Stand {
+struct Harness {
     executor: Executor,
     network: Network,
     events: Arc<Events>,
-    lives: BTreeMap<NodeId, Living>,
+    lives: BTreeMap<NodeId, RunningNode>,
 }
 
-struct Living {
+struct RunningNode {
     process: ProcessId,
     transport: Arc<dyn Transport>,
     notes: Arc<Notes>,
@@ -45,11 +46,11 @@ struct Living {
 struct Notes {
     node: NodeId,
     executor: Executor,
-    state: Mutex<Noted>,
+    state: Mutex<Received>,
 }
 
 #[derive(Default)]
-struct Noted {
+struct Received {
     packets: Vec<(Duration, Packet)>,
     disconnected: Vec<(Duration, NodeId)>,
     requests: Vec<Bytes>,
@@ -111,26 +112,26 @@ impl Service for Notes {
 }
 
 impl Notes {
-    fn lock(&self) -> MutexGuard<'_, Noted> {
+    fn lock(&self) -> MutexGuard<'_, Received> {
         self.state.lock().unwrap()
     }
 }
 
-impl Stand {
-    fn new(seed: u64) -> Stand {
+impl Harness {
+    fn new(seed: u64) -> Harness {
         let executor = Executor::new(Random::new(seed));
         let events = Arc::new(Events::default());
         let listener = Arc::clone(&events) as Arc<dyn Listener>;
         let network = Network::new(executor.clone(), Random::new(seed), listener);
-        let mut stand = Stand { executor, network, events, lives: BTreeMap::new() };
-        [ONE, TWO, THREE].into_iter().for_each(|node| stand.start(node));
-        stand
+        let mut harness = Harness { executor, network, events, lives: BTreeMap::new() };
+        [ONE, TWO, THREE].into_iter().for_each(|node| harness.start(node));
+        harness
     }
 
-    fn with(seed: u64, conditions: Conditions) -> Stand {
-        let stand = Stand::new(seed);
-        stand.network.set_conditions(conditions);
-        stand
+    fn with(seed: u64, conditions: Conditions) -> Harness {
+        let harness = Harness::new(seed);
+        harness.network.set_conditions(conditions);
+        harness
     }
 
     /// Starts a node in a new process.
@@ -140,7 +141,7 @@ impl Stand {
         let (executor, state) = (self.executor.clone(), Mutex::default());
         let notes = Arc::new(Notes { node, executor, state });
         transport.start(Arc::clone(&notes) as _, Arc::clone(&notes) as _);
-        self.lives.insert(node, Living { process, transport, notes });
+        self.lives.insert(node, RunningNode { process, transport, notes });
     }
 
     /// Runs until nothing is scheduled.
@@ -165,7 +166,7 @@ impl Stand {
         self.lives[&from].transport.send(response(from, to, number));
     }
 
-    fn notes(&self, node: NodeId) -> MutexGuard<'_, Noted> {
+    fn notes(&self, node: NodeId) -> MutexGuard<'_, Received> {
         self.lives[&node].notes.lock()
     }
 

@@ -24,7 +24,7 @@ impl std::fmt::Debug for Database {
 
 pub(crate) struct Database {
     file: SaveFile,
-    /// Whether the node is promised a way back to a program without a database. `None` if the
+    /// Whether the node must remain able to return to a program without a database. `None` if the
     /// database is new.
     pub(crate) may_return: Option<bool>,
     pub(super) bookmark: Vec<u8>,

@@ -1,4 +1,4 @@
-//! The ledger of a run collects the log entries that the state machines received. Each of them is a
+//! The ledger of a run collects the log entries that the state machines received, each as a
 //! [`Told`].
 
 use std::collections::BTreeMap;
@@ -11,8 +11,9 @@ use raft_rsm::{Context, StateMachine};
 
 use crate::event::Digest;
 
-/// An entry of the log, as the state machines received it.
+/// An applied entry: an entry of the log, as the state machines received it.
 #[derive(Clone, Debug)]
+#[doc(alias = "AppliedEntry")]
 pub struct Told<C> {
     /// The entry's index, term and log time.
     pub context: Context,
@@ -53,7 +54,7 @@ impl Ledger {
     }
 
     /// Returns whether the command of this entry still has to be recorded.
-    pub(super) fn takes_down(&self, context: &Context) -> bool {
+    pub(super) fn needs_command(&self, context: &Context) -> bool {
         self.lock().entries.get(&context.index).is_some_and(|(_, entry)| entry.command.is_none())
     }
 

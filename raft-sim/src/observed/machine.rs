@@ -20,7 +20,7 @@ const RESTART: &str = "restart from a bookmark";
 pub struct ObservedMachine<M> {
     machine: Arc<Mutex<M>>,
     observer: Observer,
-    /// Without a database, the node treats every machine like one in memory.
+    /// If `None`, the node treats the state machine as one that keeps its state in memory.
     database: Option<Database>,
 }
 
@@ -42,13 +42,14 @@ impl<M: StateMachine> ObservedMachine<M> {
         self.machine().saved_bookmark().is_some()
     }
 
-    /// Continues from the state in `database`, and saves there.
+    /// Loads the state from `database`, and saves all later states there.
     pub(crate) fn with_database(self, mut database: Database) -> io::Result<ObservedMachine<M>> {
         database.load(&mut *self.machine())?;
         Ok(ObservedMachine { database: Some(database), ..self })
     }
 
-    /// Does a save that the machine expects, unless the node does it.
+    /// Saves a state machine that expects saves, if the node has no database and so does not save
+    /// it.
     fn save_without_node(&self) -> io::Result<()> {
         if self.database.is_some() { Ok(()) } else { save(&mut *self.machine()) }
     }
@@ -69,17 +70,17 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     }
 
     fn apply(&mut self, context: &Context, command: M::Command) -> M::Response {
-        // The command counts in the form in which a client has sent it.
+        // The digest covers the command in the encoding that the client has sent.
         let digest = Digest::of(&encode_command(&command).unwrap_or_default());
         let ledger = &self.observer.ledger;
-        let takes_down = ledger.takes_down(context);
-        let encoded = takes_down.then(|| postcard::to_allocvec(&command).ok()).flatten();
+        let needs_command = ledger.needs_command(context);
+        let encoded = needs_command.then(|| postcard::to_allocvec(&command).ok()).flatten();
         let response = self.machine().apply(context, command);
         let answered = Digest::of_value(&response);
         if let Some(encoded) = encoded {
             ledger.applied(context, encoded, answered);
         }
-        self.observer.tell(Event::Applied {
+        self.observer.emit(Event::Applied {
             node: self.observer.node,
             id: EntryId::new(context.term, context.index),
             command: digest,
@@ -124,7 +125,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         self.machine().restore(image)?;
         self.save_without_node()?;
         let last = *self.observer.opened();
-        self.observer.tell(Event::Restored { node: self.observer.node, last });
+        self.observer.emit(Event::Restored { node: self.observer.node, last });
         Ok(())
     }
 
@@ -132,9 +133,9 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         let (database, node) = (self.database.as_ref()?, self.observer.node);
         if let Some(last) = database.last() {
             self.observer
-                .tell(Event::Fault { kind: RESTART, what: format!("node {node}, {last}") });
-            self.observer.tell(Event::FaultEnded { kind: RESTART });
-            self.observer.tell(Event::Restored { node, last });
+                .emit(Event::Fault { kind: RESTART, what: format!("node {node}, {last}") });
+            self.observer.emit(Event::FaultEnded { kind: RESTART });
+            self.observer.emit(Event::Restored { node, last });
         }
         Some(database.bookmark.clone())
     }

@@ -40,7 +40,7 @@ impl ObservedStorage {
         }
         let entries = self.inner.read(LogIndex(1), terms.last().index, usize::MAX).await?;
         let (node, id) = (self.observer.node, WriteId(0));
-        self.observer.tell(Event::WriteBegan {
+        self.observer.emit(Event::WriteBegan {
             node,
             id,
             reset: Some(EntryId::ZERO),
@@ -48,12 +48,12 @@ impl ObservedStorage {
             entries: entries.iter().flatten().map(Self::summary).collect(),
             hard_state: Some(hard_state),
         });
-        self.observer.tell(Event::WriteEnded { node, id, error: None });
+        self.observer.emit(Event::WriteEnded { node, id, error: None });
         Ok(())
     }
 
     fn started(&self, restored: &Restored) {
-        self.observer.tell(Event::Started {
+        self.observer.emit(Event::Started {
             node: self.observer.node,
             hard_state: restored.hard_state,
             start: restored.start.last,
@@ -102,7 +102,7 @@ impl Storage for ObservedStorage {
             let (node, start) = (self.observer.node, restored.start.last);
             let kept = self.inner.read(start.index.next(), restored.terms.last().index, usize::MAX);
             let entries = kept.await?.iter().flatten().map(Self::summary).collect();
-            self.observer.tell(Event::Repairing { node, lost, start, entries });
+            self.observer.emit(Event::Repairing { node, lost, start, entries });
         }
         self.started(&restored);
         Ok((restored, lost))
@@ -111,10 +111,10 @@ impl Storage for ObservedStorage {
     async fn write(&self, write: Write) -> Result<(), StorageError> {
         let id = write.id;
         (self.observer.look)();
-        self.observer.tell(self.began(&write));
+        self.observer.emit(self.began(&write));
         let result = self.inner.write(write).await;
         let error = result.as_ref().err().map(ToString::to_string);
-        self.observer.tell(Event::WriteEnded { node: self.observer.node, id, error });
+        self.observer.emit(Event::WriteEnded { node: self.observer.node, id, error });
         result
     }
 
@@ -167,7 +167,7 @@ impl SnapshotWriter for ObservedWriter {
     fn finish(self: Box<Self>) -> Result<(), StorageError> {
         let ObservedWriter { inner, meta, observer } = *self;
         inner.finish()?;
-        observer.tell(Event::SnapshotStored { node: observer.node, last: meta.last });
+        observer.emit(Event::SnapshotStored { node: observer.node, last: meta.last });
         Ok(())
     }
 }

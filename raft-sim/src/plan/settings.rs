@@ -8,11 +8,11 @@ use super::{MS, SECOND};
 use crate::cluster::NodeSetup;
 use crate::random::Random;
 
-/// How many entries lie between two comparisons of the replicas' states. The value is small, so
+/// The number of entries between two comparisons of the replicas' states. The value is small, so
 /// that every run compares the replicas often, also after restarts and snapshots.
 const DIVERGENCE_CHECK_ENTRIES: u64 = 8;
 
-/// Draws all settings except the clocks. Clocks that drift are a fault, and these settings are not.
+/// Draws all settings except the clocks. Clock drift counts as a fault, and is drawn separately.
 pub(super) fn draw(random: &Random, setups: &mut [NodeSetup], drift_ppm: u32) {
     draw_sizes(&mut random.fork("settings"), setups);
     draw_sessions(&mut random.fork("sessions"), setups);
@@ -30,8 +30,8 @@ fn draw_batching(random: &mut Random, setups: &mut [NodeSetup]) {
     }
 }
 
-/// Draws timeouts, sizes and limits. Small sizes make a short run reach the states that large sizes
-/// reach after days.
+/// Draws timeouts, sizes and limits. With small sizes, a short run reaches states that would take
+/// days with large sizes.
 fn draw_sizes(random: &mut Random, setups: &mut [NodeSetup]) {
     let election_timeout = MS * *random.choose(&[150, 300, 500, 600]);
     let heartbeats = *random.choose(&[3, 5, 10]);
@@ -80,7 +80,7 @@ fn draw_sizes(random: &mut Random, setups: &mut [NodeSetup]) {
 
 /// In half of the clusters, the nodes begin with older programs, and the operator upgrades them
 /// when they restart. A program is older if it does not offer all versions of the state machine.
-/// The oldest one offers version 0, like a library that knows no versions.
+/// The oldest program offers version 0, like a release of the library without versions.
 fn draw_programs(random: &mut Random, setups: &mut [NodeSetup]) {
     let begin_old = random.chance(0.5);
     for setup in setups {
@@ -109,7 +109,7 @@ fn draw_sessions(random: &mut Random, setups: &mut [NodeSetup]) {
     }
 }
 
-/// Draws the limits for the names of commands in the same way as `draw_sessions` draws those for
+/// Draws the limits for idempotency keys in the same way as `draw_sessions` draws those for
 /// sessions.
 fn draw_names(random: &mut Random, setups: &mut [NodeSetup]) {
     if random.chance(0.5) {

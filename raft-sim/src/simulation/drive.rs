@@ -44,7 +44,7 @@ impl<M: StateMachine> Run<M> {
         self.executor.spawn(WORLD, "story", task.boxed());
         let (executor, recorder) = (self.executor.clone(), Arc::clone(&self.recorder));
         let run = Run { executor, recorder, cluster: self.cluster.clone() };
-        // Messages of the thread go where those of the caller go.
+        // The thread logs to the same subscriber as the caller.
         let logs = dispatcher::get_default(Clone::clone);
         let (alive, ended) = channel::<Infallible>();
         let thread = thread::spawn(move || {
@@ -57,7 +57,7 @@ impl<M: StateMachine> Run<M> {
         }
     }
 
-    /// Waits until the thread with the steps has ended. `ended` is disconnected then.
+    /// Waits until the thread that runs the steps has ended, which disconnects `ended`.
     fn watch(&self, thread: JoinHandle<()>, ended: &Receiver<Infallible>) {
         let (mut steps, mut seconds) = (0, 0);
         while let Err(RecvTimeoutError::Timeout) = ended.recv_timeout(Duration::from_secs(1)) {

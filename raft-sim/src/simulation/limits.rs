@@ -5,9 +5,9 @@ use crate::cluster::NodeSetup;
 
 /// Derives the limits for the budgets checker from the nodes' settings.
 pub(super) fn budgets(setups: &[NodeSetup]) -> Budgets {
-    /// How many heartbeats per second are allowed in addition to `1 s / interval`. The reason is
-    /// that clocks can run fast, that a new leader sends a heartbeat at once, and that the change of
-    /// members in progress asks twice for a majority.
+    /// How many heartbeats per second are allowed in addition to `1 s / interval`. There are three
+    /// reasons for more: clocks can run fast, a new leader sends a heartbeat at once, and a
+    /// membership change checks twice that a majority answers.
     const HEARTBEATS_MORE: u128 = 5;
     /// By how many bytes the log is allowed to exceed its limit. The length that a node computes
     /// for its log can be wrong by a sixteenth or some hundred bytes, and a node cannot compact

@@ -1,9 +1,10 @@
 //! Backs up nodes during a run, and afterwards restores new clusters from these backups.
 //!
-//! A restore undoes acknowledged writes, so a restored cluster is a run of its own, with its own
-//! checkers. It begins as one node with any id, grows to the size of the first cluster, and meets a
-//! part of the same faults. Its client sends commands of the first run again. It is backed up too, so
-//! a later restore may use the same backup, a newer one or an older one.
+//! A restore undoes acknowledged writes, so each restored cluster is a separate run with its own
+//! checkers. It begins as one node with a random id, and grows to the size of the first cluster. It
+//! runs under some of the same faults, and its client repeats commands of the first run. A restored
+//! cluster is backed up too, so a later restore may use the same backup, a newer one or an older
+//! one.
 //!
 //! - `backup.rs`: makes, damages and restores a backup.
 //! - `lineage.rs`: the entries that a cluster has inherited, and the checks of its state and indexes.
@@ -41,14 +42,14 @@ use crate::workload::Factory;
 /// The share of the runs that have backups and restores.
 const SHARE: f64 = 0.25;
 
-/// The longest time for which a restored cluster meets faults.
+/// The maximum duration of the faults in a restored cluster.
 const DURATION_MAX: Duration = Duration::from_secs(6);
 
-/// The number of commands that a restored cluster gets while it meets faults.
+/// The number of commands that a restored cluster gets during its faults.
 const COMMANDS: u32 = 20;
 
-/// How long the operator waits for a snapshot, and between the additions of two voters.
-const PATIENCE: Duration = Duration::from_millis(500);
+/// How long the operator waits for a snapshot, and how long it pauses between adding two voters.
+const OPERATOR_WAIT: Duration = Duration::from_millis(500);
 
 /// The name of a checker, and the violation that it reports.
 type Found = (String, String);
@@ -59,9 +60,9 @@ pub(super) struct Restores<M> {
     faults: Faults,
     trace: Option<TraceTo>,
     random: Random,
-    /// The backups so far, each with the place of its cluster in `lineages`.
+    /// The backups so far, each with the index of its cluster in `lineages`.
     backups: Arc<Mutex<Vec<(usize, Backup)>>>,
-    /// One for each cluster that has ended.
+    /// The lineage of each cluster that has ended.
     lineages: Vec<Lineage>,
 }
 
@@ -85,7 +86,7 @@ impl<M: StateMachine> Restores<M> {
         Some(restores)
     }
 
-    /// Starts two tasks, each of which backs up any node at any time.
+    /// Starts two tasks that back up random nodes at random times.
     fn start_backups(&self, run: &Run<M>, plan: &Plan) {
         let place = self.lineages.len();
         for number in 0..2 {
@@ -98,7 +99,7 @@ impl<M: StateMachine> Restores<M> {
                 // The backup of a machine with a database needs a snapshot.
                 if let Some(replica) = cluster.replica(node).filter(|_| random.chance(0.5)) {
                     cluster.snapshot_is_requested(node);
-                    select(replica.snapshot().boxed(), cluster.sleep(PATIENCE)).await;
+                    select(replica.snapshot().boxed(), cluster.sleep(OPERATOR_WAIT)).await;
                 }
                 let (kind, what) = match Backup::of(&cluster, node) {
                     Ok(Ok(backup)) => {
@@ -114,7 +115,7 @@ impl<M: StateMachine> Restores<M> {
                         return recorder.violate(cluster.now(), &checker, problem);
                     }
                 };
-                tell(&*recorder, cluster.now(), kind, what);
+                emit(&*recorder, cluster.now(), kind, what);
             };
             run.executor.spawn(WORLD, "fault", task.boxed());
         }
@@ -129,14 +130,14 @@ impl<M: StateMachine> Restores<M> {
             let Some((place, backup)) = backups.get(self.random.index(backups.len())) else {
                 return;
             };
-            let tell = |kind, what| tell(&*run.recorder, run.executor.now(), kind, what);
+            let emit = |kind, what| emit(&*run.recorder, run.executor.now(), kind, what);
             let kind = if number == 0 { "restore" } else { "restore (repeated)" };
             let restored = backup.refuses_damage(&mut self.random).and_then(|damage| {
-                tell("restore (cut backup)", damage);
+                emit("restore (cut backup)", damage);
                 self.restore(plan, *place, backup, &mut elapsed)
             });
             match restored {
-                Ok(what) => tell(kind, what),
+                Ok(what) => emit(kind, what),
                 Err((checker, problem)) => {
                     let problem = format!("restore {} of the run: {problem}", number + 1);
                     return run.violate(&checker, problem);
@@ -145,7 +146,8 @@ impl<M: StateMachine> Restores<M> {
         }
     }
 
-    /// Restores a cluster, runs it and describes it. `elapsed` is the time of all clusters so far.
+    /// Restores a cluster, runs it, and returns a description of the run. `elapsed` is the total
+    /// virtual time of all earlier clusters.
     fn restore(
         &mut self,
         first: &Plan,
@@ -173,7 +175,7 @@ impl<M: StateMachine> Restores<M> {
             run.cluster.begin_rot();
         }
         if self.faults.membership {
-            nemesis.make_slips();
+            nemesis.enable_invalid_changes();
         }
         if self.faults.old_copies {
             nemesis.restore_old_copies(Random::new(plan.seed).fork("old copies"), plan.duration);
@@ -202,8 +204,8 @@ impl<M: StateMachine> Restores<M> {
         ))
     }
 
-    /// Returns the plan of a cluster in which only `node` has data. Its faults are those of some
-    /// seconds of the `first` plan.
+    /// Returns the plan of a cluster in which only `node` has data. It repeats the faults of a few
+    /// seconds of the plan `first`.
     fn plan(&mut self, first: &Plan, node: NodeId) -> Plan {
         let duration = first.duration.min(DURATION_MAX);
         let from = self.random.duration(&(Duration::ZERO..first.duration - duration));
@@ -213,28 +215,28 @@ impl<M: StateMachine> Restores<M> {
         let numbers = first.faults.iter().map(|planned| planned.number + 1).max().unwrap_or(0)..;
         let mut at = Duration::ZERO;
         for number in numbers.take(first.members() - 1) {
-            at += PATIENCE;
+            at += OPERATOR_WAIT;
             let (pick, beside) = (self.random.next(), Beside::Nothing);
             let fault = Fault::Membership { change: Change::AddVoter, pick, beside };
-            plan.faults.push(Planned { number, at, lasts: PATIENCE, fault });
+            plan.faults.push(Planned { number, at, lasts: OPERATOR_WAIT, fault });
         }
         plan.faults.sort_by_key(|planned| planned.at);
         for setup in &mut plan.setups {
             setup.is_spare = setup.options.core.id != node;
-            // The backup may have any version in force.
+            // Any version may be in force in the backup, so all nodes need the newest program.
             setup.options.version_max = u32::MAX;
         }
         plan
     }
 }
 
-fn tell(listener: &dyn Listener, now: Duration, kind: &'static str, what: String) {
+fn emit(listener: &dyn Listener, now: Duration, kind: &'static str, what: String) {
     listener.event(now, Event::Fault { kind, what });
     listener.event(now, Event::FaultEnded { kind });
 }
 
-/// The run of a restored cluster. It ends only after a command is
-/// answered without faults.
+/// The phases of a restored cluster's run. The run ends when the faults are over and a command has
+/// been answered.
 async fn story<M: StateMachine>(
     plan: Plan,
     cluster: Cluster<M>,
@@ -252,7 +254,7 @@ async fn story<M: StateMachine>(
         for command in &commands {
             cluster.sleep(plan.duration / (2 * COMMANDS)).await;
             if cluster.now() < plan.duration {
-                select(propose(command).boxed(), cluster.sleep(2 * PATIENCE)).await;
+                select(propose(command).boxed(), cluster.sleep(2 * OPERATOR_WAIT)).await;
             }
         }
     };
@@ -263,7 +265,7 @@ async fn story<M: StateMachine>(
     while let Some(command) = commands.first()
         && propose(command).await == Some(false)
     {
-        cluster.sleep(PATIENCE).await;
+        cluster.sleep(OPERATOR_WAIT).await;
     }
     catch_up(&cluster).await;
 }

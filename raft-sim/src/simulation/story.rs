@@ -1,4 +1,4 @@
-//! The course of a run: its clients, its faults, and the recovery after them.
+//! The phases of a run: clients work during the faults, and then the cluster must recover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::random::Random;
 use crate::workload::{Session, Shared, Workload};
 
 /// The time within which all members must apply the whole log, after the last operation of the run.
-/// A slow state machine gets this time again as long as it makes progress.
+/// The time starts again as long as a slow state machine makes progress.
 pub(super) const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
 /// How many operations each client does after all faults have ended. Each of them must be answered.

@@ -26,8 +26,8 @@ pub(super) struct Record {
     pub(super) fact: Fact,
 }
 
-/// The fields of an [`Event`] that the page and the steps need. `runs` has the last entry of each
-/// term. Packets and calls have their `id` from one sequence.
+/// The fields of an [`Event`] that the page and `steps.rs` need. `runs` contains the last entry of
+/// each term. Packets and calls take their `id` from the same sequence.
 pub(super) enum Fact {
     /// `loss` describes durable data that the node no longer has.
     Started {
@@ -92,7 +92,7 @@ pub(super) struct Write {
     pub(super) runs: Vec<EntryId>,
 }
 
-/// A statement in a message that the sender must still know after a crash.
+/// A claim in a message, such as a vote, that the sender must still remember after a crash.
 #[derive(Copy, Clone)]
 pub(super) enum Promise {
     Vote(Term, NodeId),
@@ -104,8 +104,8 @@ pub(super) struct Row<'r> {
     pub(super) record: &'r Record,
     /// `None`: the event concerns the whole cluster.
     pub(super) lane: Option<Site>,
-    /// The position of the row that this one continues: the sending for an arrival, the beginning
-    /// for an end, the operation for a request, the request for an applied command.
+    /// The position of the row that led to this one. An arrival points to its sending, an end to
+    /// its beginning, a request to its operation, and an applied command to its request.
     pub(super) origin: Option<usize>,
 }
 
@@ -132,7 +132,8 @@ impl Fact {
     fn new(at: Duration, before: &View, event: &Event) -> Fact {
         match *event {
             Event::Started { hard_state, start, ref runs, .. } => {
-                // The checker itself may be switched off in this run.
+                // Use a separate instance, because the durability checker may be switched off in
+                // this run.
                 let loss = Durability::default().observe(at, before, event).err();
                 Fact::Started { state: hard_state, start, runs: runs.clone(), loss }
             }
@@ -185,7 +186,7 @@ impl Fact {
         }
     }
 
-    /// Returns whether the event begins or ends a band of the diagram.
+    /// Returns whether the event begins or ends a band in the diagram, such as a role or a fault.
     pub(super) fn is_state(&self) -> bool {
         matches!(
             self,
@@ -265,7 +266,7 @@ pub(super) fn link<'r>(records: &[&'r Record], planned: &[Planned]) -> Vec<Row<'
     // The write of each node, and the operation of each client, that is in progress.
     let mut open = BTreeMap::new();
     let (mut sent, mut entries) = (BTreeMap::new(), BTreeMap::new());
-    // For each command: the latest request of each client that has sent it.
+    // For each command: the latest request of each client that has sent the command.
     let mut commands = BTreeMap::<_, BTreeMap<_, usize>>::new();
     let mut faults = Vec::new();
     for (position, record) in records.iter().enumerate() {
@@ -290,7 +291,8 @@ pub(super) fn link<'r>(records: &[&'r Record], planned: &[Planned]) -> Vec<Row<'
             }
             Fact::Applied { id, command, .. } => {
                 origin = *entries.entry((id, command)).or_insert_with(|| {
-                    // If several clients have sent equal commands, only a single waiting one is a likely sender.
+                    // If several clients have sent equal commands, the sender is guessed only if
+                    // exactly one of them still waits.
                     let senders = commands.get(&command)?;
                     let mut likely = senders.iter().filter(|(site, at)| {
                         senders.len() == 1 || rows[**at].origin == open.get(*site).copied()

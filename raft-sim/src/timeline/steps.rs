@@ -1,5 +1,6 @@
-//! Selects the events that led to a violation: the history of the term, entry, command, operation
-//! or node that the violation names. A note states only facts of the run, and no guess at the cause.
+//! Selects the events that led to a violation. These events are called steps. They are the history
+//! of the term, entry, command, operation or node that the violation names. The note on a step
+//! states only facts of the run, and does not guess at the cause.
 
 mod answers;
 
@@ -11,7 +12,8 @@ use super::record::{Fact, Promise, Row};
 use crate::event::{CallOutcome, Site};
 use crate::recorder::Violation;
 
-/// The maximum number of steps. The oldest ones are left out, suspect ones last.
+/// The maximum number of steps. Beyond it, the oldest steps are left out, and suspect steps are
+/// kept longest.
 const STEPS_MAX: usize = 40;
 
 /// The maximum number of events of one kind that are added as background.
@@ -71,7 +73,7 @@ pub(super) fn select(
             .filter(|(.., fact)| matches!(fact, Fact::Started { loss: Some(_), .. }));
         losses.rev().take(BACKGROUND_MAX).for_each(|(at, ..)| selection.restart(at));
     }
-    // A time limit expires at an arbitrary event.
+    // A liveness violation is a missed deadline, so the last event did not cause it.
     if is_last_event_wrong && checker != "liveness" {
         let known = selection.steps.get(&last).map_or(String::new(), |step| step.note.clone());
         let note = format!("{known} The checker reports the violation at this event.");
@@ -254,7 +256,8 @@ impl<'r> Selection<'r> {
         self.add(self.rows[..before].iter().rposition(leads), "A leader is elected.");
     }
 
-    /// Adds how `nodes` applied the entry with this index, and where their states came from.
+    /// Adds the events in which `nodes` applied the entry with this index, and the origins of their
+    /// states.
     fn applications(&mut self, index: LogIndex, nodes: &BTreeSet<Option<Site>>) {
         let mut first = None;
         for (at, lane, fact) in self.facts() {
@@ -303,7 +306,7 @@ impl<'r> Selection<'r> {
         }
     }
 
-    /// Lists the commands that a snapshot up to `last` adds to the state of the index `after`.
+    /// Lists the commands after the index `after` that a snapshot up to `last` contains.
     fn commands(&self, after: LogIndex, last: LogIndex) -> String {
         let commands = self.facts().filter_map(|(at, _, fact)| match fact {
             Fact::Applied { id, .. } if after < id.index && id.index <= last => {

@@ -1,4 +1,5 @@
-//! The state machine of the example `own_database` of `raft-rsm`, which keeps its state in redb.
+//! Simulates the state machine of `raft-rsm`'s example `own_database`, which keeps its state in
+//! redb.
 
 #[path = "../../../raft-rsm/examples/own_database/blobs.rs"]
 #[expect(dead_code, reason = "the simulator needs no file")]

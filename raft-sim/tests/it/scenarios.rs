@@ -3,7 +3,7 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `stand.rs` | runs a scenario on many seeds, and controls its cluster |
+//! | `harness.rs` | runs a scenario on many seeds, and controls its cluster |
 //! | `ledger.rs` | a state machine that keeps all commands, for the Raft scenarios |
 //! | `election.rs`, `log.rs`, `persistence.rs`, `figure8.rs`, `snapshots.rs` | Raft |
 //! | `counter.rs`, `rsm.rs` | a replicated counter and its clients |
@@ -22,6 +22,7 @@ mod databases;
 mod election;
 mod failover;
 mod figure8;
+mod harness;
 mod idle;
 mod ledger;
 mod log;
@@ -31,5 +32,4 @@ mod persistence;
 mod rsm;
 mod sectors;
 mod snapshots;
-mod stand;
 mod switches;

@@ -17,10 +17,10 @@ fn violated<W: Workload>(subject: &Subject<W>, seed: u64, bounds: &Bounds) -> Op
     }
 }
 
-/// Shrinks the first failing runs that have at least five faults and five nodes. Each run must lose
-/// at least half of its faults. Only some runs can also lose nodes or operations, for example
-/// because only the last operation shows the violation. So one run with fewer nodes and one with
-/// fewer operations are enough.
+/// Shrinks the first failing runs that have at least five faults and five nodes. Shrinking must
+/// remove at least half of the faults of each run. It cannot always remove nodes or operations, for
+/// example if only the last operation shows the violation. So it is enough that one run gets fewer
+/// nodes, and one gets fewer operations.
 fn are_made_small<W: Workload>(subject: &Subject<W>, bounds: &Bounds) {
     let plans = (1_000..1_400).map(|seed| Plan::draw(seed, bounds).unwrap());
     let large = plans.filter(|plan| plan.faults.len() >= 5 && plan.setups.len() >= 5);

@@ -1,5 +1,5 @@
-//! A state machine in its third version. The nodes are upgraded at random, and return to older
-//! programs as long as they can.
+//! Tests a state machine with three versions. The nodes are upgraded at random, and downgraded as
+//! long as the version in force allows it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,7 +28,7 @@ enum Command {
     Add {
         item: u8,
         pieces: u8,
-        /// Adds the pieces once more, this many times.
+        /// How many additional times the pieces are added.
         #[serde(with = "Since::<2>")]
         again: u8,
     },
@@ -41,7 +41,7 @@ struct Report {
     #[serde(with = "Since::<2>")]
     changes: u64,
     pieces: u64,
-    /// The node computes this field in every version.
+    /// The node computes this field whichever version is in force.
     #[serde(with = "Since::<3>")]
     is_odd: bool,
 }
@@ -133,7 +133,8 @@ fn upgrades_at_random_lose_and_contradict_nothing() {
     }
 }
 
-/// Older programs would not have the new part of the state, so their snapshots would lack it.
+/// The faulty machine changes the new part of its state before version 2 is in force. Older
+/// programs do not have that part, so their snapshots would lack it.
 #[test]
 fn checker_reports_state_that_needs_version_not_in_force() {
     let violated = (0..60).find_map(|seed| run(seed, true).err()).expect("a violation").to_string();

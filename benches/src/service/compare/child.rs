@@ -1,4 +1,5 @@
-//! Starts a process for one measurement, so that no contestant inherits a heap or threads.
+//! Runs each measurement in a new process, so that no contestant inherits the heap or the threads
+//! of another.
 
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
@@ -40,7 +41,8 @@ pub(super) async fn measure(
         let count = log.lines().find_map(|line| line.split_once("Collected :"));
         Ok(count.context("callgrind printed no count")?.1.trim().parse()?)
     };
-    // The difference between two runs leaves out the start of the program and the election.
+    // Subtracting a short run from a long one removes the cost of the program's start and of the
+    // election.
     let (few, many) = if case.concurrency == 1 { (2000, 6000) } else { (10_240, 40_960) };
     let (short, long) = tokio::try_join!(instructions(few), instructions(many))?;
     Ok(vec![(long - short) / f64::from(many - few)])
@@ -62,13 +64,15 @@ async fn run(command: &mut Command, limit: Duration) -> Result<Output> {
     Ok(output)
 }
 
-/// The process group of a child that may not have ended its servers.
+/// Kills the process group of a child when dropped, because the child may have left servers
+/// running.
 struct KillOnDrop(Option<Pid>);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
         if self.0.is_some_and(|group| kill_process_group(group, Signal::KILL).is_ok()) {
-            // A server may still complete a system call that creates a file in the directory.
+            // A killed server may still complete a system call that creates a file in the
+            // directory.
             std::thread::sleep(Duration::from_millis(100));
         }
     }

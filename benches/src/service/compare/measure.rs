@@ -126,7 +126,8 @@ impl Measurement {
         let database = D::start(self.server.as_ref().context("SERVER is missing")?).await?;
         let connections = database.connect_and_fill().await?;
         let load = || Load::timed(self.case.concurrency, 2 * self.window);
-        // The first put of each client replaces one of these values, and its first get checks this.
+        // Each client's first put must replace one of these values, and its first get checks that
+        // it did.
         let marked = (0..self.case.concurrency as u64)
             .map(|number| connections[0].clone().put(key(number % KEYS), payload(0, 1)));
         try_join_all(marked.take(64)).await?;
@@ -159,8 +160,9 @@ async fn restart<C: Cluster>() -> Result<f64> {
     Ok(time.as_secs_f64() * 1e3)
 }
 
-/// Returns the median of ten clusters. They run at the same time, because they mostly wait. Their
-/// leaders fail at even steps across one heartbeat interval.
+/// Returns the median failover time of ten clusters. The clusters run at the same time, because
+/// they mostly wait. Their leaders fail at times that are spread evenly over one heartbeat
+/// interval.
 async fn elections<C: Cluster>(fail: fn(&C, usize)) -> Result<f64> {
     let runs = (0..10).map(|step| election(Duration::from_millis(400 + 5 * step), fail));
     Ok(median(&try_join_all(runs).await?))
@@ -181,7 +183,8 @@ async fn election<C: Cluster>(delay: Duration, fail: fn(&C, usize)) -> Result<f6
         let write = |node| {
             Box::pin(cluster.write(node, payload(WRITES, SMALL_BYTES)).map_ok(move |()| node))
         };
-        // Some libraries queue a write during an election, and do not refuse it.
+        // Some libraries queue a write during an election instead of refusing it, so each attempt
+        // has a timeout.
         Ok(timeout(Duration::from_millis(20), select_ok(survivors.map(write))).await??.0)
     })
     .await?;

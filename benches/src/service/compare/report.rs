@@ -12,7 +12,7 @@ pub(super) struct Series {
     pub(super) rounds: Vec<Vec<f64>>,
 }
 
-/// Compares each variant of this library with all peers.
+/// Compares each variant of this library with all other implementations.
 pub(super) fn format(case: Case, all: &[Series], as_json: bool) -> String {
     let (ours, peers): (Vec<_>, Vec<_>) =
         all.iter().partition(|series| series.contestant.is_ours());

@@ -17,7 +17,8 @@ use crate::statistics::{Ratio, median};
 
 /// The length of the shortest log, and the number of entries in one measurement of a log.
 const SHORT_ENTRIES: u64 = 10_000;
-/// One measurement uses every session, and includes snapshots.
+/// The number of entries in one measurement of sessions. It is large enough to use every session,
+/// and to include snapshots.
 const SESSION_ENTRIES: u64 = 128_000;
 /// The number of commands in flight, with any number of sessions.
 const WAVE_ENTRIES: u64 = 64;
@@ -25,7 +26,8 @@ const WAVE_ENTRIES: u64 = 64;
 pub(super) async fn log(exponent_max: u32, rounds: u16) -> Result<String> {
     let start = async || Subject::new(Replicas::without_compaction(&storages(3)).await?, 0).await;
     let (mut long, mut rows) = (start().await?, Vec::new());
-    // Used clusters keep their memory. Otherwise only the long log would pay for page faults.
+    // Keep the measured clusters alive, so that their memory is not reused. Otherwise only the long
+    // log would pay for page faults.
     let mut used = Vec::new();
     for entries in (5..=exponent_max).map(|exponent| 10_u64.pow(exponent)) {
         eprintln!("log: {entries} entries");
@@ -98,7 +100,7 @@ impl Subject {
         self.finish(entries, cpu_before).await
     }
 
-    /// Uses the sessions in rotation.
+    /// Appends commands, using one session after the other.
     async fn append_in_sessions(&mut self) -> Result<f64> {
         let (raft, sessions) = (self.replicas.nodes[self.leader].clone(), self.sessions.clone());
         let (count, before, cpu_before) = (sessions.len() as u64, self.commands, cpu_seconds());

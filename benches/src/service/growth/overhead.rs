@@ -1,4 +1,5 @@
-//! Three processes of `kv-example`, with and without an additional burden.
+//! Measures three processes of `kv-example` with and without extra work: TLS, handshakes or live
+//! pages.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,11 +19,12 @@ use crate::service::load::{self, Load};
 use crate::service::network::node_of;
 use crate::statistics::{Ratio, median, percentile};
 
-/// Many short measurements in turn see the same machine, even if its speed varies.
+/// The length of one measurement. Both variants alternate in short windows, so that changes in the
+/// machine's speed affect them equally.
 const WINDOW: Duration = Duration::from_millis(500);
 const CLIENTS: usize = 64;
 
-/// Measures without and with the burden in turn. Returns both medians and their ratio.
+/// Measures alternately without and with the extra work. Returns both medians and their ratio.
 async fn in_turn(
     name: &str,
     rounds: u16,
@@ -63,7 +65,8 @@ pub(super) async fn tls(program: &Path, rounds: u16) -> Result<String> {
     Ok(table(["per second", "plain", "TLS", "ratio"], &[puts.await?, gets.await?]))
 }
 
-/// Returns the first message of a client's handshake. Its answer costs a node a signature.
+/// Returns the first message of a client's TLS handshake. A node must compute a signature to answer
+/// it.
 async fn client_hello(kv: &Kv) -> Result<Vec<u8>> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let clerk = clerk(&format!("1={}", listener.local_addr()?).parse()?, kv.tls.clone())?;
@@ -136,7 +139,8 @@ pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<Strin
     ))
 }
 
-/// Real browsers would take the processors from the nodes, so tasks send their request instead.
+/// Measures the cost of live pages. Tasks send the requests, because real browsers would take
+/// processor time from the nodes.
 pub(super) async fn pages(program: &Path, rounds: u16) -> Result<String> {
     const REQUEST: &[u8] =
         b"GET /v1/status HTTP/1.1\r\nhost: localhost\r\naccept: text/event-stream\r\n\r\n";

@@ -66,7 +66,7 @@ pub(super) async fn connections(
         }
         let kv = Kv::start(program).await?;
         let clerks = kv.clerks_of_leader(count.into()).await?;
-        // The clients arrive one by one, so that the kernel's queue of new connections suffices.
+        // The clients connect one by one, so that the kernel's listen queue does not overflow.
         let arrive = |clerk, number| async move {
             sleep(Duration::from_micros(250 * number)).await;
             load::put(clerk, number).await
@@ -150,7 +150,7 @@ pub(super) async fn keys(program: &Path, keys: u64, pause: Duration) -> Result<S
     Ok(table(heading, &[loaded, emptied]))
 }
 
-/// Also returns the latency of every operation, in milliseconds.
+/// Runs the load, and also returns the latency of every operation, in milliseconds.
 pub(super) async fn with_latencies<F>(
     load: Load,
     clerks: &[Clerk],
@@ -171,7 +171,7 @@ where
     (load.over(clerks, timed).await, latencies.try_iter().collect())
 }
 
-/// Returns the cell with the number of failures, and prints one of their causes.
+/// Returns the table cell with the number of failures, and prints the cause of one failure.
 pub(super) fn failures(tally: &Tally) -> String {
     if let Some(error) = &tally.error {
         eprintln!("{} operations failed, for example: {error:#}", tally.failed);

@@ -1,5 +1,5 @@
-//! A minimal tokio driver for a peer's core: one task for each node. It has no timeouts, limits,
-//! sessions or snapshots, so it does less work than a complete library.
+//! A minimal tokio driver for the core of another library: one task for each node. It has no
+//! timeouts, limits, sessions or snapshots, so it does less work than a complete library.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -25,7 +25,8 @@ pub(crate) struct Driven<N: Node> {
 
 enum Input<N: Node> {
     Message(N::Message),
-    /// A node refuses the write by dropping the sender.
+    /// A command, and the sender for its response. A node refuses the command by dropping the
+    /// sender.
     Write(Bytes, oneshot::Sender<u64>),
 }
 
@@ -93,7 +94,7 @@ impl<N: Node> Cluster for Driven<N> {
 
     async fn restart(entries: u64) -> Result<(Duration, Counter)> {
         let log = N::committed_log((0..entries).map(|number| payload(number, SMALL_BYTES)))?;
-        // No other contestant compacts its log within the measured time.
+        // Avoid compaction, because no other contestant compacts its log within the measured time.
         let settings = Settings { log_entries_max: 2 * entries, ..Settings::steady(SMALL_BYTES) };
         let began = Instant::now();
         let mut node = N::new(0, settings, 1, log)?;

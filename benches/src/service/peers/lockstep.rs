@@ -1,4 +1,4 @@
-//! Runs three cores of a peer in one thread, as `CoreCluster` does for this library.
+//! Runs three cores of another library in one thread, as `CoreCluster` does for this library.
 
 use anyhow::{Result, bail};
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! A node of OmniPaxos, on that project's storage in memory.
+//! A node of OmniPaxos, with that library's in-memory storage.
 
 use anyhow::{Result, anyhow};
 use bytes::Bytes;
@@ -95,7 +95,8 @@ impl Node for Omnipaxos {
     }
 
     fn receive(&mut self, message: Self::Message) {
-        // A follower compacts on the leader's order, even entries that it has not yet applied.
+        // When the leader orders a compaction, a follower also removes entries that it has not
+        // applied yet.
         if let Message::SequencePaxos(paxos) = &message
             && matches!(paxos.msg, PaxosMsg::Compaction(_))
         {

@@ -99,7 +99,8 @@ impl RaftNetworkV2<Types> for Link {
         Ok(self.peer().map_err(lost)?.append_entries(request).await.map_err(lost)?)
     }
 
-    /// The default implementation would wait for each response before it sends the next request.
+    /// Pipelines the requests. The default implementation would wait for each response before it
+    /// sends the next request.
     fn stream_append<'s, S>(
         &'s mut self,
         requests: S,

@@ -1,5 +1,5 @@
-//! The part of an openraft cluster that has the same source in 0.9 and 0.10. The module of each
-//! version includes this file, and provides the types and the traits' implementations.
+//! The code that the clusters of openraft 0.9 and 0.10 share. The module of each version includes
+//! this file, and provides the types and the implementations of the traits.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Bound, RangeBounds};

@@ -28,7 +28,8 @@ impl RaftRs {
         }
     }
 
-    /// A leader keeps all entries that a follower lacks, so it never sends a snapshot.
+    /// Compacts the log. A leader keeps all entries that a follower lacks, so it never has to send
+    /// a snapshot.
     fn compact(&mut self) {
         let mut first = self.core.raft.raft_log.applied.saturating_sub(self.log_entries_max / 4);
         if self.leads() {
@@ -87,7 +88,7 @@ impl Node for RaftRs {
     }
 
     fn receive(&mut self, message: Message) {
-        // A refused message has the effect of a lost one.
+        // Ignore errors: a refused message has the same effect as a lost one.
         let _ = self.core.step(message);
     }
 
@@ -126,7 +127,7 @@ pub(crate) struct Log {
     hard_state: HardState,
     /// The log index of `entries[0]`.
     offset: u64,
-    /// The first entry counts as compacted, and only provides its term.
+    /// The entries. The first one counts as compacted, and is kept only for its term.
     entries: VecDeque<Entry>,
 }
 

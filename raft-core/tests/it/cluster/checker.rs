@@ -22,8 +22,8 @@ pub(super) struct Checker {
     pub(super) applied: BTreeMap<LogIndex, (Entry, State, Term)>,
     /// The highest commit index that any leader has had.
     committed: LogIndex,
-    /// The last content of each disk that was lost or replaced. A leader may still count what the
-    /// node acknowledged with this disk, so the quorum check needs it.
+    /// The last content of each disk that was lost or replaced. A leader may still count the
+    /// acknowledgements that came from this disk, so the quorum check needs it.
     pub(super) wiped: BTreeMap<(NodeId, Incarnation), Disk>,
     /// For each pending read: the highest commit index at the time of the request. The key is the
     /// node, how many times it has started, and the read id.

@@ -10,8 +10,8 @@ use crate::cluster::{Cluster, Happened, Server};
 use crate::harness::configurations;
 
 impl Cluster {
-    /// The member `id` as an operator would describe it in a request. The description contains the
-    /// node's incarnation if `named` is set, or if the node has ever lost its disk.
+    /// Returns the member `id` as an operator would describe it in a request. The description
+    /// contains the node's incarnation if `named` is set, or if the node has ever lost its disk.
     pub(crate) fn member(&self, id: NodeId, named: bool) -> Member {
         let incarnation = self.servers[&id].disk.incarnation;
         let has_others = self.checker.wiped.keys().any(|(of, _)| *of == id);
@@ -205,7 +205,7 @@ impl Cluster {
 
     /// Stops the nodes that are not members of the leader's configuration. Returns `false` if there
     /// is no leader, or if its configuration is joint or not committed.
-    pub(crate) fn stop_who_was_removed(&mut self) -> bool {
+    pub(crate) fn stop_removed_nodes(&mut self) -> bool {
         let leader = self.leader().and_then(|leader| self.servers[&leader].node.as_ref());
         let is_settled =
             |node: &&Node| node.configuration_is_committed() && !node.configuration().is_joint();

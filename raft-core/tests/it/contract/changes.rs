@@ -10,7 +10,7 @@ use crate::harness::*;
 use crate::members::*;
 
 /// Returns whether the node's effects are empty, and the node's status.
-fn stands(replica: &mut Replica) -> (bool, raft_core::Status) {
+fn effects_and_status(replica: &mut Replica) -> (bool, raft_core::Status) {
     let mut effects = Effects::default();
     replica.node.drain(&mut effects);
     (effects.is_empty(), replica.node.status())
@@ -18,9 +18,9 @@ fn stands(replica: &mut Replica) -> (bool, raft_core::Status) {
 
 /// Asserts that the node refuses `target`, and that the request has no effect later either.
 fn assert_refused(replica: &mut Replica, target: &Configuration) -> ChangeError {
-    let before = stands(replica);
+    let before = effects_and_status(replica);
     let error = replica.node.change_membership(target).expect_err("the change must be refused");
-    assert_eq!(stands(replica), before, "{error}");
+    assert_eq!(effects_and_status(replica), before, "{error}");
     replica.tick(100);
     assert!(replica.changes.is_empty() && replica.write.is_none());
     error
@@ -65,7 +65,7 @@ fn invalid_targets_are_refused() {
     let crowd = Configuration::new((1..=129).map(NodeId), []);
     let crowd_of_learners = Configuration::new([NodeId(1)], (2..=129).map(NodeId));
     let in_force = configuration("1 2 3");
-    let absurd = [
+    let invalid_envelopes = [
         configuration("1 2 <1"),
         configuration(""),
         configuration("+1 +2"),
@@ -77,7 +77,7 @@ fn invalid_targets_are_refused() {
         in_force.with_voter(incarnated(1, 9)),
         in_force.with_voter(incarnated(2, 9)).with_voter(incarnated(3, 9)),
     ];
-    for target in absurd {
+    for target in invalid_envelopes {
         let mut leader = Replica::leader_in("1 2 3");
         let refused = assert_refused(&mut leader, &target);
         assert!(matches!(refused, ChangeError::Invalid(_)), "{refused} of {target:?}");

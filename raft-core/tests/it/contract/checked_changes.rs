@@ -1,11 +1,12 @@
-//! A checked change of membership never leaves the cluster without a majority that answers.
+//! A checked membership change is refused if too few voters would answer to form a majority.
 
 use raft_core::{ChangeFailed, ChangeOutcome, Configuration, Incarnation, NodeId, Options};
 
 use crate::harness::*;
 use crate::members::{configuration, incarnated};
 
-/// Node 1 leads `count` voters, of which `dead` have just stopped. Node 9 runs, and is no member.
+/// Returns a cluster in which node 1 leads `count` voters, and the voters in `dead` have just
+/// stopped. Node 9 runs, but is not a member.
 fn cluster(count: u64, dead: &[u64]) -> Cluster {
     let mut cluster = Cluster::of(count);
     let spare = Replica::start(Options::new(NodeId(9)), Disk::empty(Configuration::default()));
@@ -26,7 +27,8 @@ fn outcome(cluster: &mut Cluster) -> ChangeOutcome {
     cluster.at(1).changes.pop().expect("an outcome")
 }
 
-/// Asserts that the change was refused because of `silent`, and that the cluster works as before.
+/// Asserts that the change was refused because the voters in `silent` did not answer, and that the
+/// cluster works as before.
 fn assert_refused(cluster: &mut Cluster, count: u64, silent: &[u64]) {
     let silent = silent.iter().copied().map(NodeId).collect();
     let refused = ChangeFailed::NoMajority { silent, configuration: voters(count) };
@@ -109,7 +111,7 @@ fn forgetful_voter_is_no_part_of_the_majority() {
     cluster.at(1).tick(100);
     while cluster.deliver() > 0 {}
     begin(&mut cluster, &configuration("1 2 4 5"));
-    // No write ends, so node 4 stays excluded.
+    // No write completes, so the entry that would readmit node 4 is never committed.
     for _ in 0..12 {
         cluster.at(1).tick(100);
         while cluster.deliver() > 0 {}

@@ -148,7 +148,8 @@ fn two_survivors_elect_a_leader_in_every_order_of_events() {
 /// If all connections to the leader close at the same time, an election takes two round trips: one
 /// for the pre-vote and one for the vote. Otherwise it may take half a round trip more, because a
 /// follower refuses pre-votes until its own connection closes. The follower then sends a pre-vote
-/// request itself. Only this request tells a candidate that was refused to ask the follower again.
+/// request itself. A candidate that this follower has refused learns only from that request that it
+/// should ask again.
 #[test]
 fn election_after_disconnect_takes_two_round_trips() {
     for (count, survivors) in [(3, 2), (5, 4)] {
@@ -174,7 +175,7 @@ fn four_survivors_rarely_need_a_timer_to_elect_a_leader() {
     for seed in 0..RUNS {
         let lag = [None, Some(2), Some(3), Some(4), Some(5)][usize::try_from(seed % 5).unwrap()];
         let mut survivors = Survivors::of(5, lag);
-        let mut dice = Dice(seed);
+        let mut random = Random(seed);
         while survivors.cluster.leaders().is_empty() {
             let events = survivors.events();
             if events.is_empty() {
@@ -182,7 +183,7 @@ fn four_survivors_rarely_need_a_timer_to_elect_a_leader() {
                 survivors.cluster.run(4000);
                 break;
             }
-            survivors.happen(events[dice.below(events.len())]);
+            survivors.happen(events[random.below(events.len())]);
         }
         assert_eq!(survivors.cluster.leaders().len(), 1, "seed {seed}");
     }
@@ -465,9 +466,9 @@ fn disconnect_starts_no_election_without_pre_vote() {
 }
 
 /// A simple generator of random numbers.
-struct Dice(u64);
+struct Random(u64);
 
-impl Dice {
+impl Random {
     fn below(&mut self, end: usize) -> usize {
         self.0 =
             self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

@@ -39,8 +39,8 @@ fn malformed_messages_are_counted() {
     assert_eq!(follower.node.term(), Term(1));
 }
 
-/// An answer to a message that the leader has not sent does not show that the follower follows this
-/// leader. A leader that gets no other answers steps down.
+/// The leader ignores answers to messages that it has not sent, because they do not show that the
+/// sender follows it. A leader that gets no other answers steps down.
 #[test]
 fn answers_to_unsent_messages_do_not_keep_a_leader_in_office() {
     let mut leader = Replica::leader_of(3);
@@ -94,14 +94,14 @@ fn an_append_that_contradicts_the_compaction_point_is_refused() {
 
 #[test]
 fn received_snapshot_with_an_impossible_id_is_refused() {
-    let absurd = [
-        // The first id has a lower term than a committed entry. The other two have such a great
-        // term or index that no later ones would be possible.
+    let invalid_envelopes = [
+        // The first id has a lower term than a committed entry. In the other two, the term or the
+        // index is so great that it could not grow any more.
         id(1, 20),
         id(u64::MAX, 20),
         id(2, u64::MAX / 2),
     ];
-    for last in absurd {
+    for last in invalid_envelopes {
         let mut replica = Replica::with_log(&[1, 1, 2], 2, 3);
         replica.read_all();
         replica.step(Input::SnapshotReceived(snapshot(last, &voters(3))));

@@ -4,8 +4,8 @@ use raft_core::{Fetched, Input, NodeId, Options};
 
 use crate::harness::*;
 
-/// Returns a restarted node with these committed entries. Its state machine is slow, and may have
-/// four entries at a time.
+/// Returns a restarted node with these committed entries. Its state machine is slow, and is given
+/// at most four entries at a time.
 fn restarted(terms: &[u64]) -> Replica {
     let mut options = Options::new(NodeId(1));
     options.limits.applying_entries_max = 4;

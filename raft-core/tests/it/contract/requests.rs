@@ -125,7 +125,7 @@ fn the_same_inputs_in_the_same_order_give_the_same_effects() {
 
 /// Messages of most kinds, with impossible values in their fields. The term of each message is
 /// `term`.
-fn absurd(term: u64) -> Vec<Envelope> {
+fn invalid_envelopes(term: u64) -> Vec<Envelope> {
     let numbers = [0, 1, 2, 3, 7, u64::MAX / 2, u64::MAX - 1, u64::MAX];
     let mut messages = vec![GRANTED, DENIED];
     for a in numbers {
@@ -215,7 +215,7 @@ fn in_state((state, disk): (State, usize)) -> Replica {
 
 /// Sends more messages to the replica after an impossible input, to show that these cause no panic
 /// either.
-fn goes_on(replica: &mut Replica) {
+fn send_more_messages(replica: &mut Replica) {
     replica.read_all();
     replica.persist_all();
     for message in [heartbeat(u64::MAX, 1), append(EntryId::ZERO, vec![], u64::MAX), accepted(3)] {
@@ -230,11 +230,13 @@ fn absurd_message_never_panics() {
     for state in states() {
         let term = in_state(state).node.term().0;
         for term in [term, term + 1] {
-            for envelope in absurd(term).into_iter().filter(|envelope| envelope.from.0 == 2) {
+            for envelope in
+                invalid_envelopes(term).into_iter().filter(|envelope| envelope.from.0 == 2)
+            {
                 let told = std::panic::catch_unwind(|| {
                     let mut replica = in_state(state);
                     replica.step(Input::Receive(envelope.clone()));
-                    goes_on(&mut replica);
+                    send_more_messages(&mut replica);
                 });
                 assert!(told.is_ok(), "{state:?} panicked at {envelope:?}");
             }
@@ -248,12 +250,12 @@ fn sequence_of_absurd_messages_never_panics() {
         let term = in_state(state).node.term().0;
         for term in [0, term.saturating_sub(1), term, term + 1, u64::MAX - 1, u64::MAX] {
             let mut replica = in_state(state);
-            for envelope in absurd(term) {
+            for envelope in invalid_envelopes(term) {
                 replica.step(Input::Receive(envelope));
                 replica.read_all();
                 replica.persist();
             }
-            goes_on(&mut replica);
+            send_more_messages(&mut replica);
         }
     }
 }
@@ -270,7 +272,7 @@ fn absurd_snapshot_never_panics() {
                 replica.step(Input::SnapshotTaken(snapshot(last, &voters(3))));
                 let outcome = SnapshotOutcome::Delivered(last);
                 replica.step(Input::SnapshotSent { to: NodeId(2), outcome });
-                goes_on(&mut replica);
+                send_more_messages(&mut replica);
             });
             assert!(told.is_ok(), "{state:?} panicked at a snapshot of term {term} up to {index}");
         }

@@ -15,7 +15,7 @@ fn transfer(leader: &mut Replica, to: Option<u64>) -> Result<NodeId, TransferErr
 
 /// How many TimeoutNow messages the leader has sent to `to`. This message tells the receiver to
 /// campaign.
-fn told(leader: &Replica, to: u64) -> usize {
+fn timeout_now_count(leader: &Replica, to: u64) -> usize {
     leader.sent_to(to).iter().filter(|message| **message == Message::TimeoutNow).count()
 }
 
@@ -45,10 +45,10 @@ fn up_to_date_target_is_told_once_to_campaign() {
     let mut leader = leader_ahead_of_3();
     assert_eq!(transfer(&mut leader, Some(2)), Ok(NodeId(2)));
     assert_eq!(leader.node.transferring(), Some(NodeId(2)));
-    assert_eq!((told(&leader, 2), told(&leader, 3)), (1, 0));
+    assert_eq!((timeout_now_count(&leader, 2), timeout_now_count(&leader, 3)), (1, 0));
     leader.tick(100);
     leader.receive(2, accepted(2));
-    assert_eq!((told(&leader, 2), told(&leader, 3)), (1, 0));
+    assert_eq!((timeout_now_count(&leader, 2), timeout_now_count(&leader, 3)), (1, 0));
     assert_eq!(leader.node.role(), Role::Leader, "the leader stays until the target is elected");
 }
 
@@ -57,11 +57,11 @@ fn up_to_date_target_is_told_once_to_campaign() {
 fn target_is_told_to_campaign_after_it_has_the_whole_log() {
     let mut leader = leader_ahead_of_3();
     assert_eq!(transfer(&mut leader, Some(3)), Ok(NodeId(3)));
-    assert_eq!((told(&leader, 2), told(&leader, 3)), (0, 0));
+    assert_eq!((timeout_now_count(&leader, 2), timeout_now_count(&leader, 3)), (0, 0));
     leader.receive(3, accepted(1));
-    assert_eq!(told(&leader, 3), 0);
+    assert_eq!(timeout_now_count(&leader, 3), 0);
     leader.receive(3, accepted(2));
-    assert_eq!((told(&leader, 2), told(&leader, 3)), (0, 1));
+    assert_eq!((timeout_now_count(&leader, 2), timeout_now_count(&leader, 3)), (0, 1));
 }
 
 /// Before the leader tells the target to campaign, the target must have the leader's whole log.
@@ -71,9 +71,9 @@ fn transfer_waits_for_uncommitted_entries_too() {
     let mut leader = leader_ahead_of_3();
     leader.propose("b");
     transfer(&mut leader, Some(2)).unwrap();
-    assert_eq!(told(&leader, 2), 0);
+    assert_eq!(timeout_now_count(&leader, 2), 0);
     leader.receive(2, accepted(3));
-    assert_eq!(told(&leader, 2), 1);
+    assert_eq!(timeout_now_count(&leader, 2), 1);
 }
 
 /// Without a given target, the leader chooses the voter with the longest log, which needs the least
@@ -156,9 +156,9 @@ fn transfer_is_aborted_after_an_election_timeout() {
         leader.propose("b");
         leader.sent.clear();
         leader.receive(3, accepted(3));
-        assert_eq!(told(&leader, 3), 0, "the aborted transfer does not continue");
+        assert_eq!(timeout_now_count(&leader, 3), 0, "the aborted transfer does not continue");
         assert_eq!(transfer(&mut leader, Some(3)), Ok(NodeId(3)), "a new transfer can start");
-        assert_eq!(told(&leader, 3), 1);
+        assert_eq!(timeout_now_count(&leader, 3), 1);
     }
 }
 
@@ -223,13 +223,13 @@ fn target_first_gets_the_entry_that_made_it_a_voter() {
     assert!(leader.node.configuration().is_joint() && leader.node.last() == id(1, 2));
     assert_eq!(transfer(&mut leader, Some(3)), Ok(NodeId(3)));
     leader.receive(3, accepted(1));
-    assert_eq!(told(&leader, 3), 0);
+    assert_eq!(timeout_now_count(&leader, 3), 0);
     leader.receive(3, accepted(2));
-    assert_eq!(told(&leader, 3), 1);
+    assert_eq!(timeout_now_count(&leader, 3), 1);
     // The joint configuration is committed now. The leader does not append the next configuration,
     // because the target would lack this entry and lose its election.
     leader.receive(2, accepted(2));
-    assert_eq!((leader.node.last(), told(&leader, 3)), (id(1, 2), 1));
+    assert_eq!((leader.node.last(), timeout_now_count(&leader, 3)), (id(1, 2), 1));
     // The transfer has failed after an election timeout, so the leader goes on with the change.
     for _ in 0..5 {
         leader.tick(110);
@@ -393,6 +393,6 @@ fn removed_leader_transfers_to_an_up_to_date_voter() {
     assert_eq!(leader.node.role(), Role::Leader);
     leader.receive(3, accepted(3));
     assert_eq!(leader.node.role(), Role::Follower);
-    let told_to: Vec<u64> = (2..=4).filter(|to| told(&leader, *to) > 0).collect();
+    let told_to: Vec<u64> = (2..=4).filter(|to| timeout_now_count(&leader, *to) > 0).collect();
     assert!(told_to == [3] || told_to == [4], "{told_to:?} were told, but node 2 lacks an entry");
 }

@@ -259,9 +259,9 @@ fn removed_server_never_campaigns_after_committed_removal() {
     assert_eq!((replica.node.role(), replica.node.term().0), (Role::Follower, 1));
 }
 
-/// A removed server with an up-to-date log can reach a later term, even with PreVote. Messages of
-/// this later term must not depose the leader. So nodes that hear a leader ignore the vote requests
-/// of a removed server (diss. §4.2.3), and the leader ignores its answers.
+/// A removed server with an up-to-date log can reach a later term, even with PreVote. Its messages
+/// must not depose the leader. So nodes that hear a leader ignore the vote requests of a removed
+/// server (diss. §4.2.3), and the leader ignores its answers.
 #[test]
 fn answers_of_a_removed_server_do_not_depose_the_leader() {
     let mut leader = Replica::leader_in("1 2 3");

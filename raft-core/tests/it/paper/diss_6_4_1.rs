@@ -77,8 +77,8 @@ fn the_lease_is_shorter_by_the_drift_of_both_clocks() {
         let held = lease_ms(&mut leader);
         assert!((milliseconds..=milliseconds + 1).contains(&held), "{held} ms, {clock_drift_ppm}");
         // A voter that has answered a heartbeat votes for no other node for an election timeout.
-        // The lease must end before that. `longest` is the limit for the lease: the shortest time
-        // that the voter's election timeout can take by the leader's clock.
+        // The lease must end before that. `longest` is the limit for the lease: the voter's
+        // election timeout as the leader's clock measures it in the worst case.
         let drift = f64::from(clock_drift_ppm) / 1e6;
         let longest = 500.0 / (1.0 + drift) * (1.0 - drift);
         assert!((held - 1) as f64 <= longest, "{held} ms, at most {longest}");

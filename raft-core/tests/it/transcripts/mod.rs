@@ -34,7 +34,7 @@ fn check(name: &str) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/it/transcripts");
     let path = folder.join(format!("{name}.txt"));
     let expected = fs::read_to_string(&path).expect("the transcript is there");
-    let told = script::tell(&expected);
+    let told = script::run_script(&expected);
     if std::env::var_os("BLESS").is_some() {
         fs::write(&path, told).expect("the transcript can be written");
         return;

@@ -9,7 +9,7 @@ use crate::transcripts::print::Printer;
 
 /// Runs the script. Returns the script again, with the current reactions of the nodes below each
 /// command.
-pub(super) fn tell(script: &str) -> String {
+pub(super) fn run_script(script: &str) -> String {
     let mut story = Story::default();
     let mut told = String::new();
     let mut below_a_command = false;

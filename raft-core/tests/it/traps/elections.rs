@@ -376,7 +376,7 @@ fn follower_with_lost_entries_is_probed_once_a_heartbeat() {
     let round = leader.last_round(3).unwrap();
     leader.sent.clear();
     leader.receive(3, Message::HeartbeatResponse { round, received: LogIndex(0) });
-    // Entry 4 is the one whose commit readmits the follower.
+    // The commit of entry 4 readmits the follower.
     assert_eq!(leader.appends_to(3), [[3, 4]], "the next heartbeat answer triggers a probe");
 }
 
@@ -391,8 +391,9 @@ fn a_disk_without_a_log_but_with_a_commit_index_is_refused() {
     assert_eq!(error, RestoreError::CommitBeyondLog { last: id(0, 0), commit: LogIndex(7) });
 }
 
-/// Without PreVote, a node that does not know a new voter can enter each term before that voter. If
-/// only the new voter can win, and needs this node's vote, no leader is elected (§5.2, §6).
+/// Without PreVote, a node that does not know of a new voter can always enter the next term before
+/// that voter does. If only the new voter can win, and it needs this node's vote, no leader is ever
+/// elected (§5.2, §6).
 #[test]
 fn lagging_candidate_lets_unknown_voter_go_first() {
     let mut node = Replica::start(no_pre_vote(), Disk::with_log(voters(2), &[1], 1, 0));

@@ -171,8 +171,8 @@ fn late_response_of_a_lost_disk_does_not_shut_out_the_new_one() {
     }
 }
 
-/// The lost disk of node 3 had entered term 2 before the leader won this term. So it refused late
-/// messages of term 1 with term 2.
+/// Before it lost its disk, node 3 had entered term 2, which the leader won later. So its refusals
+/// of late messages of term 1 carry term 2.
 #[test]
 fn refusal_by_a_lost_disk_does_not_shut_out_the_new_one() {
     let learner = Member::new(NodeId(3), "");

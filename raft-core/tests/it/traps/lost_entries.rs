@@ -1,5 +1,5 @@
-//! A node with a damaged log or an old copy of its disk helps to elect a leader without the
-//! acknowledged entries (Alagappan et al., FAST '18).
+//! Guards against a known fault: a node with a damaged log, or on an old copy of its disk, helps to
+//! elect a leader that lacks acknowledged entries (Alagappan et al., FAST '18).
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use raft_core::{
 
 use crate::harness::*;
 
-/// Nodes 1 and 2 have committed entry 3, and node 2 has lost it. Node 1 is down.
+/// Returns a cluster in which nodes 1 and 2 have committed entry 3, node 2 has lost it, and node 1
+/// is down.
 fn after_damage() -> Cluster {
     let mut cluster = Cluster::with_logs(&[&[1, 1, 1], &[1], &[1, 1]], 2, 0);
     cluster.at(2).node.set_lost(id(1, 3));
@@ -54,7 +55,8 @@ fn node_that_lost_whole_log_votes_as_with_that_log() {
     }
 }
 
-/// A recovery gives the node a new incarnation, and the entry that names it can be among the lost ones.
+/// A recovery gives the node a new incarnation. The configuration entry that names this incarnation
+/// can be among the lost entries.
 #[test]
 fn damaged_node_votes_although_its_log_names_its_former_self() {
     let with_own = |incarnation| {

@@ -97,8 +97,8 @@ fn removed_voter_of_two_learns_of_its_removal() {
     }
 }
 
-/// The last member with an old program is removed. Then the log may contain entries that this
-/// program cannot read, and it would stop at them.
+/// After the last member with an old program is removed, the log may get entries that this program
+/// cannot read. The removed member must not receive them, because it would stop.
 #[test]
 fn removed_member_gets_no_entry_after_its_removal() {
     for removed in ["1 2 3 4", "1 2 3 +4"] {

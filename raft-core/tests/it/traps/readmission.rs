@@ -1,5 +1,5 @@
-//! A node on an old copy of its disk votes or counts again before its forgotten votes are harmless,
-//! or stays out for longer than necessary.
+//! Tests the readmission of a node on an old copy of its disk. The node must not vote or count for
+//! a quorum while its forgotten votes can do harm, and must not stay excluded for longer than that.
 
 use raft_core::{
     Configuration, Envelope, Incarnation, Input, LogIndex, Message, NodeId, Options, Role,
@@ -7,7 +7,8 @@ use raft_core::{
 
 use crate::harness::*;
 
-/// Node 1 leads `count` voters, and all have a command. The copy of node 2's disk lacks it.
+/// Returns a cluster of `count` voters that all have one command, with node 1 as the leader. Also
+/// returns a copy of node 2's disk from before that command.
 fn with_copy(count: u64) -> (Cluster, Disk) {
     let mut cluster = Cluster::of(count);
     cluster.elect(1);
@@ -245,7 +246,7 @@ fn leader_of_two_voters_waits_for_its_readmitting_entry() {
     assert!(!is_forgetful(&mut cluster));
 }
 
-/// The heartbeat rounds of earlier releases are below 2^63.
+/// The test imitates a leader of an earlier release by heartbeat rounds below 2^63.
 #[test]
 fn leader_of_an_earlier_release_gets_the_node_back() {
     let mut node = Replica::with_log(&[1], 1, 1);

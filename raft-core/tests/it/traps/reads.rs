@@ -111,7 +111,7 @@ fn restarted_node_with_the_same_seed_uses_new_read_ids() {
 }
 
 /// The leader of term 1 restarts and leads term 2. Node 2 has entered term 2 when a late heartbeat
-/// of term 1 arrives, so its refusal names term 2. It must not confirm a new round.
+/// of term 1 arrives, so its refusal carries term 2. This refusal must not confirm a new round.
 #[test]
 fn refusal_of_an_old_heartbeat_confirms_no_read_after_restart() {
     let mut leader = Replica::leader_of(3);
@@ -226,9 +226,9 @@ fn lease_ends_before_another_leader_despite_clock_drift() {
 }
 
 /// A simple generator of random numbers.
-struct Dice(u64);
+struct Random(u64);
 
-impl Dice {
+impl Random {
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (self.0 >> 33) % end
@@ -239,7 +239,7 @@ impl Dice {
 struct Story {
     cluster: Cluster,
     count: u64,
-    dice: Dice,
+    random: Random,
     /// The highest commit index that any node has had.
     committed: LogIndex,
     /// The pending reads, by node and read id. Each value contains the highest commit index and the
@@ -262,7 +262,7 @@ impl Story {
         Story {
             cluster: Cluster::new((1..=count).map(start)),
             count,
-            dice: Dice(seed),
+            random: Random(seed),
             committed: LogIndex(0),
             asked: BTreeMap::new(),
             confirmed: 0,
@@ -273,9 +273,9 @@ impl Story {
 
     fn go_on(&mut self) {
         self.step += 1;
-        let node = 1 + self.dice.below(self.count);
+        let node = 1 + self.random.below(self.count);
         let alive = self.cluster.is_alive(node);
-        match self.dice.below(100) {
+        match self.random.below(100) {
             0 if alive => {
                 self.cluster.kill(node);
                 self.asked.retain(|(at, _), _| *at != node);
@@ -288,7 +288,7 @@ impl Story {
             4 => self.cluster.partition(&[node]),
             5..8 => self.cluster.heal(),
             8 if alive => {
-                let other = 1 + self.dice.below(self.count);
+                let other = 1 + self.random.below(self.count);
                 self.cluster.at(node).step(Input::Disconnected(NodeId(other)));
             }
             9 if alive => {
@@ -320,25 +320,25 @@ impl Story {
             }
         }
         self.cluster.collect();
-        for _ in 0..self.dice.below(30) {
+        for _ in 0..self.random.below(30) {
             let len = self.cluster.wire.len() as u64;
             if len == 0 {
                 break;
             }
             // Usually the oldest message arrives next, and sometimes a random one. Some messages
             // are lost, and some arrive twice.
-            let place = if self.dice.below(4) == 0 { self.dice.below(len) } else { 0 };
+            let place = if self.random.below(4) == 0 { self.random.below(len) } else { 0 };
             let place = usize::try_from(place).unwrap();
             let envelope = self.cluster.wire.remove(place).unwrap();
             let (from, to) = (envelope.from.0, envelope.to.0);
-            if self.dice.below(50) == 0 {
+            if self.random.below(50) == 0 {
                 self.cluster.wire.push_back(envelope.clone());
             }
-            let lost = self.cluster.cut.contains(&(from, to)) || self.dice.below(50) == 0;
+            let lost = self.cluster.cut.contains(&(from, to)) || self.random.below(50) == 0;
             if !lost && self.cluster.is_alive(to) {
                 self.cluster.at(to).step(Input::Receive(envelope));
             }
-            if self.dice.below(2) == 0 && self.cluster.is_alive(to) {
+            if self.random.below(2) == 0 && self.cluster.is_alive(to) {
                 self.cluster.at(to).persist();
                 self.cluster.at(to).read_all();
             }

@@ -310,8 +310,8 @@ fn lost_answer_about_compacted_entries_strands_no_follower() {
         leader.sent.clear();
         let received = LogIndex(2);
         leader.receive(3, Message::HeartbeatResponse { round, received });
-        let goes_on = !leader.appends_to(3).is_empty() || !leader.snapshots.is_empty();
-        assert!(goes_on, "{:?}", leader.peer(3));
+        let send_more_messages = !leader.appends_to(3).is_empty() || !leader.snapshots.is_empty();
+        assert!(send_more_messages, "{:?}", leader.peer(3));
     }
 }
 

@@ -1,5 +1,5 @@
-//! A node on an old copy of its disk votes a second time, or elects a leader without the entries
-//! that it has forgotten (diss. §11.7.2).
+//! Tests the vote limits of a node on an old copy of its disk. The node must not vote twice in a
+//! term, or help to elect a leader that lacks the entries that it has forgotten (diss. §11.7.2).
 
 use raft_core::{Configuration, EntryId, LogIndex, Message, NodeId, Options, Role, Term};
 
@@ -45,7 +45,7 @@ fn node_below_its_vote_limit_does_not_campaign() {
     assert_ne!(node.node.role(), Role::Follower);
 }
 
-/// The copy is from the time before the node was added, and the candidate needs its vote.
+/// The copy was made before the node became a member, and the candidate needs this node's vote.
 #[test]
 fn node_without_members_votes_only_below_a_trusted_limit() {
     for (limit, is_trusted, expected) in [(0, true, DENIED), (5, false, DENIED), (5, true, GRANTED)]
@@ -60,7 +60,7 @@ fn node_without_members_votes_only_below_a_trusted_limit() {
     }
 }
 
-/// The driver takes a snapshot only from the leader that the node follows.
+/// The node must remember its leader, because the driver accepts a snapshot only from that leader.
 #[test]
 fn former_sole_voter_remembers_its_leader() {
     let mut node = Replica::start(Options::new(NodeId(1)), Disk::with_log(voters(1), &[1], 1, 1));

@@ -12,8 +12,8 @@ use super::sets::{SetId, Sets};
 use super::timeline::{OperationOf, Timeline};
 use crate::model::Model;
 
-/// The greatest number of results of `Model::step` that a search remembers to save repeated calls.
-/// When it is reached, the search forgets all of them.
+/// The greatest number of results of `Model::step` that a search caches. When the cache is full,
+/// the search empties it.
 const REMEMBERED_STEPS_MAX: usize = 1 << 20;
 
 /// The result of a search.
@@ -32,8 +32,8 @@ pub(super) enum Found {
     },
 }
 
-/// Defines which operations the search adds to the order early: as soon as their answers are right
-/// in the current state, and not only when the search reaches these answers.
+/// Which operations the search adds to the order early. It adds them as soon as their answers are
+/// right in the current state, without waiting until it reaches these answers.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum AtOnce {
     /// Each operation that leaves the current state unchanged. The search can then miss an order,
@@ -123,10 +123,10 @@ pub(super) struct Search<'t, 'h, M: Model> {
     counts: Counts,
     pub(super) prefixes: Vec<Prefix>,
     states: States<M::State>,
-    /// The visited prefixes, grouped by their fields `position`, `state` and `early`. Each list
-    /// contains the field `used` of each prefix in the group. If a prefix has used at least as many
-    /// unknown operations of each kind as another one, it is dropped: the other prefix can continue
-    /// in all the same ways.
+    /// The visited prefixes, grouped by `position`, `state` and `early`. Each list contains the
+    /// `used` counts of the prefixes in its group. The search drops a prefix that has used at least
+    /// as many unknown operations of each kind as another prefix of the group, because the other
+    /// prefix can continue in all the same ways.
     seen: FixedHashMap<(u32, StateId, SetId), Vec<CountsId>>,
     remembered: FixedHashMap<(StateId, Move), Option<StateId>>,
     tasks: BinaryHeap<Task>,
@@ -325,10 +325,10 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         is_order
     }
 
-    /// Extends a prefix by one unknown operation. With `makes_next_fit`, this method adds only the
-    /// first operation after which the next answer is right. It skips the first `tried` kinds of
-    /// operations, which were tried before. Without `makes_next_fit`, it tries each operation after
-    /// which the next answer is still wrong. Returns true if that completes an order.
+    /// Extends a prefix by one unknown operation. Returns true if that completes an order. With
+    /// `makes_next_fit`, adds only the first operation after which the next answer is right, and
+    /// skips the first `tried` kinds of operations. Without it, tries each operation after which
+    /// the next answer is still wrong.
     fn try_unknown(&mut self, id: PrefixId, makes_next_fit: bool, tried: u32) -> bool {
         let from = *self.prefix(id);
         let next = Move::Answered(self.timeline.next_answer(from.position));
@@ -369,10 +369,10 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         false
     }
 
-    /// Adds a prefix to the search. Before that, this method extends the prefix as far as this
-    /// needs no decision. It adds the operations of `may_fit` that leave the state unchanged, and
-    /// passes each answer whose operation is already in the order. Returns true if no answer is
-    /// left, which means that the order is complete.
+    /// Extends a prefix by all steps that need no decision, and then adds it to the search. These
+    /// steps add the operations of `may_fit` that leave the state unchanged, and pass each answer
+    /// whose operation is already in the order. Returns true if no answer is left, which means that
+    /// the order is complete.
     fn enter(&mut self, mut prefix: Prefix, mut may_fit: Fits) -> bool {
         loop {
             if prefix.position as usize == self.timeline.answers.len() {
@@ -402,8 +402,8 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         false
     }
 
-    /// The prefix's `early` operations, together with those of `may_fit` whose answers are right in
-    /// the prefix's state and that leave this state unchanged.
+    /// Returns the prefix's `early` operations, plus each operation of `may_fit` that has the right
+    /// answer in the prefix's state and leaves that state unchanged.
     fn with_fitting(&mut self, prefix: &Prefix, may_fit: Fits) -> SetId {
         let mut candidates = std::mem::take(&mut self.candidates);
         let position = prefix.position as usize;

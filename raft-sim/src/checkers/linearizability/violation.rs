@@ -17,10 +17,10 @@ const STATES_SHOWN_MAX: usize = 4;
 /// The greatest number of concurrent operations that a report shows.
 const OPEN_SHOWN_MAX: usize = 16;
 
-/// An answer that no order of the operations explains, although some order explains all earlier
-/// answers about the same key. Such an order may contain operations that were still in progress at
-/// the time of the unexplained answer. If such an operation was answered later, the order must
-/// explain that answer too.
+/// A violation of linearizability: the first answer about a key that no order of the operations
+/// explains. Some order explains all earlier answers. Such an order may contain operations that
+/// were still in progress at the time of the unexplained answer. If such an operation was answered
+/// later, the order must explain that answer too.
 #[derive(Clone, Debug)]
 pub struct Violation {
     /// The key that the operations read or changed. `None`: the checker did not separate the
@@ -62,7 +62,7 @@ pub struct Shown {
     pub ended: Option<Duration>,
 }
 
-/// A state in which the service may have been just before the unexplained answer. Some order of the
+/// A state that the service may have had just before the unexplained answer. Some order of the
 /// operations explains all earlier answers and leads to this state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reached {
@@ -112,9 +112,9 @@ impl Violation {
         }
     }
 
-    /// Creates the report on an answer that differs from that of a single copy of the state
-    /// machine, which has applied the log up to the state `reached`. `applied` contains the
-    /// operations of the commands up to this state.
+    /// Creates the report on an answer that differs from the answer of a single copy of the state
+    /// machine. `reached` is the state of that copy, and `applied` contains the operations whose
+    /// commands led to this state.
     pub(crate) fn by_log<M: Model>(
         model: &M,
         misfit: &OperationOf<M>,

@@ -121,9 +121,9 @@ struct Commands<S> {
 
 impl<S> Commands<S> {
     /// Finds the operation of each applied command. The candidates for an applied command are the
-    /// operations that have this command and were called before it was applied. If several
-    /// candidates have a recorded answer that is right in this state, `find` takes the one that was
-    /// answered first. If no candidate has such an answer, `find` takes a candidate of unknown
+    /// operations that have this command and were called before it was applied. Among the
+    /// candidates whose recorded answer is right in the current state, `find` takes the one that
+    /// was answered first. If no candidate has such an answer, `find` takes a candidate of unknown
     /// outcome.
     ///
     /// This choice assigns all answered operations if any choice can. Proof by exchange: compare it

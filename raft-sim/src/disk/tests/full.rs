@@ -1,4 +1,4 @@
-//! The `FileStorage` of a node, with its reserve and its spare files, crashes at each change of a
+//! Crashes a `FileStorage`, with its reserved space and its spare files, at each change of the
 //! disk.
 
 use std::path::Path;
@@ -19,9 +19,9 @@ const WRITES: usize = 40;
 const SPARE: &str = "/data/log/00000000000000000000.tmp";
 
 /// Gives the disk a few more bytes whenever the storage waits.
-struct Stingy(Disk);
+struct GrowingDisk(Disk);
 
-impl Runtime for Stingy {
+impl Runtime for GrowingDisk {
     fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
 
     fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
@@ -42,10 +42,11 @@ impl Runtime for Stingy {
     }
 }
 
-/// Returns the disk if all writes were complete before the crash.
+/// Runs the writes, with a crash after this many changes. Returns the disk if all writes were
+/// complete before the crash.
 fn crash_after(changes: u32, segment_bytes: u64, is_full: bool) -> Option<Disk> {
     let disk = Disk::new(Random::new(changes.into()));
-    let runtime = Arc::new(Stingy(disk.clone()));
+    let runtime = Arc::new(GrowingDisk(disk.clone()));
     let options = FileStorageOptions {
         segment_bytes,
         ..FileStorageOptions::new("/data", ClusterId(7), NodeId(1))

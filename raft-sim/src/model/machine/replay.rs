@@ -1,8 +1,8 @@
-//! Judges the answers of a run by its log: a single copy of the state machine gets each entry as
-//! the replicas got it, and must give the same answers.
+//! Checks the answers of a run by replaying its log: a single copy of the state machine gets each
+//! entry as the replicas got it, and must give the same answers.
 //!
-//! - The answer to a command must be the copy's response to an entry with this command. A replica
-//!   must have applied the entry first between the call and the answer.
+//! - The answer to a command must be the copy's response to an entry with this command. The first
+//!   replica must have applied that entry between the call and the answer.
 //! - The answer to a query must be right in a state of the copy. The state must contain all entries
 //!   that a replica had applied before the call, because a linearizable read shows these. It must
 //!   not contain an entry that was first applied after the answer.
@@ -35,18 +35,20 @@ pub(super) struct Replay<'h, M: StateMachine> {
     last: Context,
     /// The version of the state machine that is in force since the last entry.
     version: u32,
-    /// The operations that were called later than the last entry, in the order of their calls.
+    /// The operations that were called after the last entry was applied, in the order of their
+    /// calls.
     calls: Peekable<slice::Iter<'h, Recorded>>,
-    /// The earlier operations whose answers are not explained yet.
+    /// The operations that were called before the last entry was applied, and whose answers are not
+    /// explained yet.
     open: Vec<Open<'h>>,
-    /// The earlier commands of unknown outcome that are not in the log so far.
+    /// The commands of unknown outcome that were called by now, and have not appeared in the log.
     unknown: BTreeMap<&'h Bytes, VecDeque<&'h Recorded>>,
     /// The operations of the applied commands.
     applied: Vec<&'h Recorded>,
     /// The number of explained answers.
     explained: usize,
     /// Whether the log contains a command more often than it was called. A client may have sent the
-    /// command again, or did not record it.
+    /// command again, or may have sent it without recording it.
     pub(super) has_extra_commands: bool,
 }
 
@@ -55,7 +57,7 @@ struct Open<'h> {
     operation: &'h Recorded,
     answered: Instant,
     output: &'h Bytes,
-    /// The last answer that the copy has given to this request, and the last entry by then.
+    /// The copy's latest answer to this request, and the last entry that it had applied then.
     expected: Option<(Bytes, Context)>,
 }
 
@@ -95,15 +97,16 @@ impl<'h, M: StateMachine> Replay<'h, M> {
                 return Ok(verdict);
             }
             self.apply(*version, entry)?;
-            // As in a node that restarts: this shows whether the snapshot contains the whole state.
+            // Restore the copy from its own snapshot, as a restarting node does. This shows whether
+            // the snapshot contains the whole state.
             self.copy = self.model.restored(&image(&mut self.copy)?)?;
         }
         Ok(self.explain_until(Duration::MAX)?.unwrap_or(Verdict::Linearizable))
     }
 
-    /// Removes the operations that the current state of the copy explains. The next entry was
-    /// applied at the time `until`, so it cannot explain earlier answers. Returns a verdict if such
-    /// an answer is left.
+    /// Removes the operations whose answers the current state of the copy explains. The next entry
+    /// was applied at the time `until`, so it cannot explain an earlier answer. Returns a verdict
+    /// if such an answer remains unexplained.
     fn explain_until(&mut self, until: Duration) -> Result<Option<Verdict>, Failure> {
         while let Some(operation) = self.calls.next_if(|next| next.called.time <= until) {
             if let Some((answered, output)) = operation.answer() {
@@ -139,7 +142,7 @@ impl<'h, M: StateMachine> Replay<'h, M> {
         let response = while_in_force(version, || self.copy.apply(&entry.context, decoded));
         let response = encode(&received_in(version, &response)?)?;
         // If several clients have sent the same command, this entry explains the earliest answer.
-        // The others can still get a later entry.
+        // Later entries can explain the other answers.
         let same = self.open.iter_mut().filter(|open| open.is_command(command));
         let mut same: Vec<&mut Open<'_>> = same.collect();
         let fitting = same.iter_mut().filter(|open| *open.output == response);

@@ -47,18 +47,18 @@ fn packets() -> Vec<Packet> {
 
 #[test]
 fn packets_of_all_kinds_arrive_unchanged_and_in_order() {
-    let stand = Stand::new(1);
+    let harness = Harness::new(1);
     for packet in packets() {
-        stand.lives[&ONE].transport.send(packet);
+        harness.lives[&ONE].transport.send(packet);
     }
-    stand.run();
-    let arrived = std::mem::take(&mut stand.notes(TWO).packets).into_iter();
+    harness.run();
+    let arrived = std::mem::take(&mut harness.notes(TWO).packets).into_iter();
     assert_eq!(arrived.map(|(_, packet)| packet).collect::<Vec<_>>(), packets());
-    let (sender, receiver) = (stand.network.counters(ONE), stand.network.counters(TWO));
+    let (sender, receiver) = (harness.network.counters(ONE), harness.network.counters(TWO));
     assert_eq!((sender.packets_out, receiver.packets_in), (15, 15));
     assert_eq!(sender.bytes_out, receiver.bytes_in);
     assert!(sender.bytes_out > 15 * 20 + 300);
-    assert_eq!((stand.network.in_flight(), receiver.reordered, sender.lost), (0, 0, 0));
+    assert_eq!((harness.network.in_flight(), receiver.reordered, sender.lost), (0, 0, 0));
 }
 
 #[test]
@@ -88,25 +88,25 @@ fn describe_formats_every_kind_of_packet() {
 
 #[test]
 fn packets_arrive_only_at_their_target_node() {
-    let stand = Stand::new(1);
+    let harness = Harness::new(1);
     for (from, to) in [(ONE, TWO), (ONE, THREE), (TWO, THREE), (THREE, ONE)] {
-        stand.send(from, to, from.0 * 10 + to.0);
+        harness.send(from, to, from.0 * 10 + to.0);
     }
-    stand.run();
-    assert_eq!(stand.numbers(ONE), [31]);
-    assert_eq!(stand.numbers(TWO), [12]);
-    let mut at_three = stand.numbers(THREE);
+    harness.run();
+    assert_eq!(harness.numbers(ONE), [31]);
+    assert_eq!(harness.numbers(TWO), [12]);
+    let mut at_three = harness.numbers(THREE);
     at_three.sort_unstable();
     assert_eq!(at_three, [13, 23]);
 }
 
 #[test]
 fn packets_are_reported_as_sent_then_delivered_or_lost() {
-    let stand = Stand::new(1);
-    stand.send(ONE, TWO, 5);
-    stand.send(ONE, NodeId(9), 6);
-    stand.run();
-    let told = stand.events(|event| {
+    let harness = Harness::new(1);
+    harness.send(ONE, TWO, 5);
+    harness.send(ONE, NodeId(9), 6);
+    harness.run();
+    let told = harness.events(|event| {
         if let Event::Sent { parcel, packet, bytes, digest } = event {
             let encoded = raft_rsm::wire::encode_packet(packet);
             assert_eq!((*bytes, *digest), (encoded.len() + 20, Digest::of(&encoded)));
@@ -119,204 +119,204 @@ fn packets_are_reported_as_sent_then_delivered_or_lost() {
         Some(format!("{}: {why}", parcel.0))
     });
     assert_eq!(told, ["1 sent 5", "2 sent 6", "2: nobody is there", "1 at 2"]);
-    let times: Vec<_> = stand.events.0.lock().unwrap().iter().map(|(at, _)| *at).collect();
-    assert_eq!(times[3], stand.notes(TWO).packets[0].0);
+    let times: Vec<_> = harness.events.0.lock().unwrap().iter().map(|(at, _)| *at).collect();
+    assert_eq!(times[3], harness.notes(TWO).packets[0].0);
 }
 
 #[test]
 fn duplicated_packet_is_reported_with_one_id() {
-    let stand = Stand::with(1, Conditions { duplicate: 1.0, ..Conditions::reliable() });
-    stand.send(ONE, TWO, 1);
-    stand.run();
-    let told = stand.events(|event| {
+    let harness = Harness::with(1, Conditions { duplicate: 1.0, ..Conditions::reliable() });
+    harness.send(ONE, TWO, 1);
+    harness.run();
+    let told = harness.events(|event| {
         if let Event::Delivered { parcel, .. } = event { Some(*parcel) } else { None }
     });
     assert_eq!(told, [ParcelId(1); 2]);
-    assert_eq!(stand.numbers(TWO), [1, 1]);
+    assert_eq!(harness.numbers(TWO), [1, 1]);
 }
 
 #[test]
 fn packet_to_earlier_life_does_not_reach_next_one() {
-    let mut stand = Stand::new(1);
-    stand.send(ONE, TWO, 1);
-    stand.network.end_life(TWO, Crash::Killed);
-    stand.send(ONE, TWO, 2);
-    stand.start(TWO);
-    stand.send(ONE, TWO, 3);
-    stand.run();
-    assert_eq!(stand.numbers(TWO), [3]);
-    assert_eq!(stand.network.counters(ONE).lost, 2);
-    assert_eq!(stand.losses(), ["nobody is there"; 2]);
+    let mut harness = Harness::new(1);
+    harness.send(ONE, TWO, 1);
+    harness.network.end_life(TWO, Crash::Killed);
+    harness.send(ONE, TWO, 2);
+    harness.start(TWO);
+    harness.send(ONE, TWO, 3);
+    harness.run();
+    assert_eq!(harness.numbers(TWO), [3]);
+    assert_eq!(harness.network.counters(ONE).lost, 2);
+    assert_eq!(harness.losses(), ["nobody is there"; 2]);
 }
 
 #[test]
 fn ended_life_sends_nothing_but_earlier_packets_arrive() {
     for crash in [Crash::Killed, Crash::PowerLost] {
-        let mut stand = Stand::new(1);
-        stand.send(ONE, TWO, 1);
-        let earlier = Arc::clone(&stand.lives[&ONE].transport);
-        stand.network.end_life(ONE, crash);
+        let mut harness = Harness::new(1);
+        harness.send(ONE, TWO, 1);
+        let earlier = Arc::clone(&harness.lives[&ONE].transport);
+        harness.network.end_life(ONE, crash);
         earlier.send(request(ONE, TWO, 2));
-        stand.start(ONE);
+        harness.start(ONE);
         earlier.send(request(ONE, TWO, 3));
-        stand.send(ONE, TWO, 4);
-        stand.run();
-        assert_eq!(stand.numbers(TWO), [1, 4]);
-        let sent = stand.events(|event| matches!(event, Event::Sent { .. }).then_some(()));
+        harness.send(ONE, TWO, 4);
+        harness.run();
+        assert_eq!(harness.numbers(TWO), [1, 4]);
+        let sent = harness.events(|event| matches!(event, Event::Sent { .. }).then_some(()));
         assert_eq!(sent.len(), 2);
     }
 }
 
 #[test]
 fn dead_process_neither_sends_nor_receives() {
-    let stand = Stand::new(1);
-    stand.send(TWO, ONE, 1);
-    stand.executor.kill(stand.lives[&ONE].process);
-    stand.send(ONE, TWO, 2);
-    stand.run();
-    assert!(stand.numbers(ONE).is_empty() && stand.numbers(TWO).is_empty());
+    let harness = Harness::new(1);
+    harness.send(TWO, ONE, 1);
+    harness.executor.kill(harness.lives[&ONE].process);
+    harness.send(ONE, TWO, 2);
+    harness.run();
+    assert!(harness.numbers(ONE).is_empty() && harness.numbers(TWO).is_empty());
 }
 
 #[test]
 fn transport_receives_nothing_before_its_start() {
-    let stand = Stand::new(1);
-    let process = stand.executor.process();
-    let _transport = stand.network.transport(TWO, process);
-    stand.send(ONE, TWO, 1);
-    let (_, answer) = stand.called(TWO, "x");
+    let harness = Harness::new(1);
+    let process = harness.executor.process();
+    let _transport = harness.network.transport(TWO, process);
+    harness.send(ONE, TWO, 1);
+    let (_, answer) = harness.called(TWO, "x");
     assert!(matches!(answer, Err(CallError::NotSent { .. })), "{answer:?}");
-    assert!(stand.numbers(TWO).is_empty());
+    assert!(harness.numbers(TWO).is_empty());
 }
 
 #[test]
 fn peers_learn_of_kill_after_the_last_packets() {
-    let stand = Stand::new(1);
-    stand.run_for(MS);
-    stand.send(ONE, TWO, 1);
-    stand.network.end_life(ONE, Crash::Killed);
-    stand.run();
+    let harness = Harness::new(1);
+    harness.run_for(MS);
+    harness.send(ONE, TWO, 1);
+    harness.network.end_life(ONE, Crash::Killed);
+    harness.run();
     for node in [TWO, THREE] {
-        let told = stand.notes(node).disconnected.clone();
+        let told = harness.notes(node).disconnected.clone();
         let [(at, ONE)] = told[..] else { panic!("{told:?}") };
         assert!(at > MS && at < MS * 3);
     }
-    let noted = stand.notes(TWO);
+    let noted = harness.notes(TWO);
     assert!(noted.packets[0].0 <= noted.disconnected[0].0);
-    assert_eq!(stand.network.totals().disconnects, 2);
+    assert_eq!(harness.network.totals().disconnects, 2);
 }
 
 #[test]
 fn peers_learn_of_power_loss_only_after_restart() {
-    let mut stand = Stand::new(1);
-    stand.network.end_life(ONE, Crash::PowerLost);
-    stand.run();
-    assert!(stand.notes(TWO).disconnected.is_empty());
-    stand.start(ONE);
-    stand.run();
-    assert_eq!(stand.notes(TWO).disconnected.len(), 1);
-    assert_eq!(stand.notes(THREE).disconnected.len(), 1);
-    assert!(stand.notes(ONE).disconnected.is_empty());
+    let mut harness = Harness::new(1);
+    harness.network.end_life(ONE, Crash::PowerLost);
+    harness.run();
+    assert!(harness.notes(TWO).disconnected.is_empty());
+    harness.start(ONE);
+    harness.run();
+    assert_eq!(harness.notes(TWO).disconnected.len(), 1);
+    assert_eq!(harness.notes(THREE).disconnected.len(), 1);
+    assert!(harness.notes(ONE).disconnected.is_empty());
 }
 
 #[test]
 fn peer_behind_cut_does_not_learn_of_closed_connection() {
-    let stand = Stand::new(1);
-    stand.network.cut(A, B);
-    stand.network.end_life(ONE, Crash::Killed);
-    stand.run();
-    assert!(stand.notes(TWO).disconnected.is_empty());
-    assert_eq!(stand.notes(THREE).disconnected.len(), 1);
+    let harness = Harness::new(1);
+    harness.network.cut(A, B);
+    harness.network.end_life(ONE, Crash::Killed);
+    harness.run();
+    assert!(harness.notes(TWO).disconnected.is_empty());
+    assert_eq!(harness.notes(THREE).disconnected.len(), 1);
 }
 
 #[test]
 fn shutdown_stops_delivery_and_disconnects_peers() {
-    let stand = Stand::new(1);
-    stand.send(ONE, TWO, 1);
-    stand.lives[&TWO].transport.shutdown().now_or_never().expect("a shutdown completes at once");
-    stand.send(TWO, ONE, 2);
-    stand.lives[&TWO]
+    let harness = Harness::new(1);
+    harness.send(ONE, TWO, 1);
+    harness.lives[&TWO].transport.shutdown().now_or_never().expect("a shutdown completes at once");
+    harness.send(TWO, ONE, 2);
+    harness.lives[&TWO]
         .transport
         .shutdown()
         .now_or_never()
         .expect("a second shutdown completes at once");
-    stand.run();
-    assert!(stand.numbers(ONE).is_empty() && stand.numbers(TWO).is_empty());
-    assert_eq!(stand.notes(ONE).disconnected.len(), 1);
+    harness.run();
+    assert!(harness.numbers(ONE).is_empty() && harness.numbers(TWO).is_empty());
+    assert_eq!(harness.notes(ONE).disconnected.len(), 1);
 }
 
 #[test]
 fn shutdown_of_earlier_life_does_not_affect_next_one() {
-    let mut stand = Stand::new(1);
-    let earlier = Arc::clone(&stand.lives[&TWO].transport);
-    stand.start(TWO);
+    let mut harness = Harness::new(1);
+    let earlier = Arc::clone(&harness.lives[&TWO].transport);
+    harness.start(TWO);
     earlier.shutdown().now_or_never().expect("a shutdown completes at once");
-    stand.send(ONE, TWO, 1);
-    stand.run();
-    assert_eq!(stand.numbers(TWO), [1]);
+    harness.send(ONE, TWO, 1);
+    harness.run();
+    assert_eq!(harness.numbers(TWO), [1]);
 }
 
 #[test]
 fn closed_connection_loses_packets_and_notifies_both_ends() {
-    let stand = Stand::new(1);
-    stand.send(ONE, TWO, 1);
-    stand.send(TWO, ONE, 2);
-    stand.send(ONE, THREE, 3);
-    stand.network.close_connection(A, B);
-    stand.send(ONE, TWO, 4);
-    stand.run();
-    assert!(stand.numbers(ONE).is_empty());
-    assert_eq!((stand.numbers(TWO), stand.numbers(THREE)), (vec![4], vec![3]));
-    assert_eq!(stand.notes(ONE).disconnected, [(Duration::ZERO, TWO)]);
-    assert_eq!(stand.notes(TWO).disconnected, [(Duration::ZERO, ONE)]);
-    assert_eq!(stand.losses(), ["its connection was closed"; 2]);
+    let harness = Harness::new(1);
+    harness.send(ONE, TWO, 1);
+    harness.send(TWO, ONE, 2);
+    harness.send(ONE, THREE, 3);
+    harness.network.close_connection(A, B);
+    harness.send(ONE, TWO, 4);
+    harness.run();
+    assert!(harness.numbers(ONE).is_empty());
+    assert_eq!((harness.numbers(TWO), harness.numbers(THREE)), (vec![4], vec![3]));
+    assert_eq!(harness.notes(ONE).disconnected, [(Duration::ZERO, TWO)]);
+    assert_eq!(harness.notes(TWO).disconnected, [(Duration::ZERO, ONE)]);
+    assert_eq!(harness.losses(), ["its connection was closed"; 2]);
 }
 
 #[test]
 fn number_of_packets_in_flight_is_limited() {
-    let stand = Stand::new(1);
+    let harness = Harness::new(1);
     for sent in 0..IN_FLIGHT_MAX as u64 + 10 {
-        stand.send(ONE, TWO, sent);
+        harness.send(ONE, TWO, sent);
     }
-    assert_eq!(stand.network.in_flight(), IN_FLIGHT_MAX);
-    let call = stand.call(TWO, "x", SECOND);
-    stand.run();
+    assert_eq!(harness.network.in_flight(), IN_FLIGHT_MAX);
+    let call = harness.call(TWO, "x", SECOND);
+    harness.run();
     assert!(matches!(ended(&call), (Duration::ZERO, Err(CallError::NotSent { .. }))));
-    assert_eq!(stand.numbers(TWO).len(), IN_FLIGHT_MAX);
-    assert_eq!(stand.network.counters(ONE).lost, 10);
-    assert_eq!(stand.losses(), ["too much is on its way"; 11]);
-    assert_eq!(stand.network.in_flight(), 0);
+    assert_eq!(harness.numbers(TWO).len(), IN_FLIGHT_MAX);
+    assert_eq!(harness.network.counters(ONE).lost, 10);
+    assert_eq!(harness.losses(), ["too much is on its way"; 11]);
+    assert_eq!(harness.network.in_flight(), 0);
 }
 
 #[test]
 fn cleared_network_holds_nothing_and_reports_nothing() {
-    let stand = Stand::new(1);
-    let call = stand.call(TWO, "x", SECOND);
-    stand.run_for(Duration::from_micros(50));
-    stand.send(ONE, TWO, 1);
-    let told = stand.events.0.lock().unwrap().len();
-    stand.network.clear();
-    let [one, two] = [ONE, TWO].map(|node| Arc::strong_count(&stand.lives[&node].notes));
+    let harness = Harness::new(1);
+    let call = harness.call(TWO, "x", SECOND);
+    harness.run_for(Duration::from_micros(50));
+    harness.send(ONE, TWO, 1);
+    let told = harness.events.0.lock().unwrap().len();
+    harness.network.clear();
+    let [one, two] = [ONE, TWO].map(|node| Arc::strong_count(&harness.lives[&node].notes));
     assert_eq!((one, two), (1, 1));
-    stand.send(ONE, TWO, 2);
-    stand.run();
-    assert!(ended(&call).1.is_err() && stand.numbers(TWO).is_empty());
-    assert_eq!(stand.events.0.lock().unwrap().len(), told);
+    harness.send(ONE, TWO, 2);
+    harness.run();
+    assert!(ended(&call).1.is_err() && harness.numbers(TWO).is_empty());
+    assert_eq!(harness.events.0.lock().unwrap().len(), told);
 }
 
 #[test]
 fn network_behaves_identically_for_the_same_seed() {
     let run = |seed| {
         let conditions = Conditions { duplicate: 0.1, ..Conditions::unreliable() };
-        let stand = Stand::with(seed, conditions.with_long_reordering());
+        let harness = Harness::with(seed, conditions.with_long_reordering());
         for sent in 0..200 {
-            stand.send(ONE, TWO, sent);
-            stand.respond(TWO, THREE, sent);
-            stand.call(TWO, "x", SECOND);
-            stand.run_for(MS);
+            harness.send(ONE, TWO, sent);
+            harness.respond(TWO, THREE, sent);
+            harness.call(TWO, "x", SECOND);
+            harness.run_for(MS);
         }
-        stand.network.end_life(TWO, Crash::Killed);
-        stand.run();
-        format!("{:?}", stand.events.0.lock().unwrap())
+        harness.network.end_life(TWO, Crash::Killed);
+        harness.run();
+        format!("{:?}", harness.events.0.lock().unwrap())
     };
     assert!(run(1) == run(1), "the same seed ran differently");
     assert!(run(1) != run(2), "the seed makes no difference");
@@ -325,31 +325,31 @@ fn network_behaves_identically_for_the_same_seed() {
 #[test]
 fn client_calls_do_not_change_which_packets_are_lost() {
     let run = |calls| {
-        let stand = Stand::with(1, Conditions::unreliable());
+        let harness = Harness::with(1, Conditions::unreliable());
         for sent in 0..200 {
-            stand.send(ONE, TWO, sent);
-            (0..calls).for_each(|_| drop(stand.call(TWO, "x", SECOND)));
-            stand.run_for(MS);
+            harness.send(ONE, TWO, sent);
+            (0..calls).for_each(|_| drop(harness.call(TWO, "x", SECOND)));
+            harness.run_for(MS);
         }
-        stand.run();
-        stand.numbers(TWO)
+        harness.run();
+        harness.numbers(TWO)
     };
     assert_eq!(run(0), run(3));
 }
 
 #[test]
 fn resumed_node_receives_waiting_packets_in_order() {
-    let stand = Stand::new(1);
-    let process = stand.lives[&TWO].process;
-    stand.executor.pause(process);
+    let harness = Harness::new(1);
+    let process = harness.lives[&TWO].process;
+    harness.executor.pause(process);
     for number in 0..50 {
-        stand.send(ONE, TWO, number);
-        stand.run_for(MS / 10);
+        harness.send(ONE, TWO, number);
+        harness.run_for(MS / 10);
         if number == 40 {
-            assert!(stand.numbers(TWO).is_empty());
-            stand.executor.resume(process);
+            assert!(harness.numbers(TWO).is_empty());
+            harness.executor.resume(process);
         }
     }
-    stand.run();
-    assert!(stand.numbers(TWO).into_iter().eq(0..50));
+    harness.run();
+    assert!(harness.numbers(TWO).into_iter().eq(0..50));
 }

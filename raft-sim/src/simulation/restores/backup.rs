@@ -20,7 +20,8 @@ use crate::event::{Crash, Event};
 use crate::observed::ObservedStorage;
 use crate::random::Random;
 
-/// The data directory on the disk of each node, and the place of a backup on its own disk.
+/// The path of the data directory on each node's disk. A backup has the same path on a disk of its
+/// own.
 const DATA: &str = "/data";
 
 /// The files of a directory, by their paths.
@@ -31,14 +32,15 @@ pub(super) struct Backup {
     files: Files,
     /// The last entry of the backup.
     pub(super) last: EntryId,
-    /// The last index that its snapshot covers.
+    /// The last index that the backup's snapshot covers.
     pub(super) snapshot: LogIndex,
-    /// The node knew the entries up to this index to be committed, and had them on its disk.
+    /// Up to this index, the entries were on the node's disk and known to be committed.
     pub(super) commit: LogIndex,
 }
 
 impl Backup {
-    /// Backs up a node, which may be running. The inner error is a refusal of the library.
+    /// Backs up a node, which may be running. The inner error means that the library has refused
+    /// the backup.
     pub(super) fn of<M: StateMachine>(
         cluster: &Cluster<M>,
         node: NodeId,
@@ -51,7 +53,8 @@ impl Backup {
         let last = copy.last();
         let status =
             cluster.status(node).filter(|own| own.incarnation == copy.identity.incarnation);
-        // Until the node notices a replacement, it writes to files that have no name.
+        // If its files were replaced, the node writes to the unlinked originals until it notices.
+        // Its status then does not describe the files in the backup.
         let status = status.filter(|_| !cluster.disk(node).files_are_replaced());
         let commit = status.map_or(LogIndex::ZERO, |status| status.commit.min(status.durable));
         if last.index < commit {
@@ -64,14 +67,15 @@ impl Backup {
         Ok(Ok(Backup { files: files_of(&target), last, snapshot, commit }))
     }
 
-    /// Damages a copy of the backup as a broken transfer does, and checks that it is not restored.
-    /// Returns a description of the damage.
+    /// Damages a copy of the backup as an interrupted or faulty transfer would, and checks that the
+    /// library refuses to restore it. Returns a description of the damage.
     pub(super) fn refuses_damage(&self, random: &mut Random) -> Result<String, Found> {
         let mut files = self.files.clone();
         files.retain(|_, bytes| !bytes.is_empty());
         let mut order: Vec<PathBuf> = files.keys().cloned().collect();
         random.shuffle(&mut order);
-        // The first file is cut or changed. The next ones are missing, like the rest of an archive.
+        // The first file in `order` is truncated or changed. The others are removed, as if an
+        // archive was cut short.
         order.truncate(1 + random.index(order.len()));
         let (first, missing) = (&order[0], &order[1..]);
         files.retain(|path, _| !missing.contains(path));
@@ -105,7 +109,7 @@ impl Backup {
             disk.wipe();
             restored = attempt();
         }
-        // A restored directory is durable.
+        // A restored directory must survive a power loss.
         disk.end_life(Crash::PowerLost);
         restored.map_err(|error| {
             lost(format!("a whole backup is not restored: {}", with_causes(&*error)))
@@ -158,7 +162,7 @@ fn files_of(disk: &Disk) -> Files {
     paths.filter_map(|path| disk.read_file(&path).map(|bytes| (path, bytes))).collect()
 }
 
-/// Backs up the directory that has these files to the same path in `target`.
+/// Backs up a directory that contains `files` to the same path in `target`.
 fn copy(files: &Files, target: Arc<dyn FileSystem>) -> Result<Inspection, StorageError> {
     let (source, dir) = (Disk::new(Random::new(0)).mount(), Path::new(DATA));
     let write = |(path, bytes): (&PathBuf, &Vec<u8>)| -> io::Result<()> {
@@ -198,7 +202,8 @@ impl Runtime for Inline {
         UNIX_EPOCH + self.wall_time
     }
 
-    /// The first number becomes the id of the cluster, which the simulated nodes expect.
+    /// The first number becomes the cluster id, so it must be the id that the simulated nodes
+    /// expect.
     fn random(&self) -> u64 {
         let (cluster, random) = &mut *self.random.lock().unwrap_or_else(PoisonError::into_inner);
         cluster.take().map_or_else(|| random.next(), |cluster| cluster.0)

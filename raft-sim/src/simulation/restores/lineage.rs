@@ -1,6 +1,7 @@
-//! The entries that a cluster has applied or inherited, and the checks of a restored cluster:
+//! The lineage of a cluster: the entries that it has applied itself or inherited from a backup.
+//! This module checks three properties of a restored cluster:
 //!
-//! - It has all entries that the node of the backup knew to be committed.
+//! - It has all entries that the backed-up node knew to be committed.
 //! - It answers like a single copy of the machine that gets the inherited entries, and then the new ones.
 //! - Its indexes are greater than those of all earlier clusters.
 
@@ -22,13 +23,13 @@ use crate::workload::Factory;
 type Applied = (u32, Told<Bytes>);
 
 pub(super) struct Lineage {
-    /// In the order of the log, from its beginning.
+    /// All entries since the beginning of the log, in order.
     entries: Vec<Applied>,
     skips: Skips,
 }
 
-/// For each restore: the log index of the entry that skips, and the index that the machine sees there
-/// afterwards.
+/// For each restore: the log index of the entry that makes the indexes jump ahead, and the index
+/// that the state machine sees for that entry.
 #[derive(Clone, Default)]
 struct Skips(Vec<(LogIndex, LogIndex)>);
 
@@ -50,7 +51,8 @@ impl Lineage {
         Lineage { entries, skips: Skips::default() }
     }
 
-    /// Returns the lineage of a cluster that is restored at `wall_time` from a backup of this one.
+    /// Returns the lineage of a cluster that is restored at `wall_time` from a backup of this
+    /// cluster.
     pub(super) fn restored(&self, backup: &Backup, wall_time: Duration) -> Lineage {
         let mut skips = self.skips.clone();
         skips.0.retain(|(at, _)| *at <= backup.last.index);
@@ -58,7 +60,8 @@ impl Lineage {
             self.skips.in_log(told.context.index) <= backup.commit.max(backup.snapshot)
         };
         let entries = self.entries.iter().filter(is_kept).cloned().collect();
-        // The new configuration comes before the entry that skips.
+        // A restore appends the new configuration first, and then the entry that makes the indexes
+        // jump.
         let to = LogIndex(u64::try_from(wall_time.as_micros()).unwrap_or(u64::MAX));
         skips.0.push((backup.last.index.next().next(), to));
         Lineage { entries, skips }
@@ -69,20 +72,20 @@ impl Lineage {
         self.entries.last().map_or(LogIndex::ZERO, |(_, told)| told.context.index)
     }
 
-    /// Draws `count` of the applied commands, unless there are none.
+    /// Draws `count` of the applied commands. Returns none if no command was applied.
     pub(super) fn commands(&self, random: &mut Random, count: u32) -> Vec<Bytes> {
         let all: Vec<_> =
             self.entries.iter().filter_map(|(_, told)| told.command.as_ref()).collect();
         (0..count).filter_map(|_| Some(all.get(random.index(all.len()))?.0.clone())).collect()
     }
 
-    /// Returns a checker that works in the restored cluster.
+    /// Wraps a checker so that it works in the restored cluster.
     pub(super) fn adapt(&self, checker: Box<dyn Checker>, backup: &Backup) -> Box<dyn Checker> {
         Box::new(InLog { checker, skips: self.skips.clone(), snapshot: backup.snapshot })
     }
 
-    /// Adds and checks the `log` that the restored cluster has applied. `greatest` is the greatest index
-    /// of all earlier clusters.
+    /// Checks the `log` that the restored cluster has applied, and adds it to the lineage.
+    /// `greatest` is the greatest index of all earlier clusters.
     pub(super) fn end<M: StateMachine>(
         &mut self,
         mut log: Vec<Applied>,
@@ -145,7 +148,7 @@ impl Lineage {
     }
 }
 
-/// Shows a checker the log indexes of applied commands, as in a cluster that was never restored.
+/// Wraps a checker, and translates the indexes that state machines see back into log indexes.
 struct InLog {
     checker: Box<dyn Checker>,
     skips: Skips,

@@ -35,7 +35,8 @@ impl Selection<'_> {
         self.surplus_entries(wrong);
     }
 
-    /// Adds the state of the node that receives a request, if it acts as the leader of an old term.
+    /// If a request reaches a node that still acts as the leader of an old term, adds the state of
+    /// that node.
     fn former_leader(&mut self, request: usize) -> Option<()> {
         let (arrival, node, _) = self.facts().find(|(at, _, fact)| {
             matches!(fact, Fact::Arrived(_)) && self.rows[*at].origin == Some(request)
@@ -74,8 +75,8 @@ impl Selection<'_> {
         );
     }
 
-    /// Adds the latest operations with more entries than their client expects: several entries of
-    /// one command, or an entry of an operation that has failed.
+    /// Adds the latest operations that have more log entries than their client expects: a command
+    /// with several entries, or a failed operation with an entry.
     fn surplus_entries(&mut self, before: usize) {
         let (mut entries, mut failures) = (BTreeMap::<_, BTreeMap<_, _>>::new(), BTreeMap::new());
         for (at, _, fact) in self.facts() {

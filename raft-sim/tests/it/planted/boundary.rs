@@ -97,8 +97,9 @@ fn checkers_report_answers_to_wrong_call() {
     network_that_lies(network::Lie::AnswersOfAnotherCall).is_seen_first_by(&["linearizability"]);
 }
 
-/// Runs a cluster of three nodes. After three seconds, the checkers expect that all faults have
-/// ended. From then on, applies the fault `wrong` to each of `nodes` again and again.
+/// Runs a cluster of three nodes in which the fault `wrong` never ends. After three seconds, the
+/// checkers are told that all faults have ended. From then on, the fault hits each of `nodes` again
+/// and again.
 pub(super) fn for_ever(
     nodes: &'static [u64],
     wrong: fn(&Cluster<Registers>, NodeId),

@@ -115,11 +115,12 @@ impl Workload for AllCalls {
     }
 
     async fn operation(&self, session: &mut Session<AllCalls>) {
-        // The nodes remember a limited number of sessions and names, and refuse more.
+        // The nodes remember a limited number of sessions and idempotency keys, and refuse further
+        // ones.
         let kinds = if session.must_be_answered() { 2 } else { 4 };
         let (client, kind) = (session.client(), session.random().index(kinds));
         let name = format!("{} {}", session.number(), session.begun());
-        // Some clusters remember a name only for a second.
+        // Some clusters remember an idempotency key for only a second.
         let mut options = ClientOptions::default();
         options.deadline = Duration::from_millis(500);
         let brief = session.cluster().client(session.number(), options);
@@ -154,7 +155,7 @@ impl Workload for AllCalls {
     }
 }
 
-/// Runs a seed in which one replica has the fault, until that replica restarts.
+/// Runs a seed in which one replica has the fault. The fault ends when that replica restarts.
 fn run<W: Workload<Machine = Leases>>(
     seed: u64,
     workload: W,

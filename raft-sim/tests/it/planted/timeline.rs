@@ -1,4 +1,4 @@
-//! The timeline of a planted fault leads to its cause.
+//! Tests that the timeline of a run with an injected fault shows the cause of the violation.
 
 mod browser;
 
@@ -33,8 +33,8 @@ fn data(page: &str) -> Value {
     serde_json::from_str(rest.split_once("</script>").unwrap().0).unwrap()
 }
 
-/// Asserts that the notes of the steps contain these texts in this order. Leaves the page in
-/// `target/tmp`, to be looked at after a failure and for `docs/images/timeline.sh`.
+/// Asserts that the notes of the steps contain these texts in this order. Saves the page in
+/// `target/tmp`, for inspection after a failure and for `docs/images/timeline.sh`.
 #[track_caller]
 fn assert_steps(name: &str, page: &str, texts: &[&str]) {
     std::fs::write(format!("{}/timeline-{name}.html", env!("CARGO_TARGET_TMPDIR")), page).unwrap();

@@ -1,4 +1,4 @@
-//! A state machine whose second version has added fields, and counts in another way.
+//! A state machine whose second version adds fields and counts differently.
 
 use std::io;
 

@@ -9,7 +9,7 @@ use raft_rsm::{Context, ProposeError, SnapshotView, StateMachine};
 use raft_sim::{NodeSetup, Report};
 use serde::{Deserialize, Serialize};
 
-use super::stand::{MS, Proposal, SECOND, Stand, run};
+use super::harness::{Harness, MS, Proposal, SECOND, run};
 
 /// A counter that never decreases.
 #[derive(Debug, Default)]
@@ -60,7 +60,7 @@ impl StateMachine for Counter {
 /// Runs a scenario on three nodes with each seed.
 pub(super) fn rsm<F: Future<Output = ()> + Send + 'static>(
     seeds: Range<u64>,
-    scenario: impl Fn(Stand<Counter>) -> F,
+    scenario: impl Fn(Harness<Counter>) -> F,
 ) -> Vec<Report> {
     rsm_with(seeds, |_, _| {}, scenario)
 }
@@ -69,12 +69,12 @@ pub(super) fn rsm<F: Future<Output = ()> + Send + 'static>(
 pub(super) fn rsm_with<F: Future<Output = ()> + Send + 'static>(
     seeds: Range<u64>,
     set_up: impl Fn(u64, &mut NodeSetup),
-    scenario: impl Fn(Stand<Counter>) -> F,
+    scenario: impl Fn(Harness<Counter>) -> F,
 ) -> Vec<Report> {
     run(3, seeds, Counter::default, set_up, scenario)
 }
 
-impl Stand<Counter> {
+impl Harness<Counter> {
     /// Proposes a command to one leader after the other until it is executed, and returns the
     /// count. Panics after 10 s.
     pub(super) async fn submit(&self, command: Command) -> u64 {

@@ -1,4 +1,4 @@
-//! When a node whose state is in a database saves, compacts its log, and writes whole snapshots.
+//! Tests when a node with a database saves its state, compacts its log, and writes whole snapshots.
 
 use std::future::Future;
 use std::io;
@@ -7,7 +7,7 @@ use raft_rsm::raft_core::NodeId;
 use raft_rsm::{Context, SnapshotView, StateMachine, Status};
 use raft_sim::NodeSetup;
 
-use super::stand::{MS, SECOND, Stand, run};
+use super::harness::{Harness, MS, SECOND, run};
 
 const COMMAND_BYTES: usize = 200;
 const LOG_BYTES: u64 = 2000;
@@ -65,7 +65,7 @@ impl StateMachine for Tally {
 
 fn tally<F: Future<Output = ()> + Send + 'static>(
     version_max: u32,
-    scenario: impl Fn(Stand<Tally>) -> F,
+    scenario: impl Fn(Harness<Tally>) -> F,
 ) {
     let set_up = |_, setup: &mut NodeSetup| {
         (setup.segment_bytes, setup.preallocate_bytes) = (LOG_BYTES, 0);
@@ -76,7 +76,7 @@ fn tally<F: Future<Output = ()> + Send + 'static>(
     run(3, 0..2, Tally::default, set_up, scenario);
 }
 
-impl Stand<Tally> {
+impl Harness<Tally> {
     fn status(&self, id: NodeId) -> Status {
         self.cluster.status(id).unwrap()
     }
@@ -96,8 +96,8 @@ impl Stand<Tally> {
         largest
     }
 
-    /// Stops a follower until the leader has compacted the entries that it needs. Returns the leader
-    /// and this follower.
+    /// Stops a follower, and lets the leader compact the entries that this follower needs. Returns
+    /// the leader and the follower.
     async fn leave_behind(&self) -> (NodeId, NodeId) {
         let leader = self.one_leader().await;
         let follower = self.after(leader, 1);
@@ -115,103 +115,103 @@ impl Stand<Tally> {
 
 #[test]
 fn dead_follower_causes_no_whole_snapshot() {
-    tally(u32::MAX, |stand| async move {
-        let (leader, follower) = stand.leave_behind().await;
+    tally(u32::MAX, |harness| async move {
+        let (leader, follower) = harness.leave_behind().await;
         // The leader probes a follower again whenever the connection to it fails.
         for _ in 0..5 {
-            stand.cut(follower);
-            stand.start(follower);
-            assert_eq!(stand.write(leader, 20).await, STUB_BYTES);
-            stand.connect(follower);
-            stand.crash(follower);
-            assert_eq!(stand.write(leader, 20).await, STUB_BYTES);
+            harness.cut(follower);
+            harness.start(follower);
+            assert_eq!(harness.write(leader, 20).await, STUB_BYTES);
+            harness.connect(follower);
+            harness.crash(follower);
+            assert_eq!(harness.write(leader, 20).await, STUB_BYTES);
         }
-        stand.start(follower);
-        stand.sleep(SECOND * 2).await;
-        assert_eq!(stand.status(follower).applied, stand.status(leader).applied);
+        harness.start(follower);
+        harness.sleep(SECOND * 2).await;
+        assert_eq!(harness.status(follower).applied, harness.status(leader).applied);
     });
 }
 
 #[test]
 fn member_that_never_starts_causes_no_whole_snapshot() {
-    tally(u32::MAX, |stand| async move {
-        stand.crash(NodeId(3));
-        let leader = stand.one_leader().await;
-        assert_eq!(stand.write(leader, 50).await, STUB_BYTES);
-        assert_eq!(stand.status(leader).version, 0);
+    tally(u32::MAX, |harness| async move {
+        harness.crash(NodeId(3));
+        let leader = harness.one_leader().await;
+        assert_eq!(harness.write(leader, 50).await, STUB_BYTES);
+        assert_eq!(harness.status(leader).version, 0);
     });
 }
 
 #[test]
 fn saves_go_on_while_a_whole_snapshot_exists() {
-    tally(u32::MAX, |stand| async move {
-        let leader = stand.one_leader().await;
-        stand.write(leader, 5).await;
-        let last = stand.cluster.replica(leader).unwrap().snapshot().await.unwrap();
-        stand.write(leader, 100).await;
-        assert_eq!(stand.status(leader).snapshot, Some(last));
-        stand.crash(leader);
-        stand.start(leader);
-        stand.sleep(SECOND * 2).await;
-        assert_eq!(stand.cluster.inspect(leader, |tally| tally.count), Some(105));
+    tally(u32::MAX, |harness| async move {
+        let leader = harness.one_leader().await;
+        harness.write(leader, 5).await;
+        let last = harness.cluster.replica(leader).unwrap().snapshot().await.unwrap();
+        harness.write(leader, 100).await;
+        assert_eq!(harness.status(leader).snapshot, Some(last));
+        harness.crash(leader);
+        harness.start(leader);
+        harness.sleep(SECOND * 2).await;
+        assert_eq!(harness.cluster.inspect(leader, |tally| tally.count), Some(105));
     });
 }
 
 #[test]
 fn leader_compacts_while_a_snapshot_does_not_fit() {
-    tally(u32::MAX, |stand| async move {
-        let (leader, follower) = stand.leave_behind().await;
-        stand.limit_room(leader, IMAGE_BYTES / 2);
-        stand.start(follower);
-        assert_eq!(stand.write(leader, IMAGE_BYTES / COMMAND_BYTES).await, STUB_BYTES);
-        assert_eq!(stand.cluster.disk(leader).counters().full, 0, "the database needs room too");
-        stand.cluster.disk(leader).set_capacity_bytes(None);
-        stand.sleep(SECOND * 5).await;
-        assert_eq!(stand.status(follower).applied, stand.status(leader).applied);
+    tally(u32::MAX, |harness| async move {
+        let (leader, follower) = harness.leave_behind().await;
+        harness.limit_room(leader, IMAGE_BYTES / 2);
+        harness.start(follower);
+        assert_eq!(harness.write(leader, IMAGE_BYTES / COMMAND_BYTES).await, STUB_BYTES);
+        assert_eq!(harness.cluster.disk(leader).counters().full, 0, "the database needs room too");
+        harness.cluster.disk(leader).set_capacity_bytes(None);
+        harness.sleep(SECOND * 5).await;
+        assert_eq!(harness.status(follower).applied, harness.status(leader).applied);
     });
 }
 
 #[test]
 fn whole_snapshot_goes_before_the_log_fills_the_disk() {
-    tally(u32::MAX, |stand| async move {
-        let leader = stand.one_leader().await;
-        stand.write(leader, 5).await;
-        stand.cluster.replica(leader).unwrap().snapshot().await.unwrap();
-        stand.limit_room(leader, IMAGE_BYTES / 4);
-        stand.write(leader, IMAGE_BYTES / COMMAND_BYTES / 2).await;
-        assert_eq!(stand.status(leader).snapshot_bytes, STUB_BYTES);
+    tally(u32::MAX, |harness| async move {
+        let leader = harness.one_leader().await;
+        harness.write(leader, 5).await;
+        harness.cluster.replica(leader).unwrap().snapshot().await.unwrap();
+        harness.limit_room(leader, IMAGE_BYTES / 4);
+        harness.write(leader, IMAGE_BYTES / COMMAND_BYTES / 2).await;
+        assert_eq!(harness.status(leader).snapshot_bytes, STUB_BYTES);
     });
 }
 
 #[test]
 fn snapshots_stay_whole_until_the_new_version_is_in_force() {
-    tally(1, |stand| async move {
-        let leader = stand.one_leader().await;
-        stand.write(leader, 50).await;
+    tally(1, |harness| async move {
+        let leader = harness.one_leader().await;
+        harness.write(leader, 50).await;
         let restart_all = async |version_max| {
-            for id in stand.ids() {
-                stand.crash(id);
-                stand.cluster.set_up(id, |setup| setup.options.version_max = version_max);
-                stand.start(id);
+            for id in harness.ids() {
+                harness.crash(id);
+                harness.cluster.set_up(id, |setup| setup.options.version_max = version_max);
+                harness.start(id);
             }
-            // A whole snapshot stays for a minute in any case.
-            stand.sleep(SECOND * 70).await;
+            // The leader always keeps a whole snapshot for a minute.
+            harness.sleep(SECOND * 70).await;
         };
-        let has_stub = |id| stand.status(id).snapshot_bytes == STUB_BYTES;
+        let has_stub = |id| harness.status(id).snapshot_bytes == STUB_BYTES;
         restart_all(1).await;
-        assert!(!stand.ids().into_iter().any(has_stub));
+        assert!(!harness.ids().into_iter().any(has_stub));
         restart_all(u32::MAX).await;
-        assert!(stand.ids().into_iter().all(has_stub));
+        assert!(harness.ids().into_iter().all(has_stub));
     });
 }
 
 #[test]
 fn node_that_starts_with_a_stub_keeps_storing_stubs() {
-    tally(u32::MAX, |stand| async move {
-        stand.crash(NodeId(3));
-        stand.write(stand.one_leader().await, 50).await;
-        stand.crash_all(&stand.ids());
-        stand.others(&[NodeId(3)]).into_iter().for_each(|id| stand.start(id));
-        assert_eq!(stand.write(stand.one_leader().await, 50).await, STUB_BYTES);
+    tally(u32::MAX, |harness| async move {
+        harness.crash(NodeId(3));
+        harness.write(harness.one_leader().await, 50).await;
+        harness.crash_all(&harness.ids());
+        harness.others(&[NodeId(3)]).into_iter().for_each(|id| harness.start(id));
+        assert_eq!(harness.write(harness.one_leader().await, 50).await, STUB_BYTES);
     });
 }

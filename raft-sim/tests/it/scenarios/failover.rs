@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_rsm::raft_core::{NodeId, Role};
 use raft_sim::registers::{Registers, Write};
 
-use super::stand::{MS, SECOND, Stand, run};
+use super::harness::{Harness, MS, SECOND, run};
 
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,16 +21,16 @@ fn write(number: u64) -> Write {
 }
 
 /// Waits until one of the nodes `ids` leads and has executed a command. Returns the time this took.
-async fn outage(stand: &Stand<Registers>, ids: &[NodeId]) -> Duration {
-    let began = stand.now();
+async fn outage(harness: &Harness<Registers>, ids: &[NodeId]) -> Duration {
+    let began = harness.now();
     loop {
         for id in ids {
-            let leads = stand.cluster.status(*id).is_some_and(|s| s.role == Role::Leader);
-            if leads && stand.cluster.propose(*id, write(0)).await.is_ok() {
-                return stand.now() - began;
+            let leads = harness.cluster.status(*id).is_some_and(|s| s.role == Role::Leader);
+            if leads && harness.cluster.propose(*id, write(0)).await.is_ok() {
+                return harness.now() - began;
             }
         }
-        stand.sleep(MS).await;
+        harness.sleep(MS).await;
     }
 }
 
@@ -46,17 +46,17 @@ fn paused_leader_is_replaced_within_election_timeouts() {
         0..40,
         Registers::default,
         |_, _| {},
-        move |stand: Stand<Registers>| {
+        move |harness: Harness<Registers>| {
             let all = Arc::clone(&all);
             async move {
-                let leader = stand.one_leader().await;
-                let after = stand.draw(|random| random.duration(&(Duration::ZERO..SECOND)));
-                stand.sleep(SECOND + after).await;
-                stand.cluster.pause(leader);
-                let outage = outage(&stand, &stand.others(&[leader])).await;
+                let leader = harness.one_leader().await;
+                let after = harness.draw(|random| random.duration(&(Duration::ZERO..SECOND)));
+                harness.sleep(SECOND + after).await;
+                harness.cluster.pause(leader);
+                let outage = outage(&harness, &harness.others(&[leader])).await;
                 all.lock().unwrap().push(outage);
-                stand.cluster.resume(leader);
-                stand.sleep(SECOND).await;
+                harness.cluster.resume(leader);
+                harness.sleep(SECOND).await;
             }
         },
     );
@@ -83,15 +83,15 @@ fn leader_with_stuck_disk_is_replaced_in_time() {
         0..40,
         Registers::default,
         |_, _| {},
-        |stand: Stand<Registers>| async move {
-            let leader = stand.one_leader().await;
-            stand.sleep(SECOND).await;
-            stand.cluster.disk(leader).set_stuck_until(Some(stand.now() + SECOND * 20));
+        |harness: Harness<Registers>| async move {
+            let leader = harness.one_leader().await;
+            harness.sleep(SECOND).await;
+            harness.cluster.disk(leader).set_stuck_until(Some(harness.now() + SECOND * 20));
             // The leader notices the stuck disk only when it writes.
-            let _proposal = stand.propose(leader, write(0));
-            let outage = outage(&stand, &stand.others(&[leader])).await;
+            let _proposal = harness.propose(leader, write(0));
+            let outage = outage(&harness, &harness.others(&[leader])).await;
             assert!(outage <= ELECTION_TIMEOUT + HEARTBEAT_INTERVAL + ROUND_TRIPS, "{outage:?}");
-            stand.sleep(SECOND * 21).await;
+            harness.sleep(SECOND * 21).await;
         },
     );
     let begun: u64 = reports.iter().map(|report| report.counts.transfers.by_sick_disks).sum();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use raft_sim::Simulation;
 use raft_sim::registers::Registers;
 
-use super::stand::SECOND;
+use super::harness::SECOND;
 
 /// The time in seconds after which a leader is elected and all nodes know it.
 const SETTLED_AFTER: f64 = 5.0;

@@ -11,7 +11,7 @@ use raft_rsm::{Context, SnapshotView, StateMachine};
 use raft_sim::network::Conditions;
 use raft_sim::{NodeSetup, Report};
 
-use super::stand::{MS, Proposal, SECOND, Stand, run};
+use super::harness::{Harness, MS, Proposal, SECOND, run};
 
 /// The longest time that a commit is allowed to take.
 const COMMIT_WITHIN: Duration = Duration::from_secs(10);
@@ -91,7 +91,7 @@ impl StateMachine for Ledger {
 pub(super) fn raft<F: Future<Output = ()> + Send + 'static>(
     nodes: usize,
     seeds: Range<u64>,
-    scenario: impl Fn(Stand<Ledger>) -> F,
+    scenario: impl Fn(Harness<Ledger>) -> F,
 ) -> Vec<Report> {
     raft_with(nodes, seeds, |_, _| {}, scenario)
 }
@@ -101,14 +101,14 @@ pub(super) fn raft_with<F: Future<Output = ()> + Send + 'static>(
     nodes: usize,
     seeds: Range<u64>,
     set_up: impl Fn(u64, &mut NodeSetup),
-    scenario: impl Fn(Stand<Ledger>) -> F,
+    scenario: impl Fn(Harness<Ledger>) -> F,
 ) -> Vec<Report> {
-    run(nodes, seeds, Ledger::default, set_up, |stand: Stand<Ledger>| {
-        let story = scenario(stand.clone());
+    run(nodes, seeds, Ledger::default, set_up, |harness: Harness<Ledger>| {
+        let story = scenario(harness.clone());
         async move {
-            stand.set_conditions(reliable());
+            harness.set_conditions(reliable());
             story.await;
-            stand.check_ledgers();
+            harness.check_ledgers();
         }
     })
 }
@@ -123,7 +123,7 @@ pub(super) fn unreliable() -> Conditions {
     Conditions::unreliable().with_long_delays()
 }
 
-impl Stand<Ledger> {
+impl Harness<Ledger> {
     /// Proposes a new command to the leaders until at least `copies` nodes have applied it at the
     /// same position. Returns this position.
     pub(super) async fn commit(&self, copies: usize) -> usize {

@@ -10,7 +10,7 @@ use raft_rsm::{Context, SnapshotView, StateMachine};
 use raft_sim::NodeSetup;
 use raft_sim::runtime::Clock;
 
-use super::stand::{MS, SECOND, Stand, run};
+use super::harness::{Harness, MS, SECOND, run};
 
 /// Alarms that go off at a given log time.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
@@ -70,11 +70,11 @@ fn set_up(seed: u64, setup: &mut NodeSetup) {
     setup.options.core.limits.kept_bytes_max = 500;
 }
 
-async fn set(stand: &Stand<Alarms>, number: u64, after: Duration) {
+async fn set(harness: &Harness<Alarms>, number: u64, after: Duration) {
     loop {
-        let leader = stand.one_leader().await;
-        let proposal = stand.propose(leader, (number, after));
-        stand.sleep(MS * 300).await;
+        let leader = harness.one_leader().await;
+        let proposal = harness.propose(leader, (number, after));
+        harness.sleep(MS * 300).await;
         if proposal.is_done() {
             return;
         }
@@ -83,34 +83,34 @@ async fn set(stand: &Stand<Alarms>, number: u64, after: Duration) {
     }
 }
 
-fn gone_off(stand: &Stand<Alarms>, id: NodeId) -> Vec<(u64, Duration, LogIndex, Duration)> {
-    stand.cluster.inspect(id, |alarms: &Alarms| alarms.gone_off.clone()).unwrap_or_default()
+fn gone_off(harness: &Harness<Alarms>, id: NodeId) -> Vec<(u64, Duration, LogIndex, Duration)> {
+    harness.cluster.inspect(id, |alarms: &Alarms| alarms.gone_off.clone()).unwrap_or_default()
 }
 
 #[test]
 fn leader_writes_log_time_only_for_due_timeouts() {
-    run(3, 0..5, Alarms::default, set_up, |stand| async move {
-        set(&stand, 1, 2 * SECOND).await;
-        set(&stand, 2, 20 * SECOND).await;
-        stand.sleep(40 * SECOND).await;
-        for id in stand.ids() {
-            let gone_off = gone_off(&stand, id);
+    run(3, 0..5, Alarms::default, set_up, |harness| async move {
+        set(&harness, 1, 2 * SECOND).await;
+        set(&harness, 2, 20 * SECOND).await;
+        harness.sleep(40 * SECOND).await;
+        for id in harness.ids() {
+            let gone_off = gone_off(&harness, id);
             assert_eq!(gone_off.iter().map(|(number, ..)| *number).collect::<Vec<_>>(), [1, 2]);
             // The alarms must go off at most 200 ms after their due time.
             for (_, at, _, time) in gone_off {
                 assert!(time >= at && time - at < 200 * MS, "due at {at:?}, gone off at {time:?}");
             }
         }
-        let told = stand.cluster.told();
+        let told = harness.cluster.told();
         let marks = told.iter().filter(|told| told.command.is_none()).count();
-        // A mark is an entry that only advances the log time. The leader writes a mark when an
-        // alarm is due. Before that, it writes a mark whenever a quarter of the remaining time has
-        // passed, but at most one per second. After six marks, about 4 s are left of a wait of 20
-        // s. From then on, it writes one mark per second.
+        // A mark is a tick entry, which only advances the log time. The leader writes a mark when
+        // an alarm is due. Before that, it writes a mark whenever a quarter of the remaining time
+        // has passed, but at most one per second. After six marks, about 4 s are left of a wait of
+        // 20 s. From then on, it writes one mark per second.
         assert!((10..=14).contains(&marks), "{marks} marks");
-        stand.sleep(1000 * SECOND).await;
+        harness.sleep(1000 * SECOND).await;
         assert_eq!(
-            stand.cluster.told().len(),
+            harness.cluster.told().len(),
             told.len(),
             "the leader writes a mark although no alarm is set"
         );
@@ -119,48 +119,48 @@ fn leader_writes_log_time_only_for_due_timeouts() {
 
 #[test]
 fn log_time_expires_timeouts_at_same_entry_on_all_nodes() {
-    run(5, 0..10, Alarms::default, set_up, |stand| async move {
+    run(5, 0..10, Alarms::default, set_up, |harness| async move {
         for round in 0..15 {
-            let after = stand.draw(|random| random.duration(&(MS * 100..SECOND * 5)));
-            set(&stand, round, after).await;
-            let leader = stand.one_leader().await;
-            stand.crash(leader);
-            let pause = stand.draw(|random| random.duration(&(MS * 10..SECOND)));
-            stand.sleep(pause).await;
-            stand.start(leader);
+            let after = harness.draw(|random| random.duration(&(MS * 100..SECOND * 5)));
+            set(&harness, round, after).await;
+            let leader = harness.one_leader().await;
+            harness.crash(leader);
+            let pause = harness.draw(|random| random.duration(&(MS * 10..SECOND)));
+            harness.sleep(pause).await;
+            harness.start(leader);
         }
-        stand.sleep(20 * SECOND).await;
-        let first = gone_off(&stand, NodeId(1));
+        harness.sleep(20 * SECOND).await;
+        let first = gone_off(&harness, NodeId(1));
         assert!(first.len() >= 15, "{first:?}");
-        for id in stand.ids() {
-            assert_eq!(gone_off(&stand, id), first, "node {id}");
+        for id in harness.ids() {
+            assert_eq!(gone_off(&harness, id), first, "node {id}");
         }
-        assert_eq!(stand.cluster.told_differently(), None);
+        assert_eq!(harness.cluster.told_differently(), None);
     });
 }
 
 #[test]
 fn log_time_stands_still_without_leader() {
-    run(3, 0..10, Alarms::default, set_up, |stand| async move {
-        set(&stand, 1, 4 * SECOND).await;
-        let set_at = stand.now();
+    run(3, 0..10, Alarms::default, set_up, |harness| async move {
+        set(&harness, 1, 4 * SECOND).await;
+        let set_at = harness.now();
         // Without connections, no node can lead.
-        stand.cut_all(&stand.ids());
-        stand.sleep(60 * SECOND).await;
-        for id in stand.ids() {
-            assert_eq!(gone_off(&stand, id), [], "node {id}");
+        harness.cut_all(&harness.ids());
+        harness.sleep(60 * SECOND).await;
+        for id in harness.ids() {
+            assert_eq!(gone_off(&harness, id), [], "node {id}");
         }
         let led_for = MS * 500 + SECOND;
-        stand.connect_all();
-        let connected_at = stand.now();
-        while gone_off(&stand, stand.ids()[0]).is_empty() {
-            stand.sleep(10 * MS).await;
-            assert!(stand.now() - connected_at < 10 * SECOND, "the alarm does not go off");
+        harness.connect_all();
+        let connected_at = harness.now();
+        while gone_off(&harness, harness.ids()[0]).is_empty() {
+            harness.sleep(10 * MS).await;
+            assert!(harness.now() - connected_at < 10 * SECOND, "the alarm does not go off");
         }
         // The log time stood still while no node led. The old leader wrote its last entry soon
         // after the alarm was set. So most of the alarm's delay was still left when the nodes were
         // connected again.
-        let waited = stand.now() - connected_at;
+        let waited = harness.now() - connected_at;
         assert!(waited + led_for > 3 * SECOND, "set at {set_at:?}, gone off {waited:?} after");
     });
 }

@@ -8,8 +8,8 @@ use raft_rsm::raft_core::NodeId;
 use raft_sim::NodeSetup;
 use raft_sim::runtime::Clock;
 
+use super::harness::{Harness, MS, SECOND};
 use super::ledger::{Ledger, raft_with};
-use super::stand::{MS, SECOND, Stand};
 
 /// The clocks differ by up to 10 %, and start at different times.
 fn set_up(seed: u64, setup: &mut NodeSetup) {
@@ -28,35 +28,37 @@ struct Seen {
 
 #[test]
 fn paused_leaders_cause_no_lost_writes_or_stale_reads() {
-    let reports = raft_with(3, 0..20, set_up, |stand| async move {
+    let reports = raft_with(3, 0..20, set_up, |harness| async move {
         let seen = Arc::new(Mutex::new(Seen::default()));
-        stand.commit(3).await;
+        harness.commit(3).await;
         for _ in 0..20 {
-            let leader = stand.one_leader().await;
-            propose(&stand, &seen, leader, 5);
-            stand.sleep(stand.draw(|random| random.duration(&(Duration::ZERO..MS * 5)))).await;
-            stand.cluster.pause(leader);
+            let leader = harness.one_leader().await;
+            propose(&harness, &seen, leader, 5);
+            harness.sleep(harness.draw(|random| random.duration(&(Duration::ZERO..MS * 5)))).await;
+            harness.cluster.pause(leader);
             // The paused leader handles these proposals when it resumes. At that time, it can still
             // believe that it leads.
-            propose(&stand, &seen, leader, 5);
-            let long = stand.draw(|random| random.duration(&(MS * 100..MS * 3000)));
-            stand.sleep(long).await;
-            for id in stand.others(&[leader]) {
-                propose(&stand, &seen, id, 3);
+            propose(&harness, &seen, leader, 5);
+            let long = harness.draw(|random| random.duration(&(MS * 100..MS * 3000)));
+            harness.sleep(long).await;
+            for id in harness.others(&[leader]) {
+                propose(&harness, &seen, id, 3);
             }
-            stand.sleep(MS * 50).await;
-            stand.ids().into_iter().for_each(|id| query(&stand, &seen, id));
-            stand.cluster.resume(leader);
-            stand.sleep(stand.draw(|random| random.duration(&(Duration::ZERO..MS * 300)))).await;
-            stand.ids().into_iter().for_each(|id| query(&stand, &seen, id));
+            harness.sleep(MS * 50).await;
+            harness.ids().into_iter().for_each(|id| query(&harness, &seen, id));
+            harness.cluster.resume(leader);
+            harness
+                .sleep(harness.draw(|random| random.duration(&(Duration::ZERO..MS * 300))))
+                .await;
+            harness.ids().into_iter().for_each(|id| query(&harness, &seen, id));
         }
-        let last = stand.commit(3).await;
+        let last = harness.commit(3).await;
         // By now all proposals have ended. Each node must have each acknowledged command exactly
         // once.
-        stand.sleep(11 * SECOND).await;
+        harness.sleep(11 * SECOND).await;
         let seen = seen.lock().unwrap();
-        for id in stand.ids() {
-            let numbers = stand.numbers(id);
+        for id in harness.ids() {
+            let numbers = harness.numbers(id);
             assert!(numbers.len() >= last);
             for number in &seen.acknowledged {
                 let times = numbers.iter().filter(|other| *other == number).count();
@@ -70,11 +72,12 @@ fn paused_leaders_cause_no_lost_writes_or_stale_reads() {
     assert!(elections > 2 * reports.len() as u64, "no leader was replaced while it stood still");
 }
 
-fn propose(stand: &Stand<Ledger>, seen: &Arc<Mutex<Seen>>, id: NodeId, many: usize) {
+fn propose(harness: &Harness<Ledger>, seen: &Arc<Mutex<Seen>>, id: NodeId, many: usize) {
     for _ in 0..many {
-        let number = stand.fresh();
-        let (proposed, seen) = (stand.cluster.propose(id, (number, Vec::new())), Arc::clone(seen));
-        stand.spawn(async move {
+        let number = harness.fresh();
+        let (proposed, seen) =
+            (harness.cluster.propose(id, (number, Vec::new())), Arc::clone(seen));
+        harness.spawn(async move {
             if proposed.await.is_ok() {
                 seen.lock().unwrap().acknowledged.push(number);
             }
@@ -83,11 +86,11 @@ fn propose(stand: &Stand<Ledger>, seen: &Arc<Mutex<Seen>>, id: NodeId, many: usi
 }
 
 /// Queries a node. The answer must include all commands that were acknowledged before.
-fn query(stand: &Stand<Ledger>, seen: &Arc<Mutex<Seen>>, id: NodeId) {
-    let replica = stand.cluster.replica(id).unwrap();
+fn query(harness: &Harness<Ledger>, seen: &Arc<Mutex<Seen>>, id: NodeId) {
+    let replica = harness.cluster.replica(id).unwrap();
     let seen = Arc::clone(seen);
     let least = seen.lock().unwrap().acknowledged.len() as u64;
-    stand.spawn(async move {
+    harness.spawn(async move {
         if let Ok(count) = replica.query(()).await {
             assert!(count >= least, "a stale read: {count} of {least} commands");
             seen.lock().unwrap().queries_answered += 1;
@@ -98,11 +101,11 @@ fn query(stand: &Stand<Ledger>, seen: &Arc<Mutex<Seen>>, id: NodeId) {
 /// Followers must not time out even if the clocks differ as much as allowed.
 #[test]
 fn clock_drift_causes_no_election() {
-    raft_with(3, 0..10, set_up, |stand| async move {
-        let leader = stand.one_leader().await;
-        let term = stand.one_term();
-        stand.sleep(Duration::from_secs(60)).await;
-        stand.commit_at_once(3).await;
-        assert_eq!((stand.one_leader().await, stand.one_term()), (leader, term));
+    raft_with(3, 0..10, set_up, |harness| async move {
+        let leader = harness.one_leader().await;
+        let term = harness.one_term();
+        harness.sleep(Duration::from_secs(60)).await;
+        harness.commit_at_once(3).await;
+        assert_eq!((harness.one_leader().await, harness.one_term()), (leader, term));
     });
 }

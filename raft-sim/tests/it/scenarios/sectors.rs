@@ -12,7 +12,7 @@ use raft_sim::event::{Crash, Site};
 use raft_sim::{Cluster, Random, Simulation};
 
 use super::counter::{Command, Counter};
-use super::stand::{MS, SECOND};
+use super::harness::{MS, SECOND};
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
@@ -26,7 +26,7 @@ enum Outcome {
 #[derive(Copy, Clone, Debug)]
 struct Failure {
     destroys_sector: bool,
-    /// How much later than the others the node with the intact log starts.
+    /// The delay with which the node with the intact log starts after the others.
     late: Duration,
     verify_start: bool,
 }
@@ -85,7 +85,8 @@ fn outcomes(seeds: Range<u64>, failure: Failure) -> BTreeMap<Outcome, u64> {
     let outcomes = Arc::new(Mutex::new(BTreeMap::new()));
     for seed in seeds {
         let outcomes = Arc::clone(&outcomes);
-        // The other checkers report each entry that a disk has destroyed.
+        // Only election safety is checked, because the other checkers would report each entry that
+        // a disk has destroyed.
         let simulation = Simulation::new(seed).nodes(3).watched_by(&["election safety"]);
         let report = simulation.machine(Counter::default).scenario(
             |setup| setup.options.verify_start = failure.verify_start,

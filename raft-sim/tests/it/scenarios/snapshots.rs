@@ -12,8 +12,8 @@ use raft_sim::disk::Speed;
 use raft_sim::event::Crash;
 use raft_sim::{NodeSetup, Report};
 
+use super::harness::{Harness, MS, SECOND};
 use super::ledger::{Ledger, raft_with, unreliable};
-use super::stand::{MS, SECOND, Stand};
 
 /// How many commands are committed between two snapshots.
 const EACH: usize = 10;
@@ -38,11 +38,11 @@ fn set_up(_: u64, setup: &mut NodeSetup) {
 
 fn snapshots<F: Future<Output = ()> + Send + 'static>(
     seeds: Range<u64>,
-    scenario: impl Fn(Stand<Ledger>) -> F,
+    scenario: impl Fn(Harness<Ledger>) -> F,
 ) -> Vec<Report> {
-    let reports = raft_with(3, seeds, set_up, |stand| {
-        stand.ids().into_iter().for_each(|id| stand.spawn(take_snapshots(stand.clone(), id)));
-        scenario(stand)
+    let reports = raft_with(3, seeds, set_up, |harness| {
+        harness.ids().into_iter().for_each(|id| harness.spawn(take_snapshots(harness.clone(), id)));
+        scenario(harness)
     });
     for report in &reports {
         assert!(report.counts.snapshots_stored > 0, "no snapshot was taken");
@@ -51,13 +51,13 @@ fn snapshots<F: Future<Output = ()> + Send + 'static>(
 }
 
 /// Makes a node take a snapshot after every ten commands.
-async fn take_snapshots(stand: Stand<Ledger>, id: NodeId) {
+async fn take_snapshots(harness: Harness<Ledger>, id: NodeId) {
     let mut taken = 0;
     loop {
-        stand.sleep(MS).await;
-        let tens = stand.cluster.inspect(id, |ledger| ledger.numbers().len() / EACH);
+        harness.sleep(MS).await;
+        let tens = harness.cluster.inspect(id, |ledger| ledger.numbers().len() / EACH);
         if tens.is_some_and(|tens| tens > taken)
-            && let Some(replica) = stand.cluster.replica(id)
+            && let Some(replica) = harness.cluster.replica(id)
             && replica.snapshot().await.is_ok()
         {
             taken = tens.unwrap_or(taken);
@@ -65,9 +65,9 @@ async fn take_snapshots(stand: Stand<Ledger>, id: NodeId) {
     }
 }
 
-fn check_log_bytes(stand: &Stand<Ledger>) {
-    for id in stand.ids() {
-        if let Some(status) = stand.cluster.status(id) {
+fn check_log_bytes(harness: &Harness<Ledger>) {
+    for id in harness.ids() {
+        if let Some(status) = harness.cluster.status(id) {
             let bytes = status.log_bytes;
             assert!(bytes < LOG_BYTES_MAX, "the log of node {id} has {bytes} bytes");
         }
@@ -75,36 +75,36 @@ fn check_log_bytes(stand: &Stand<Ledger>) {
 }
 
 /// Draws how many commands to commit, from 5 to 14.
-fn some_commands(stand: &Stand<Ledger>) -> usize {
-    EACH / 2 + stand.draw(|random| random.index(EACH))
+fn some_commands(harness: &Harness<Ledger>) -> usize {
+    EACH / 2 + harness.draw(|random| random.index(EACH))
 }
 
 /// In each of thirty rounds, one node has this fault while the others commit commands. The node
 /// then recovers and must catch up.
-async fn install(stand: Stand<Ledger>, fault: Fault) {
-    stand.commit(3).await;
+async fn install(harness: Harness<Ledger>, fault: Fault) {
+    harness.commit(3).await;
     for round in 0..30 {
-        let leader = stand.one_leader().await;
-        let victim = if round % 3 == 1 { leader } else { stand.after(leader, 1) };
+        let leader = harness.one_leader().await;
+        let victim = if round % 3 == 1 { leader } else { harness.after(leader, 1) };
         match fault {
             Fault::None => {}
-            Fault::Cut => stand.cut(victim),
-            Fault::Crash => stand.crash(victim),
+            Fault::Cut => harness.cut(victim),
+            Fault::Crash => harness.crash(victim),
         }
-        stand.commit(2).await;
-        let (_, leader) = stand.leaders()[0];
-        for _ in 0..some_commands(&stand) {
-            stand.propose_new(leader);
+        harness.commit(2).await;
+        let (_, leader) = harness.leaders()[0];
+        for _ in 0..some_commands(&harness) {
+            harness.propose_new(leader);
         }
-        stand.commit(if fault == Fault::None { 3 } else { 2 }).await;
-        check_log_bytes(&stand);
+        harness.commit(if fault == Fault::None { 3 } else { 2 }).await;
+        check_log_bytes(&harness);
         match fault {
             Fault::None => {}
-            Fault::Cut => stand.connect(victim),
-            Fault::Crash => stand.start(victim),
+            Fault::Cut => harness.connect(victim),
+            Fault::Crash => harness.start(victim),
         }
-        stand.commit(3).await;
-        check_log_bytes(&stand);
+        harness.commit(3).await;
+        check_log_bytes(&harness);
     }
 }
 
@@ -116,55 +116,55 @@ fn assert_installed(reports: &[Report]) {
 
 #[test]
 fn snapshot_basic_keeps_the_log_short() {
-    snapshots(0..5, |stand| install(stand, Fault::None));
+    snapshots(0..5, |harness| install(harness, Fault::None));
 }
 
 #[test]
 fn snapshot_install_restores_partitioned_node() {
-    assert_installed(&snapshots(0..5, |stand| install(stand, Fault::Cut)));
+    assert_installed(&snapshots(0..5, |harness| install(harness, Fault::Cut)));
 }
 
 #[test]
 fn snapshot_install_unreliable_restores_partitioned_node() {
-    let reports = snapshots(0..5, |stand| async move {
-        stand.set_conditions(unreliable());
-        install(stand, Fault::Cut).await;
+    let reports = snapshots(0..5, |harness| async move {
+        harness.set_conditions(unreliable());
+        install(harness, Fault::Cut).await;
     });
     assert_installed(&reports);
 }
 
 #[test]
 fn snapshot_install_crash_restores_crashed_node() {
-    assert_installed(&snapshots(0..5, |stand| install(stand, Fault::Crash)));
+    assert_installed(&snapshots(0..5, |harness| install(harness, Fault::Crash)));
 }
 
 #[test]
 fn snapshot_install_unreliable_crash_restores_crashed_node() {
-    let reports = snapshots(0..5, |stand| async move {
-        stand.set_conditions(unreliable());
-        install(stand, Fault::Crash).await;
+    let reports = snapshots(0..5, |harness| async move {
+        harness.set_conditions(unreliable());
+        install(harness, Fault::Crash).await;
     });
     assert_installed(&reports);
 }
 
-async fn crash_and_start_all(stand: &Stand<Ledger>) {
-    stand.crash_all(&stand.ids());
-    stand.sleep(MS).await;
-    stand.ids().into_iter().for_each(|id| stand.start(id));
+async fn crash_and_start_all(harness: &Harness<Ledger>) {
+    harness.crash_all(&harness.ids());
+    harness.sleep(MS).await;
+    harness.ids().into_iter().for_each(|id| harness.start(id));
 }
 
 #[test]
 fn snapshot_all_crash_loses_nothing() {
-    snapshots(0..5, |stand| async move {
-        stand.set_conditions(unreliable());
-        stand.commit(3).await;
+    snapshots(0..5, |harness| async move {
+        harness.set_conditions(unreliable());
+        harness.commit(3).await;
         for _ in 0..5 {
-            for _ in 0..some_commands(&stand) {
-                stand.commit(3).await;
+            for _ in 0..some_commands(&harness) {
+                harness.commit(3).await;
             }
-            let before = stand.commit(3).await;
-            crash_and_start_all(&stand).await;
-            let after = stand.commit(3).await;
+            let before = harness.commit(3).await;
+            crash_and_start_all(&harness).await;
+            let after = harness.commit(3).await;
             assert!(after > before, "{after} after {before}");
         }
     });
@@ -172,16 +172,16 @@ fn snapshot_all_crash_loses_nothing() {
 
 #[test]
 fn snapshot_init_restores_state_after_crash() {
-    snapshots(0..5, |stand| async move {
-        stand.set_conditions(unreliable());
+    snapshots(0..5, |harness| async move {
+        harness.set_conditions(unreliable());
         for _ in 0..12 {
-            stand.commit(3).await;
+            harness.commit(3).await;
         }
         for commands in [13, 14] {
-            crash_and_start_all(&stand).await;
+            crash_and_start_all(&harness).await;
             // If the leader is slow, a command is proposed twice and can be applied twice. The
             // number of applied commands can then be higher.
-            assert!(stand.commit(3).await >= commands);
+            assert!(harness.commit(3).await >= commands);
         }
     });
 }
@@ -189,13 +189,13 @@ fn snapshot_init_restores_state_after_crash() {
 #[test]
 fn snapshot_finished_after_newer_install_has_no_effect() {
     let late = Arc::new(AtomicUsize::new(0));
-    let reports = raft_with(3, 0..20, set_up, |stand| {
+    let reports = raft_with(3, 0..20, set_up, |harness| {
         let late = Arc::clone(&late);
-        async move { late_snapshot(stand, late).await }
+        async move { late_snapshot(harness, late).await }
     });
     assert_installed(&reports);
-    // The node's own snapshot is finished after the one from the leader only in some seeds. A run
-    // with fewer than 20 seeds may contain none of them.
+    // Only in some seeds does the node finish its own snapshot after it has received the leader's.
+    // Fewer than 20 seeds may contain no such case.
     assert!(reports.len() < 20 || late.load(Ordering::Relaxed) > 0, "no snapshot was late");
 }
 
@@ -208,89 +208,89 @@ fn set_up_slow(seed: u64, setup: &mut NodeSetup) {
 
 /// Stops a node while the others commit so many commands that the snapshot for this node takes more
 /// than a minute to send. Returns the leader and the stopped node.
-async fn leave_one_behind(stand: &Stand<Ledger>) -> (NodeId, NodeId) {
-    let (leader, victims) = leave_behind(stand, 1).await;
+async fn leave_one_behind(harness: &Harness<Ledger>) -> (NodeId, NodeId) {
+    let (leader, victims) = leave_behind(harness, 1).await;
     (leader, victims[0])
 }
 
 /// Like `leave_one_behind`, for several nodes.
-async fn leave_behind(stand: &Stand<Ledger>, victims: usize) -> (NodeId, Vec<NodeId>) {
-    let nodes = stand.ids().len();
-    stand.commit(nodes).await;
-    let leader = stand.one_leader().await;
-    let victims: Vec<NodeId> = (1..=victims).map(|steps| stand.after(leader, steps)).collect();
-    stand.crash_all(&victims);
+async fn leave_behind(harness: &Harness<Ledger>, victims: usize) -> (NodeId, Vec<NodeId>) {
+    let nodes = harness.ids().len();
+    harness.commit(nodes).await;
+    let leader = harness.one_leader().await;
+    let victims: Vec<NodeId> = (1..=victims).map(|steps| harness.after(leader, steps)).collect();
+    harness.crash_all(&victims);
     for _ in 0..4 {
-        stand.propose_many(leader, 100).await;
-        stand.commit(nodes - victims.len()).await;
+        harness.propose_many(leader, 100).await;
+        harness.commit(nodes - victims.len()).await;
     }
-    for id in stand.others(&victims) {
-        stand.cluster.replica(id).unwrap().snapshot().await.unwrap();
+    for id in harness.others(&victims) {
+        harness.cluster.replica(id).unwrap().snapshot().await.unwrap();
     }
     (leader, victims)
 }
 
 /// Waits until `victim` has as many commands as `leader`, and returns the time this took.
-async fn caught_up(stand: &Stand<Ledger>, victim: NodeId, leader: NodeId) -> Duration {
-    let begin = stand.now();
-    while stand.numbers(victim).len() < stand.numbers(leader).len() {
-        assert!(stand.now() < begin + 300 * SECOND, "node {victim} does not follow");
-        stand.sleep(100 * MS).await;
+async fn caught_up(harness: &Harness<Ledger>, victim: NodeId, leader: NodeId) -> Duration {
+    let begin = harness.now();
+    while harness.numbers(victim).len() < harness.numbers(leader).len() {
+        assert!(harness.now() < begin + 300 * SECOND, "node {victim} does not follow");
+        harness.sleep(100 * MS).await;
     }
-    stand.now() - begin
+    harness.now() - begin
 }
 
 /// `raft-core` has a similar test, without the transport.
 #[test]
 fn snapshot_transfer_of_a_minute_causes_no_election() {
-    let reports = raft_with(3, 0..5, set_up_slow, |stand| async move {
-        let (leader, victim) = leave_one_behind(&stand).await;
-        let term = stand.cluster.status(leader).unwrap().term;
-        stand.start(victim);
+    let reports = raft_with(3, 0..5, set_up_slow, |harness| async move {
+        let (leader, victim) = leave_one_behind(&harness).await;
+        let term = harness.cluster.status(leader).unwrap().term;
+        harness.start(victim);
         // The cluster must commit commands during the transfer.
         for _ in 0..20 {
-            stand.commit(2).await;
-            stand.sleep(2 * SECOND).await;
+            harness.commit(2).await;
+            harness.sleep(2 * SECOND).await;
         }
-        let took = 40 * SECOND + caught_up(&stand, victim, leader).await;
+        let took = 40 * SECOND + caught_up(&harness, victim, leader).await;
         assert!(took > 60 * SECOND, "it took {took:?}");
-        assert_eq!((stand.one_leader().await, stand.one_term()), (leader, term));
+        assert_eq!((harness.one_leader().await, harness.one_term()), (leader, term));
     });
     assert_installed(&reports);
 }
 
 /// The temporary files of unfinished snapshots.
-fn unfinished(stand: &Stand<Ledger>, id: NodeId) -> Vec<PathBuf> {
+fn unfinished(harness: &Harness<Ledger>, id: NodeId) -> Vec<PathBuf> {
     let is_unfinished = |path: &PathBuf| {
         path.starts_with("/data/snapshots") && path.extension().is_some_and(|end| end == "tmp")
     };
-    stand.cluster.disk(id).files().into_iter().filter(is_unfinished).collect()
+    harness.cluster.disk(id).files().into_iter().filter(is_unfinished).collect()
 }
 
 #[test]
 fn snapshot_transfer_restarts_after_follower_crash() {
-    let reports = raft_with(3, 0..10, set_up_slow, |stand| async move {
-        let (leader, victim) = leave_one_behind(&stand).await;
-        stand.start(victim);
-        stand.sleep(30 * SECOND).await;
-        assert_eq!(unfinished(&stand, victim).len(), 1, "the transfer should be in progress");
-        let crash = stand.draw(|random| *random.choose(&[Crash::Killed, Crash::PowerLost]));
-        stand.cluster.crash(victim, crash);
-        let left = unfinished(&stand, victim).len();
+    let reports = raft_with(3, 0..10, set_up_slow, |harness| async move {
+        let (leader, victim) = leave_one_behind(&harness).await;
+        harness.start(victim);
+        harness.sleep(30 * SECOND).await;
+        assert_eq!(unfinished(&harness, victim).len(), 1, "the transfer should be in progress");
+        let crash = harness.draw(|random| *random.choose(&[Crash::Killed, Crash::PowerLost]));
+        harness.cluster.crash(victim, crash);
+        let left = unfinished(&harness, victim).len();
         assert!(
             left == 1 || crash == Crash::PowerLost,
             "a killed process should leave its temporary file"
         );
-        stand.cut(victim);
-        stand.start(victim);
-        stand.sleep(SECOND).await;
-        assert_eq!(unfinished(&stand, victim), Vec::<PathBuf>::new());
-        assert_eq!(stand.cluster.status(victim).unwrap().snapshot, None);
-        stand.connect(victim);
-        let took = caught_up(&stand, victim, leader).await;
+        harness.cut(victim);
+        harness.start(victim);
+        harness.sleep(SECOND).await;
+        assert_eq!(unfinished(&harness, victim), Vec::<PathBuf>::new());
+        assert_eq!(harness.cluster.status(victim).unwrap().snapshot, None);
+        harness.connect(victim);
+        let took = caught_up(&harness, victim, leader).await;
         assert!(took > 60 * SECOND, "the whole snapshot is sent again: {took:?}");
-        stand.commit(3).await;
-        assert_eq!(unfinished(&stand, victim), Vec::<PathBuf>::new());
+        harness.commit(3).await;
+        assert_eq!(unfinished(&harness, victim), Vec::<PathBuf>::new());
     });
     assert_installed(&reports);
 }
@@ -304,60 +304,60 @@ fn leader_limits_concurrent_snapshot_transfers() {
         setup.options.snapshot_bytes_per_second_max = Some(64);
         setup.options.snapshots_sending_max = 1;
     };
-    let reports = raft_with(5, 0..5, set_up, |stand| async move {
-        let (leader, victims) = leave_behind(&stand, 2).await;
-        victims.iter().for_each(|victim| stand.start(*victim));
-        let until = stand.now() + 60 * SECOND;
-        let all = stand.numbers(leader).len();
-        while victims.iter().any(|victim| stand.numbers(*victim).len() < all) {
-            assert!(stand.now() < until, "{victims:?} do not follow");
-            let under_way = victims.iter().map(|victim| unfinished(&stand, *victim).len());
+    let reports = raft_with(5, 0..5, set_up, |harness| async move {
+        let (leader, victims) = leave_behind(&harness, 2).await;
+        victims.iter().for_each(|victim| harness.start(*victim));
+        let until = harness.now() + 60 * SECOND;
+        let all = harness.numbers(leader).len();
+        while victims.iter().any(|victim| harness.numbers(*victim).len() < all) {
+            assert!(harness.now() < until, "{victims:?} do not follow");
+            let under_way = victims.iter().map(|victim| unfinished(&harness, *victim).len());
             assert!(under_way.sum::<usize>() <= 1, "two transfers at the same time");
-            stand.sleep(50 * MS).await;
+            harness.sleep(50 * MS).await;
         }
     });
     assert_installed(&reports);
 }
 
-async fn late_snapshot(stand: Stand<Ledger>, late: Arc<AtomicUsize>) {
-    stand.commit(3).await;
-    let leader = stand.one_leader().await;
-    let victim = stand.after(leader, 1);
-    stand.cut(victim);
+async fn late_snapshot(harness: Harness<Ledger>, late: Arc<AtomicUsize>) {
+    harness.commit(3).await;
+    let leader = harness.one_leader().await;
+    let victim = harness.after(leader, 1);
+    harness.cut(victim);
     for _ in 0..20 {
-        stand.commit(2).await;
+        harness.commit(2).await;
     }
-    for id in stand.others(&[victim]) {
-        stand.cluster.replica(id).unwrap().snapshot().await.unwrap();
+    for id in harness.others(&[victim]) {
+        harness.cluster.replica(id).unwrap().snapshot().await.unwrap();
     }
     // The slow disk makes it random whether the node's own snapshot or the one from the leader is
     // finished first.
     let slow = Speed { latency: MS..MS * 400, factor: 1 };
-    stand.cluster.disk(victim).set_speed(slow);
-    stand.connect(victim);
-    let pause = stand.draw(|random| random.duration(&(Duration::ZERO..SECOND / 2)));
-    stand.sleep(pause).await;
-    let replica = stand.cluster.replica(victim).unwrap();
+    harness.cluster.disk(victim).set_speed(slow);
+    harness.connect(victim);
+    let pause = harness.draw(|random| random.duration(&(Duration::ZERO..SECOND / 2)));
+    harness.sleep(pause).await;
+    let replica = harness.cluster.replica(victim).unwrap();
     let own = replica.clone();
-    stand.spawn(async move {
+    harness.spawn(async move {
         let taken = own.snapshot().await.unwrap();
         let is_late = own.status().snapshot > Some(taken);
         late.fetch_add(usize::from(is_late), Ordering::Relaxed);
     });
     let mut newest = None;
-    let until = stand.now() + 10 * SECOND;
-    while stand.numbers(victim).len() < 21 {
-        assert!(stand.now() < until, "node {victim} does not follow");
+    let until = harness.now() + 10 * SECOND;
+    while harness.numbers(victim).len() < 21 {
+        assert!(harness.now() < until, "node {victim} does not follow");
         let snapshot = replica.status().snapshot;
         assert!(snapshot >= newest, "{snapshot:?} after {newest:?}");
         newest = snapshot;
-        stand.sleep(MS).await;
+        harness.sleep(MS).await;
     }
-    stand.cluster.disk(victim).set_speed(Speed::default());
-    stand.sleep(SECOND).await;
+    harness.cluster.disk(victim).set_speed(Speed::default());
+    harness.sleep(SECOND).await;
     assert!(replica.status().snapshot >= newest);
     // The node must restart from the newer of the two snapshots.
-    stand.crash(victim);
-    stand.start(victim);
-    stand.commit(3).await;
+    harness.crash(victim);
+    harness.start(victim);
+    harness.commit(3).await;
 }

@@ -3,8 +3,8 @@
 
 use raft_sim::NodeSetup;
 
+use super::harness::SECOND;
 use super::ledger::raft_with;
-use super::stand::SECOND;
 
 /// The number of combinations if each of three nodes has one of four settings.
 const MIXES: u64 = 4 * 4 * 4;
@@ -23,27 +23,27 @@ fn set_up(seed: u64, setup: &mut NodeSetup) {
 /// node's first requests.
 #[test]
 fn mixed_pre_vote_settings_elect_leader_despite_term_gap() {
-    raft_with(3, 0..2 * MIXES, set_up, |stand| async move {
-        stand.commit(3).await;
+    raft_with(3, 0..2 * MIXES, set_up, |harness| async move {
+        harness.commit(3).await;
         for round in 0..3 {
-            let leader = stand.one_leader().await;
-            let (behind, ahead) = (stand.after(leader, 1), stand.after(leader, 2));
-            stand.cut(behind);
+            let leader = harness.one_leader().await;
+            let (behind, ahead) = (harness.after(leader, 1), harness.after(leader, 2));
+            harness.cut(behind);
             for _ in 0..3 {
-                stand.commit(2).await;
+                harness.commit(2).await;
             }
             // Without PreVote, the isolated node raises its term again and again in this time.
-            stand.sleep(5 * SECOND).await;
-            stand.cut(leader);
+            harness.sleep(5 * SECOND).await;
+            harness.cut(leader);
             // In one of the rounds, the third node is alone for long enough to raise its term too.
             if round == 1 {
-                stand.sleep(3 * SECOND).await;
+                harness.sleep(3 * SECOND).await;
             }
-            stand.connect(behind);
-            assert_eq!(stand.one_leader().await, ahead, "the only one with all entries");
-            stand.commit(2).await;
-            stand.connect(leader);
-            stand.commit(3).await;
+            harness.connect(behind);
+            assert_eq!(harness.one_leader().await, ahead, "the only one with all entries");
+            harness.commit(2).await;
+            harness.connect(leader);
+            harness.commit(3).await;
         }
     });
 }
@@ -53,24 +53,24 @@ fn mixed_pre_vote_settings_elect_leader_despite_term_gap() {
 /// a leader.
 #[test]
 fn mixed_pre_vote_settings_commit_during_rolling_change() {
-    raft_with(3, 0..MIXES, set_up, |stand| async move {
-        stand.commit(3).await;
-        for id in stand.ids() {
-            stand.cut(id);
-            stand.sleep(3 * SECOND).await;
-            stand.crash(id);
-            stand.cluster.set_up(id, |setup| {
+    raft_with(3, 0..MIXES, set_up, |harness| async move {
+        harness.commit(3).await;
+        for id in harness.ids() {
+            harness.cut(id);
+            harness.sleep(3 * SECOND).await;
+            harness.crash(id);
+            harness.cluster.set_up(id, |setup| {
                 setup.options.core.pre_vote = true;
                 setup.options.core.check_quorum = true;
             });
-            stand.commit(2).await;
-            let leader = stand.one_leader().await;
-            stand.cut(leader);
-            stand.connect(id);
-            stand.start(id);
-            stand.commit(2).await;
-            stand.connect(leader);
-            stand.commit(3).await;
+            harness.commit(2).await;
+            let leader = harness.one_leader().await;
+            harness.cut(leader);
+            harness.connect(id);
+            harness.start(id);
+            harness.commit(2).await;
+            harness.connect(leader);
+            harness.commit(3).await;
         }
     });
 }

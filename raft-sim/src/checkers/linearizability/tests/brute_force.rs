@@ -139,8 +139,8 @@ type Serve<M> = fn(&mut <M as Model>::State, &<M as Model>::Input) -> <M as Mode
 
 const OPERATIONS_MAX: u64 = 7;
 
-/// Creates a small random history, in which some answers are random instead of right. So some
-/// histories are linearizable and some are not.
+/// Creates a small random history. Some of its answers are random instead of right, so it may or
+/// may not be linearizable.
 fn small<M: Model>(
     random: &mut Random,
     model: &M,

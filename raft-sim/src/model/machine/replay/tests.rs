@@ -42,8 +42,8 @@ impl StateMachine for Clock {
     }
 }
 
-/// A log with the commands 7 and 8 and a time mark. Each entry is applied first at a time of two
-/// seconds times its index, and its log time is one second more.
+/// A log with the commands 7 and 8, and an entry that only advances the time. The entry at index
+/// `i` is first applied after `2 * i` seconds, and its log time is one second more.
 fn log() -> Vec<(u32, Told<Bytes>)> {
     let entry = |(index, command): (u64, Option<u8>)| Told {
         context: Context {

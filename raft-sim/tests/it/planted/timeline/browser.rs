@@ -52,7 +52,7 @@ fn browser_shows_steps_beside_long_violation() {
 
 const MARKUP: &str = r#"</script><!--<script><img src="data:," onerror="throw 1">&amp; \ "DATA""#;
 
-/// Has the markup in its commands, its responses and the message of its panic.
+/// A state machine with HTML markup in its commands, its responses and its panic message.
 #[derive(Default)]
 struct Echo(u8);
 

@@ -23,7 +23,7 @@ pub(super) const SECOND: Duration = Duration::from_secs(1);
 const SEEDS_VARIABLE: &str = "SCENARIO_SEEDS";
 
 /// The cluster of a scenario. All clones control the same cluster.
-pub(super) struct Stand<M: StateMachine> {
+pub(super) struct Harness<M: StateMachine> {
     pub(super) cluster: Cluster<M>,
     state: Arc<Mutex<State>>,
 }
@@ -44,7 +44,7 @@ pub(super) fn run<M: StateMachine, F: Future<Output = ()> + Send + 'static>(
     seeds: Range<u64>,
     machine: fn() -> M,
     set_up: impl Fn(u64, &mut NodeSetup),
-    scenario: impl Fn(Stand<M>) -> F,
+    scenario: impl Fn(Harness<M>) -> F,
 ) -> Vec<Report> {
     let (seeds, is_story) = match std::env::var(SEEDS_VARIABLE) {
         Err(_) => (seeds, false),
@@ -58,7 +58,7 @@ pub(super) fn run<M: StateMachine, F: Future<Output = ()> + Send + 'static>(
         if is_story {
             simulation = simulation.trace(Arc::new(|line| println!("{line}")));
         }
-        let story = |cluster| scenario(Stand::new(cluster, seed));
+        let story = |cluster| scenario(Harness::new(cluster, seed));
         simulation.machine(machine).scenario(|setup| set_up(seed, setup), story)
     };
     let run_one = |seed| match catch_unwind(AssertUnwindSafe(|| run_one(seed))) {
@@ -72,17 +72,17 @@ pub(super) fn run<M: StateMachine, F: Future<Output = ()> + Send + 'static>(
     seeds.map(run_one).collect()
 }
 
-impl<M: StateMachine> Clone for Stand<M> {
-    fn clone(&self) -> Stand<M> {
-        Stand { cluster: self.cluster.clone(), state: Arc::clone(&self.state) }
+impl<M: StateMachine> Clone for Harness<M> {
+    fn clone(&self) -> Harness<M> {
+        Harness { cluster: self.cluster.clone(), state: Arc::clone(&self.state) }
     }
 }
 
-impl<M: StateMachine> Stand<M> {
-    fn new(cluster: Cluster<M>, seed: u64) -> Stand<M> {
+impl<M: StateMachine> Harness<M> {
+    fn new(cluster: Cluster<M>, seed: u64) -> Harness<M> {
         let random = Random::new(seed).fork("scenario");
         let state = State { random, cut: BTreeSet::new(), last_number: 0 };
-        Stand { cluster, state: Arc::new(Mutex::new(state)) }
+        Harness { cluster, state: Arc::new(Mutex::new(state)) }
     }
 
     pub(super) fn ids(&self) -> Vec<NodeId> {

@@ -12,13 +12,13 @@ use super::{Checker, View};
 use crate::event::{Crash, Digest, EntrySummary, Event, ParcelId};
 
 /// Runs a checker over the events, one event per millisecond, and returns its verdict.
-pub(super) fn tell(mut checker: impl Checker, story: &[Event]) -> Result<(), String> {
+pub(super) fn check_events(mut checker: impl Checker, story: &[Event]) -> Result<(), String> {
     let times = (0..).map(Duration::from_millis);
-    tell_at(&mut checker, times.zip(story.iter().cloned()))
+    check_timed_events(&mut checker, times.zip(story.iter().cloned()))
 }
 
 /// Runs a checker over the events with the given times, and returns its verdict.
-pub(super) fn tell_at(
+pub(super) fn check_timed_events(
     checker: &mut impl Checker,
     story: impl IntoIterator<Item = (Duration, Event)>,
 ) -> Result<(), String> {

@@ -1,8 +1,8 @@
-//! The operator asks for membership changes that the leader must refuse: one that would leave no
-//! majority that answers, and a new voter whose program is too old.
+//! The operator requests two membership changes that the leader must refuse. One would leave too
+//! few running voters for a majority. The other adds a voter whose program is too old.
 //!
-//! The end of the faults would hide the harm, because it starts all nodes with the newest program.
-//! So this module reports an accepted change itself.
+//! This module reports a violation itself if the leader accepts such a change. The checkers would
+//! miss the harm, because all nodes are started with the newest program when the faults end.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId};
 use raft_rsm::{MembershipChange, StateMachine};
 
 use super::Nemesis;
-use super::operator::LOOKS_EACH;
+use super::operator::POLL_INTERVAL;
 use crate::event::{Crash, Event};
 use crate::executor::WORLD;
 use crate::random::Random;
@@ -19,24 +19,25 @@ use crate::random::Random;
 const WRONG_REMOVAL: &str = "wrong removal";
 const OLD_PROGRAM: &str = "old program";
 
-/// How long the operator waits for a moment without another change, and for the leader's answer.
-const WAITS: Duration = Duration::from_secs(3);
+/// How long the operator waits until no other change is in progress, and how long it waits for the
+/// leader's answer.
+const WAIT_MAX: Duration = Duration::from_secs(3);
 
 impl<M: StateMachine> Nemesis<M> {
-    /// Lets slips follow the planned changes of members.
-    pub(crate) fn make_slips(&self) {
-        self.operator().makes_slips = true;
+    /// Makes the operator try the invalid changes after each planned membership change.
+    pub(crate) fn enable_invalid_changes(&self) {
+        self.operator().tries_invalid_changes = true;
     }
 
-    /// Starts a task that makes both slips before the time `until`, as far as the members allow.
-    /// `pick` contains the random bits of the preceding change.
-    pub(super) fn slip_after_change(&self, pick: u64, until: Duration) {
-        if !self.operator().makes_slips {
+    /// Starts a task that tries both invalid changes before the time `until`, as far as the current
+    /// members allow them. `pick` contains the random bits of the preceding change.
+    pub(super) fn try_invalid_changes(&self, pick: u64, until: Duration) {
+        if !self.operator().tries_invalid_changes {
             return;
         }
         let (nemesis, mut random) = (self.clone(), Random::new(pick).fork("slip"));
         let task = async move {
-            let soon = || until.min(nemesis.cluster.now().saturating_add(WAITS));
+            let soon = || until.min(nemesis.cluster.now().saturating_add(WAIT_MAX));
             let when_idle = || nemesis.committed().filter(|_| nemesis.is_idle());
             let first = random.chance(0.5);
             for removes in [first, !first] {
@@ -50,7 +51,8 @@ impl<M: StateMachine> Nemesis<M> {
         self.cluster.executor().spawn(WORLD, "fault", task.boxed());
     }
 
-    /// Kills a minority of the voters, and then asks to remove, demote or replace live ones.
+    /// Kills a minority of the voters, and then asks the leader to remove, demote or replace
+    /// running voters.
     async fn remove_wrong_voters(
         &self,
         configuration: &Configuration,
@@ -79,7 +81,7 @@ impl<M: StateMachine> Nemesis<M> {
         };
         let numbers: Vec<u64> = dead.iter().map(|id| id.0).collect();
         let what = format!("the nodes {numbers:?} are dead");
-        self.tell(Event::Fault { kind: WRONG_REMOVAL, what: what.clone() });
+        self.emit(Event::Fault { kind: WRONG_REMOVAL, what: what.clone() });
         dead.iter().for_each(|id| self.keep_down(*id));
         self.ask_to_change(vec![(replica, wish)]);
         let has_no_majority = |now: &Configuration| {
@@ -88,14 +90,14 @@ impl<M: StateMachine> Nemesis<M> {
             lost.count() * 2 >= now.voters().len()
                 && dead.iter().all(|id| self.cluster.life(*id).is_none())
         };
-        self.watch_slip(leader, until, &what, has_no_majority).await;
+        self.watch_invalid_change(leader, until, &what, has_no_majority).await;
         dead.iter().for_each(|id| self.let_start(*id));
-        self.tell(Event::FaultEnded { kind: WRONG_REMOVAL });
+        self.emit(Event::FaultEnded { kind: WRONG_REMOVAL });
         Some(())
     }
 
-    /// Restarts a node without a vote with a program that lacks the version in force, and asks to
-    /// make it a voter.
+    /// Restarts a non-voter with a program that is too old for the version in force, and asks the
+    /// leader to make it a voter.
     async fn add_old_program(
         &self,
         configuration: &Configuration,
@@ -109,20 +111,20 @@ impl<M: StateMachine> Nemesis<M> {
         others.retain(|id| !configuration.is_voter(*id));
         let id = *others.get(random.index(others.len()))?;
         let what = format!("node {id} offers only version {version}");
-        self.tell(Event::Fault { kind: OLD_PROGRAM, what: what.clone() });
+        self.emit(Event::Fault { kind: OLD_PROGRAM, what: what.clone() });
         let life = self.cluster.restart_with_version(id, version);
         self.ask_to_change(vec![(replica, MembershipChange::AddVoter(Member::new(id, "")))]);
         let is_voter = |now: &Configuration| now.is_voter(id) && self.cluster.lives(id) == life;
-        self.watch_slip(leader, until, &what, is_voter).await;
+        self.watch_invalid_change(leader, until, &what, is_voter).await;
         self.cluster.crash(id, Crash::Killed);
         self.start(id);
-        self.tell(Event::FaultEnded { kind: OLD_PROGRAM });
+        self.emit(Event::FaultEnded { kind: OLD_PROGRAM });
         Some(())
     }
 
     /// Reports a violation if the leader's configuration becomes harmful before the leader answers,
     /// or before the time `until`.
-    async fn watch_slip(
+    async fn watch_invalid_change(
         &self,
         leader: NodeId,
         until: Duration,
@@ -132,7 +134,7 @@ impl<M: StateMachine> Nemesis<M> {
         let cluster = &self.cluster;
         let life = cluster.life(leader);
         while cluster.now() < until && !self.is_idle() {
-            cluster.sleep(LOOKS_EACH.min(until.saturating_sub(cluster.now()))).await;
+            cluster.sleep(POLL_INTERVAL.min(until.saturating_sub(cluster.now()))).await;
             // After a restart with a damaged log, the node may show an earlier configuration.
             let status = cluster.status(leader).filter(|_| cluster.life(leader) == life);
             if let Some(status) = status.filter(|status| is_harmful(&status.configuration)) {
