@@ -3,7 +3,6 @@
 //! sender's disk holds.
 
 mod checker;
-mod disk;
 mod members;
 
 use std::collections::BTreeMap;
@@ -16,13 +15,13 @@ use raft_core::{
 };
 
 use crate::cluster::checker::{Checker, check_promise};
-use crate::cluster::disk::{Disk, State};
+use crate::harness::{Disk, MachineState};
 
 /// One server: its disk, and its node while the node is running.
 pub(crate) struct Server {
     pub(crate) node: Option<Node>,
     pub(crate) disk: Disk,
-    pub(crate) state: State,
+    pub(crate) state: MachineState,
     write: Option<Write>,
     fetches: Vec<Fetch>,
     /// The index of the last entry that the state machine has applied. `None` if the test has
@@ -124,7 +123,7 @@ impl Server {
             node: None,
             configuration: disk.start.configuration.clone(),
             disk,
-            state: State { applied: LogIndex::ZERO, check: 0 },
+            state: MachineState { applied: LogIndex::ZERO, check: 0 },
             write: None,
             fetches: Vec::new(),
             applying: None,
@@ -164,7 +163,7 @@ impl Cluster {
                 true => configuration.clone(),
                 false => Configuration::default(),
             };
-            let server = Server::new(Disk::new(Incarnation(0), configuration), 0);
+            let server = Server::new(Disk::empty(configuration), 0);
             cluster.servers.insert(id, server);
             cluster.start(id);
         }
@@ -193,7 +192,7 @@ impl Cluster {
         options.seed = id.0 * 1_000 + server.lives;
         let mut node = Node::new(options, server.disk.restored()).expect("the disk is consistent");
         node.set_clock_counts_suspension(true);
-        server.state = State { applied: LogIndex::ZERO, check: 0 };
+        server.state = MachineState { applied: LogIndex::ZERO, check: 0 };
         node.step(Input::Tick(now));
         server.ticked = now;
         server.node = Some(node);
@@ -269,6 +268,10 @@ impl Cluster {
         let server = self.servers.get_mut(&id).unwrap();
         let Some(write) = server.write.take() else { return };
         let (last, in_force) = (server.disk.last().index, server.disk.configuration_index());
+        assert!(
+            write.reset.iter().all(|meta| server.disk.states.contains_key(&meta.last.index)),
+            "the snapshot is durable before the log is reset"
+        );
         server.disk.write(&write);
         let first = write.entries.first().map_or(LogIndex(u64::MAX), |entry| entry.id.index);
         self.happened.truncated += u64::from(first <= last);
@@ -308,9 +311,9 @@ impl Cluster {
         };
         let meta = SnapshotMeta::new(entry.id, server.configuration.clone());
         checker.check_meta(&meta);
-        let newest = server.disk.snapshots.last_key_value().map_or(LogIndex::ZERO, |(i, _)| *i);
+        let newest = server.disk.snapshot.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index);
         if index > newest {
-            server.disk.snapshots.insert(index, (meta.clone(), server.state));
+            server.disk.save_snapshot(&meta, server.state);
         }
         self.step(id, Input::SnapshotTaken(meta), drain);
     }
@@ -321,14 +324,14 @@ impl Cluster {
             return;
         }
         let (from, to) = self.transfers.remove(0);
-        let newest = self.servers[&from].disk.snapshots.last_key_value();
-        let (index, (meta, state)) = newest.expect("the sender has a snapshot");
-        let (index, meta, state) = (*index, meta.clone(), *state);
+        let disk = &self.servers[&from].disk;
+        let meta = disk.snapshot.clone().expect("the sender has a snapshot");
+        let state = disk.states[&meta.last.index];
         let connected = !self.cut.contains(&(from, to)) && self.servers[&to].node.is_some();
         let outcome = match succeed && connected {
             true => {
                 let receiver = self.servers.get_mut(&to).unwrap();
-                receiver.disk.snapshots.insert(index, (meta.clone(), state));
+                receiver.disk.save_snapshot(&meta, state);
                 let last = meta.last;
                 self.step(to, Input::SnapshotReceived(meta), drain);
                 SnapshotOutcome::Delivered(last)
@@ -400,7 +403,7 @@ impl Cluster {
         }
         if let Some(meta) = effects.restore {
             self.happened.restored += 1;
-            server.state = server.disk.snapshots[&meta.last.index].1;
+            server.state = server.disk.states[&meta.last.index];
             server.configuration = meta.configuration;
             assert!(server.disk.holds(meta.last), "the log is reset before the restore");
         }

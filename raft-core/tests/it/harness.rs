@@ -3,6 +3,7 @@
 //! messages and configurations.
 
 mod cluster;
+mod disk;
 mod replica;
 
 use std::time::Duration;
@@ -13,7 +14,8 @@ use raft_core::{
 };
 
 pub(crate) use self::cluster::Cluster;
-pub(crate) use self::replica::{Disk, Replica};
+pub(crate) use self::disk::{Disk, MachineState};
+pub(crate) use self::replica::Replica;
 
 pub(crate) fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)

@@ -9,9 +9,9 @@ use raft_core::{
     Node, NodeId, Payload, Read, ReadId, Role, SnapshotMeta, Term, Vote,
 };
 
-use crate::cluster::disk::{Disk, State};
 use crate::cluster::members::incarnation;
 use crate::cluster::{Happened, Server};
+use crate::harness::{Disk, MachineState};
 
 /// The history of all servers. The checks compare the current state with it.
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub(super) struct Checker {
     leaders: BTreeMap<Term, (NodeId, Incarnation)>,
     leader_last: BTreeMap<Term, LogIndex>,
     /// Every applied entry, the state after it, and the term of the server that applied it first.
-    pub(super) applied: BTreeMap<LogIndex, (Entry, State, Term)>,
+    pub(super) applied: BTreeMap<LogIndex, (Entry, MachineState, Term)>,
     /// The highest commit index that any leader has had.
     committed: LogIndex,
     /// The last content of each disk that was lost or replaced. A leader may still count the
@@ -191,7 +191,7 @@ impl Checker {
 
     /// State Machine Safety: all servers apply the same entry at an index, and no server skips an
     /// entry.
-    pub(super) fn apply(&mut self, state: State, entry: &Entry, term: Term) -> State {
+    pub(super) fn apply(&mut self, state: MachineState, entry: &Entry, term: Term) -> MachineState {
         assert_eq!(entry.id.index, state.applied.next(), "applied in order, without a gap");
         let payload = match &entry.payload {
             Payload::Empty => 0,
@@ -200,7 +200,7 @@ impl Checker {
         };
         let check = (state.check.rotate_left(7) ^ payload ^ entry.id.term.0.rotate_left(32))
             .wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let state = State { applied: entry.id.index, check };
+        let state = MachineState { applied: entry.id.index, check };
         let applied = || (entry.clone(), state, term);
         let (first, after, _) = self.applied.entry(entry.id.index).or_insert_with(applied);
         assert_eq!(first, entry, "State Machine Safety");

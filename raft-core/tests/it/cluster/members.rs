@@ -5,9 +5,8 @@ use raft_core::{
     Node, NodeId, SnapshotOutcome,
 };
 
-use crate::cluster::disk::Disk;
 use crate::cluster::{Cluster, Happened, Server};
-use crate::harness::configurations;
+use crate::harness::{Disk, configurations};
 
 impl Cluster {
     /// Returns the member `id` as an operator would describe it in a request. The description
@@ -79,7 +78,7 @@ impl Cluster {
         let latest = self.checker.wiped.keys().filter(|(of, _)| *of == id).map(|(_, i)| i.0).max();
         let latest = latest.max(Some(self.servers[&id].disk.incarnation.0));
         let incarnation = Incarnation(latest.unwrap_or(0) + 1);
-        let disk = Disk::new(incarnation, Configuration::default());
+        let disk = Disk { incarnation, ..Disk::empty(Configuration::default()) };
         match runs_on {
             true => {
                 let anew = Server::new(disk, self.servers[&id].lives);

@@ -183,11 +183,11 @@ fn in_state((state, disk): (State, usize)) -> Replica {
         0 => Disk::empty(voters(3)),
         1 => Disk::with_log(voters(3), &[1, 1, 2, 2, 3], 3, 2),
         _ => Disk {
-            incarnation: Incarnation(0),
             start: start.clone(),
             snapshot: Some(start),
             entries: entries(3, &[2, 3]),
             hard_state: HardState { term: Term(3), vote: None, commit: LogIndex(3) },
+            ..Disk::empty(voters(3))
         },
     };
     let mut replica = Replica::start(Options::new(NodeId(1)), disk);

@@ -3,104 +3,11 @@
 use std::time::Duration;
 
 use raft_core::{
-    AppendOutcome, Applies, ChangeOutcome, Configuration, Effects, Entry, EntryId, Envelope, Fetch,
-    Fetched, HardState, Incarnation, Input, LogIndex, Message, Node, NodeId, Options, Read,
-    Restored, Role, SendSnapshot, SnapshotMeta, Term, TermRuns, Write,
+    AppendOutcome, Applies, ChangeOutcome, Effects, Entry, EntryId, Envelope, Fetch, Input,
+    LogIndex, Message, Node, NodeId, Options, Read, Role, SendSnapshot, SnapshotMeta, Term, Write,
 };
 
-use super::{GRANTED, accepted, configurations, entries, envelope, ms, snapshot, voters};
-
-/// The state that survives a crash.
-#[derive(Clone, Debug)]
-pub(crate) struct Disk {
-    pub(crate) incarnation: Incarnation,
-    pub(crate) hard_state: HardState,
-    pub(crate) start: SnapshotMeta,
-    pub(crate) entries: Vec<Entry>,
-    pub(crate) snapshot: Option<SnapshotMeta>,
-}
-
-impl Disk {
-    pub(crate) fn empty(configuration: Configuration) -> Disk {
-        Disk {
-            incarnation: Incarnation(0),
-            hard_state: HardState::default(),
-            start: SnapshotMeta::new(EntryId::ZERO, configuration),
-            entries: Vec::new(),
-            snapshot: None,
-        }
-    }
-
-    /// A disk whose log has one entry for each term in `terms`, and is committed up to index
-    /// `commit`. The node's current term is `term`.
-    pub(crate) fn with_log(
-        configuration: Configuration,
-        terms: &[u64],
-        term: u64,
-        commit: u64,
-    ) -> Disk {
-        let hard_state = HardState { term: Term(term), vote: None, commit: LogIndex(commit) };
-        Disk { hard_state, entries: entries(0, terms), ..Disk::empty(configuration) }
-    }
-
-    pub(crate) fn last(&self) -> EntryId {
-        self.entries.last().map_or(self.start.last, |entry| entry.id)
-    }
-
-    pub(crate) fn write(&mut self, write: &Write) {
-        if let Some(reset) = &write.reset {
-            self.start = reset.clone();
-            self.entries.clear();
-        }
-        if let Some(compact) = &write.compact {
-            self.start = compact.clone();
-            self.entries.retain(|entry| entry.id.index > compact.last.index);
-        }
-        if let Some(first) = write.entries.first() {
-            self.entries.retain(|entry| entry.id.index < first.id.index);
-            assert_eq!(self.last().index.next(), first.id.index, "a write leaves no gap");
-            self.entries.extend(write.entries.iter().cloned());
-        }
-        if let Some(hard_state) = write.hard_state {
-            self.hard_state = hard_state;
-        }
-        assert!(self.hard_state.commit <= self.last().index);
-    }
-
-    pub(crate) fn restored(&self) -> Restored {
-        let mut terms = TermRuns::new(self.start.last);
-        for entry in &self.entries {
-            assert!(terms.push(entry.id.term));
-        }
-        Restored {
-            incarnation: self.incarnation,
-            hard_state: self.hard_state,
-            start: self.start.clone(),
-            terms,
-            configurations: configurations(&self.entries),
-            snapshot: self.snapshot.clone(),
-        }
-    }
-
-    /// Returns the entries that `fetch` asks for, up to `bytes_max`. As the core requires of every
-    /// driver, the result has at least the first entry, even if that entry alone exceeds the limit.
-    pub(crate) fn read(&self, fetch: &Fetch) -> Fetched {
-        if fetch.first <= self.start.last.index {
-            return Fetched::Compacted;
-        }
-        let mut bytes = 0;
-        let wanted = self.entries.iter().filter(|entry| entry.id.index >= fetch.first);
-        let found: Vec<Entry> = wanted
-            .take_while(|entry| {
-                bytes += entry.cost_bytes();
-                entry.id.index <= fetch.last
-                    && (entry.id.index == fetch.first || bytes <= fetch.bytes_max)
-            })
-            .cloned()
-            .collect();
-        Fetched::Entries(found)
-    }
-}
+use super::{Disk, GRANTED, accepted, envelope, ms, snapshot, voters};
 
 /// A node with its disk, and the effects that the node has returned. A test can remove the effects
 /// that it has checked.

@@ -4,37 +4,61 @@ use std::collections::BTreeMap;
 
 use raft_core::{
     Configuration, Entry, EntryId, Fetch, Fetched, HardState, Incarnation, LogIndex, Payload,
-    Restored, SnapshotMeta, TermRuns, Write,
+    Restored, SnapshotMeta, Term, TermRuns, Write,
 };
 
-use crate::harness::configurations;
+use super::{configurations, entries};
 
+/// The state that survives a crash.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     pub(crate) incarnation: Incarnation,
     pub(crate) hard_state: HardState,
     pub(crate) start: SnapshotMeta,
     pub(crate) entries: Vec<Entry>,
-    /// Complete snapshots by the index of their last entry, each with the state machine's state.
-    pub(crate) snapshots: BTreeMap<LogIndex, (SnapshotMeta, State)>,
+    /// The newest complete snapshot.
+    pub(crate) snapshot: Option<SnapshotMeta>,
+    /// The state in each complete snapshot, by the index of its last entry. Only the random tests
+    /// have a state machine.
+    pub(crate) states: BTreeMap<LogIndex, MachineState>,
 }
 
 /// A state machine that keeps only a checksum of all applied entries. Different histories give
 /// different checksums.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) struct State {
+pub(crate) struct MachineState {
     pub(crate) applied: LogIndex,
     pub(crate) check: u64,
 }
 
 impl Disk {
-    pub(crate) fn new(incarnation: Incarnation, configuration: Configuration) -> Disk {
+    pub(crate) fn empty(configuration: Configuration) -> Disk {
         Disk {
-            incarnation,
+            incarnation: Incarnation(0),
             hard_state: HardState::default(),
             start: SnapshotMeta::new(EntryId::ZERO, configuration),
             entries: Vec::new(),
-            snapshots: BTreeMap::new(),
+            snapshot: None,
+            states: BTreeMap::new(),
+        }
+    }
+
+    /// A disk whose log has one entry for each term in `terms`, and is committed up to index
+    /// `commit`. The node's current term is `term`.
+    pub(crate) fn with_log(
+        configuration: Configuration,
+        terms: &[u64],
+        term: u64,
+        commit: u64,
+    ) -> Disk {
+        let hard_state = HardState { term: Term(term), vote: None, commit: LogIndex(commit) };
+        Disk { hard_state, entries: entries(0, terms), ..Disk::empty(configuration) }
+    }
+
+    pub(crate) fn save_snapshot(&mut self, meta: &SnapshotMeta, state: MachineState) {
+        self.states.insert(meta.last.index, state);
+        if self.snapshot.as_ref().is_none_or(|newest| newest.last.index <= meta.last.index) {
+            self.snapshot = Some(meta.clone());
         }
     }
 
@@ -57,10 +81,6 @@ impl Disk {
 
     pub(crate) fn write(&mut self, write: &Write) {
         if let Some(meta) = &write.reset {
-            assert!(
-                self.snapshots.contains_key(&meta.last.index),
-                "the snapshot is durable before the log is reset"
-            );
             self.start = meta.clone();
             self.entries.clear();
         }
@@ -80,11 +100,11 @@ impl Disk {
             let old = self.hard_state;
             assert!(state.term >= old.term, "the term on disk never goes back (§5.1)");
             assert!(state.commit >= old.commit, "the commit index on disk never goes back");
-            assert!(state.commit <= self.last().index, "the commit index lies within the log");
             let changed = state.term == old.term && old.vote.is_some() && state.vote != old.vote;
             assert!(!changed, "one vote a term (§5.2)");
             self.hard_state = state;
         }
+        assert!(self.hard_state.commit <= self.last().index, "the commit index is in the log");
     }
 
     pub(crate) fn restored(&self) -> Restored {
@@ -92,17 +112,18 @@ impl Disk {
         for entry in &self.entries {
             assert!(terms.push(entry.id.term));
         }
-        let snapshot = self.snapshots.last_key_value().map(|(_, (meta, _))| meta.clone());
         Restored {
             incarnation: self.incarnation,
             hard_state: self.hard_state,
             start: self.start.clone(),
             terms,
             configurations: configurations(&self.entries),
-            snapshot,
+            snapshot: self.snapshot.clone(),
         }
     }
 
+    /// Returns the entries that `fetch` asks for, up to `bytes_max`. As the core requires of every
+    /// driver, the result has at least the first entry, even if that entry alone exceeds the limit.
     pub(crate) fn read(&self, fetch: &Fetch) -> Fetched {
         if fetch.first <= self.start.last.index {
             return Fetched::Compacted;
