@@ -113,10 +113,10 @@ pub struct HardState {
 /// its replacement. They are two candidates, with different incarnations. If a vote named only the
 /// node id, both could count it, and a term could have two leaders.
 ///
-/// Other responses do not have to name the incarnation of their receiver. An acknowledgement is for
-/// the leader of its term, and a term has only one leader. The response to a read request repeats
-/// the id of the request. A restarted node starts its ids at a new random number, so it recognizes
-/// responses to requests from before the restart.
+/// Only votes have to name the incarnation of their receiver. An acknowledgement is for the leader
+/// of its term, and a term has only one leader. The response to a read request repeats the id of
+/// the request. A restarted node starts its ids at a new random number, so it recognizes responses
+/// to requests from before the restart.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Vote {

@@ -148,7 +148,7 @@ impl Node {
     /// After an unfinished change of membership, another node's log may contain a configuration in
     /// which this node is a voter, while this node's log does not. That node may need this node's
     /// vote to win an election. But this node must refuse the vote if its own log is more
-    /// up-to-date (§5.4.1). If no other node can win either, this node has to lead first.
+    /// up-to-date (§5.4.1). If no other voter can win either, this learner has to lead first.
     pub(crate) fn is_needed(&self) -> bool {
         let learners = self.configuration().learners();
         self.log.last().index > self.commit
@@ -217,8 +217,8 @@ impl Node {
             let campaigns = matches!(self.role, RoleState::Candidate(_));
             if campaigns && !self.disk.holds_vote(self.term, self.own_vote()) {
                 // This candidate's vote for itself is not durable yet, so the candidate stays in
-                // its term. A new term would need another write of a vote. With a slow disk, each
-                // term would end before its vote is durable.
+                // its term. A new term would need a new vote to be written. With a slow disk, each
+                // term would then end before its vote is durable.
                 self.reset_election_timer();
                 return;
             }

@@ -463,9 +463,9 @@ impl Replicator<'_> {
         let asked = peer.ask.take();
         let start = self.log.start().index;
         if asked.is_some_and(|index| index < start) {
-            // The leader wants an acknowledgement for an entry that is compacted by now. It sends
-            // the first entries of the log instead. If the peer rejects them, the peer needs a
-            // snapshot.
+            // The leader needs an acknowledgement for an entry that has since been compacted. It
+            // sends the first entries of the log instead. If the peer rejects them, the peer needs
+            // a snapshot.
             peer.probe(peer.next.min(start.next()));
         }
         let mut sent = false;

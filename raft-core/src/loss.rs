@@ -245,7 +245,8 @@ impl Node {
             Some((known, entry)) if known == loss => {
                 self.notify(from.id, Notice::Readmitted(loss, entry));
             }
-            // An entry from before this loss proves nothing: the node may have voted since.
+            // The loss is new, so it needs a new empty entry. An earlier one does not readmit the
+            // node, which may have voted after that entry.
             Some(_) | None => self.exclude(from.id, Some(loss)),
         }
     }

@@ -266,9 +266,9 @@ impl Node {
     /// carrying out that replacement.
     ///
     /// As long as such a learner is a member, the leader ignores the responses of the voter with
-    /// the same id ([`Configuration::member`]). Perhaps nothing can be committed without that
-    /// voter. So the leader appends this configuration before the previous one is committed. This
-    /// is safe because the set of voters does not change.
+    /// the same id ([`Configuration::member`]). A commit may be impossible without that voter. So
+    /// the leader appends this configuration before the previous one is committed. This is safe
+    /// because the set of voters does not change.
     fn without_stranded_learners(&self) -> Option<Configuration> {
         let RoleState::Leader(leader) = &self.role else { return None };
         let configuration = self.configuration();

@@ -45,11 +45,11 @@ pub(crate) struct Progress {
     /// The greatest commit index that the leader has sent to the peer.
     pub(crate) commit_sent: LogIndex,
     /// The round of one unanswered heartbeat, and the values of `matched` and `next` when it was
-    /// sent. When the peer answers this heartbeat or a later one, the leader compares these values
-    /// with the answer, to detect lost messages.
+    /// sent. To detect lost messages, the leader compares these values with the peer's answer to
+    /// this heartbeat or a later one.
     ///
-    /// Later heartbeats do not replace this value before the comparison. Otherwise the leader would
-    /// never compare if responses always take longer than the heartbeat interval.
+    /// A later heartbeat does not replace this value until the comparison is made. Otherwise there
+    /// would never be a comparison if responses always take longer than the heartbeat interval.
     pub(crate) at_heartbeat: Option<(u64, LogIndex, LogIndex)>,
     /// Set if the peer has received the entries up to this index, but its acknowledgement may be
     /// lost. The next `Node::drain` then sends an AppendEntries, so that the peer acknowledges the

@@ -145,7 +145,8 @@ struct Life<M: StateMachine> {
     configuration: Configuration,
     /// Whether the operator has asked the node to transfer its leadership or to shut down.
     is_to_hand_over: bool,
-    /// If set: how many more steps the node's process takes, and how it crashes after them.
+    /// A planned crash: the number of steps that the node's process may still take, and the kind of
+    /// crash.
     dies_after: Option<(u32, Crash)>,
     /// Why the start of the node failed, if it did.
     failed: Option<String>,

@@ -96,7 +96,7 @@ pub enum FaultsError {
         /// The unknown name.
         name: String,
     },
-    /// Not returned any more: nodes repair flipped bits.
+    /// This error is no longer returned, because nodes now repair flipped bits.
     #[error("bit_rot is not supported")]
     BitRot,
     /// The clocks would drift more than [`CLOCK_DRIFT_PPM_MAX`].

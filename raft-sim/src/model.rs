@@ -57,7 +57,7 @@ pub trait Model: Send + Sync + 'static {
         true
     }
 
-    /// Hint, used by [`Model::changes_only_at`]: a number that distinguishes states, such as a
+    /// A hint for [`Model::changes_only_at`]. Returns a number that distinguishes states, such as a
     /// version.
     fn mark(&self, _state: &Self::State) -> u64 {
         0

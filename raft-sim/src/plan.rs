@@ -361,8 +361,8 @@ fn group_of(ids: &[NodeId], mask: u64) -> Vec<NodeId> {
     group
 }
 
-/// Returns the clients whose bit is set in `mask`. The highest bit belongs to no client: if it is
-/// not set, returns no clients. This is the case for half of the random masks.
+/// Returns the clients whose bit is set in `mask`. Returns no clients if the highest bit is clear,
+/// which is the case for half of the random masks.
 fn clients_of(clients: usize, mask: u64) -> Vec<u64> {
     let is_any = mask >> 63 == 1;
     (0..clients as u64).filter(|client| is_any && mask >> (client % 63) & 1 == 1).collect()

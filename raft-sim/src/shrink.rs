@@ -57,8 +57,8 @@ pub fn shrink<W: Workload>(
     exact.nodes = Some(plan.members());
     exact.clients = Some(plan.clients);
     exact.operations = Some(plan.operations);
-    // Keep the pause between two operations when the search tries fewer operations. Otherwise the
-    // remaining operations would happen at other times.
+    // Fix the pause between two operations at its current value. Otherwise, when the search tries
+    // fewer operations, the remaining ones would happen at other times.
     exact.pause = Some(plan.pause);
     exact.keep = Some(plan.faults.iter().map(|planned| planned.number).collect());
     let checker = violated.violation.checker.clone();

@@ -142,7 +142,8 @@ impl Node {
                 }
                 (false, true) => return Some(Step::Stay),
                 (false, false) => return Some(Step::NoMajority(silent(&joint, answers))),
-                // The answers may be old, for example because this process was paused.
+                // Ask again, because the answers may be old, for example if this process was
+                // paused.
                 (true, false) => {}
             }
         }

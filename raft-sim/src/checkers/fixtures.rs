@@ -47,7 +47,7 @@ pub(super) fn entry(term: u64, index: u64) -> EntryId {
     EntryId::new(Term(term), LogIndex(index))
 }
 
-/// An entry whose payload differs from that of every entry with another term or index.
+/// Returns an entry whose payload is unique for its term and index.
 pub(super) fn summary(term: u64, index: u64) -> EntrySummary {
     EntrySummary { id: entry(term, index), payload: Digest(term * 1000 + index) }
 }

@@ -103,8 +103,8 @@ impl Checker for StateMachineSafety {
             {
                 Ok(())
             }
-            // The state machine has failed, or the node cannot read its log. No other fault of
-            // the simulator can cause that.
+            // The state machine has failed, or the node cannot read its log. No fault that the
+            // simulator injects may cause this stop.
             Event::Stopped {
                 node,
                 reason:

@@ -73,7 +73,7 @@ impl Stored {
                     self.durable.write(&writing);
                 }
             }
-            // The term and the vote must survive a repair.
+            // A repair removes entries, but must keep the term and the vote.
             Event::Repairing { start, entries, .. } => {
                 self.writing = None;
                 self.durable.hard_state.commit = LogIndex::ZERO;

@@ -180,8 +180,8 @@ impl View {
         }
     }
 
-    /// Adds to `committed` all entries that the node has applied, because a node only applies
-    /// committed entries.
+    /// Adds all entries that the node has applied to `committed`. A node applies only committed
+    /// entries.
     fn learn_commits(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get(&id) else { return };
         self.commit = self.commit.max(node.commit);

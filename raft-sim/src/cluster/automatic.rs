@@ -124,7 +124,7 @@ impl Start {
         options: FileStorageOptions,
         fs: Arc<dyn FileSystem>,
     ) -> Result<Option<FileStorage>, String> {
-        // The operator provides the empty directory.
+        // Create the empty directory, as an operator would.
         match fs.create_dir(Path::new(DATA)) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(error.to_string());

@@ -117,7 +117,7 @@ impl Start {
                 return created.map_err(|error| with_causes(&error));
             }
         }
-        // A restart uses only the connector, and no address.
+        // A restart needs no addresses, because it reaches the other nodes through the connector.
         let addresses =
             "1=unused:1".parse::<raft_rsm::Cluster>().map_err(|error| error.to_string())?;
         let opened = Begin::Again.storage(&addresses, options, others, fs, runtime).await;

@@ -74,7 +74,7 @@ impl<M: StateMachine> Nemesis<M> {
         {
             return Some(());
         }
-        // The disk of a node with a write in progress may hold an earlier configuration.
+        // If a write was in progress during the copy, the copy may hold an earlier configuration.
         let may_lead_alone =
             votes_alone(&before.configuration, node) || before.durable < before.last.index;
         let is_named = |member: &Member| member.incarnation == Some(before.incarnation);
@@ -137,7 +137,7 @@ impl<M: StateMachine> Nemesis<M> {
         cluster.executor().spawn(WORLD, "operator", task.boxed());
     }
 
-    /// Whether the node's disk again has the entries of `before`, and its forgotten votes no longer
+    /// Whether the node's disk has the entries of `before` again, and its forgotten votes no longer
     /// matter.
     fn has_recovered(&self, before: &Status) -> bool {
         let Some(own) = self.cluster.status(before.id) else { return false };
@@ -164,7 +164,8 @@ impl<M: StateMachine> Nemesis<M> {
         verifies
     }
 
-    /// Returns the status of the node, if the cluster does not depend on its disk.
+    /// Returns the status of the node if the cluster does not depend on its disk, and `None`
+    /// otherwise.
     fn dispensable(&self, node: NodeId) -> Option<Status> {
         self.may_wipe(node)?;
         let own = self.cluster.status(node)?;

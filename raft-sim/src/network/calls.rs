@@ -199,7 +199,7 @@ impl Network {
                 self.lose_call_parcel(&mut state, id, to, cause);
                 self.end_call_at(now, id, End::NotSent(cause.why()));
             }
-            // The caller does not learn of the loss and waits for its deadline.
+            // The caller does not learn of the loss, and waits until its deadline.
             Err(cause) => self.lose_call_parcel(&mut state, id, to, cause),
         }
         id

@@ -96,7 +96,7 @@ impl<M: StateMachine> Restores<M> {
             let task = async move {
                 cluster.sleep(random.duration(&(Duration::ZERO..until))).await;
                 let node = *random.choose(&cluster.ids());
-                // The backup of a machine with a database needs a snapshot.
+                // A node with a database must write a snapshot before it can be backed up.
                 if let Some(replica) = cluster.replica(node).filter(|_| random.chance(0.5)) {
                     cluster.snapshot_is_requested(node);
                     select(replica.snapshot().boxed(), cluster.sleep(OPERATOR_WAIT)).await;

@@ -301,8 +301,8 @@ pub(super) fn link<'r>(records: &[&'r Record], planned: &[Planned]) -> Vec<Row<'
                     likely.next().is_none().then_some(*request)
                 });
             }
-            // The end of a fault names only its kind. If such faults overlap, the plan tells which
-            // one ends first.
+            // The event for the end of a fault names only the kind. If several faults of this kind
+            // overlap, the plan tells which one ends first.
             Fact::Fault(kind) => {
                 let plan = planned.iter().rfind(|it| it.at <= record.at && it.fault.kind() == kind);
                 faults.push((plan.map(|it| it.at.saturating_add(it.lasts)), kind, position));

@@ -91,11 +91,10 @@ enum Stage {
     Next,
     /// The operations that were already called, but whose answers come after the next answer.
     Early,
-    /// The unknown operations after which the next answer is right. The search tries one at a time.
-    /// The number says how many kinds of unknown operations the search has already tried on this
-    /// prefix.
+    /// The unknown operations that make the next answer right. The search tries one at a time. The
+    /// number counts the kinds of unknown operations that it has already tried on this prefix.
     Fitting(u32),
-    /// The unknown operations after which the next answer is still wrong.
+    /// The unknown operations that leave the next answer wrong.
     Rest,
 }
 
@@ -474,8 +473,8 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
     }
 }
 
-/// The operations that `Search::enter` tries. It adds those to the prefix that leave the state
-/// unchanged.
+/// Which operations `Search::enter` tries. It adds an operation to the prefix if the operation
+/// leaves the state unchanged.
 #[derive(Copy, Clone)]
 enum Fits {
     /// All called operations that are not in the order yet. The state is new, so none of them was

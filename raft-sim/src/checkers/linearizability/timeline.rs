@@ -25,8 +25,8 @@ pub(super) struct Timeline<'h, M: Model> {
     /// The operations of unknown outcome in groups of equal operations. These groups are called
     /// kinds, and are sorted by their first call.
     pub(super) unknown: Vec<Unknown<'h, M>>,
-    /// For each mark of a state ([`Model::mark`]): the kinds of unknown operations that can only
-    /// change states with this mark, as indexes into `unknown`.
+    /// For each [`Model::mark`]: the kinds of unknown operations that can change only states with
+    /// this mark, as indexes into `unknown`.
     marked: BTreeMap<u64, Vec<u32>>,
     /// The kinds of unknown operations that may change any state, as indexes into `unknown`.
     unmarked: Vec<u32>,
@@ -40,7 +40,7 @@ pub(super) struct Answered<'h, M: Model> {
     pub(super) may_change: bool,
 }
 
-/// Operations of unknown outcome that no answer can distinguish.
+/// A group of operations of unknown outcome that have the same effect.
 ///
 /// They are interchangeable except for the times of their calls. So the search can assume that they
 /// take effect in the order of their calls, and only has to find how many of them took effect.

@@ -166,8 +166,9 @@ impl Checker for InLog {
             return self.checker.observe(now, before, event);
         };
         let id = EntryId::new(id.term, self.skips.in_log(id.index));
-        // The first node never applies these entries, but a new node may get them from its log.
-        // `Lineage::end` compares them with those of the earlier cluster.
+        // The first node restores these entries from the snapshot and never applies them, but a new
+        // node may get them from its log. `Lineage::end` compares them with those of the earlier
+        // cluster.
         if id.index <= self.snapshot {
             return Ok(());
         }
