@@ -84,8 +84,8 @@ async fn measure(arguments: &[OsString]) -> Outcome<()> {
     Ok(())
 }
 
-/// Writes one value after another until a write fails. The measurement then reports that there are
-/// no more acknowledgements.
+/// Writes one value after another until a write fails. After a failure, the measurement reports
+/// that no more writes are acknowledged.
 async fn write(client: Client<Store>, acknowledged: Acknowledged) {
     let (clerk, mut version) = (Clerk::new(client), Version::ABSENT);
     loop {

@@ -75,7 +75,7 @@ const LATENCY_MAX: Duration = Duration::from_secs(86_400);
 /// The time limit for closing a session. A session that is not closed expires by itself.
 const CLOSING: Duration = Duration::from_secs(2);
 
-/// The number of keys that are deleted concurrently.
+/// The maximum number of concurrent deletions.
 const DELETIONS: usize = 64;
 
 impl Latencies {
@@ -165,8 +165,8 @@ async fn delete_all(options: &Options, prefix: &str) -> Result<(), Failure> {
 struct Shared<'r> {
     options: &'r Options,
     prefix: &'r str,
-    /// For each key, the highest version that any client has seen. A write gives this version as
-    /// the expected one, so most writes succeed.
+    /// For each key, the highest version that any client has seen. Each write expects this version,
+    /// so most writes succeed.
     versions: Vec<AtomicU64>,
     history: Option<History>,
     begin: Instant,
@@ -262,8 +262,8 @@ impl<'r> OneClient<'r> {
     fn note_answer(&self, name: (u32, u64), key: u32, outcome: &Outcome) {
         let known = match outcome {
             Outcome::Ok { version, .. } | Outcome::Conflict { version } => *version,
-            // These outcomes contain no version. If the write did take effect, the next write of
-            // the key fails with a conflict, which reports the current version.
+            // These outcomes contain no version. If the write took effect, the next write of the
+            // key fails with a conflict, and that conflict reports the current version.
             Outcome::Maybe { .. } | Outcome::No { .. } => 0,
         };
         self.shared.versions[key as usize].fetch_max(known, Ordering::Relaxed);

@@ -1,14 +1,17 @@
 //! The typed client of the store. It reports whether a failed write may have taken effect.
 //!
-//! A clerk works in one of two modes. *By versions* ([`Clerk::new`]), the clerk resends a request
-//! until it is answered, and relies on the expected version to reject duplicates. If a *resent*
-//! write fails with a version error, an earlier transmission may have caused the error, so the
-//! result is "maybe". A version error at the first transmission is a definite no.
+//! A [`Clerk`] resends a request until it gets an answer, so the store must reject duplicates.
+//! There are two ways to do that.
+//!
+//! *Without a session* ([`Clerk::new`]), each write names the version that the key must have. A
+//! duplicate fails, because the first copy has changed the version. So if a *resent* write fails
+//! with a version error, an earlier copy may have succeeded, and the result is "maybe". A version
+//! error for the first copy means that the write definitely failed.
 //!
 //! Deleting a key resets its version. If a key is deleted and created again, a resent write can
-//! take effect twice: once before the deletion and once after it. A deletion without an expected
-//! version has nothing that rejects duplicates, so the clerk sends it only once. If the answer is
-//! lost, the result is "maybe".
+//! take effect twice: once before the deletion and once after it. The store cannot recognize the
+//! duplicate of a deletion that expects no version, so the clerk sends such a deletion only once.
+//! If the answer is lost, the result is "maybe".
 //!
 //! *In a session* ([`Clerk::in_session`]), the nodes recognize duplicates. Every write takes effect
 //! exactly once and always gets the same answer, however often it is sent. The result is "maybe"
@@ -153,7 +156,7 @@ impl Clerk {
         Ok(self.watch_from(prefix, Cursor::from(from)))
     }
 
-    /// Does the same as [`Clerk::watch`], from the position at which another watch stopped
+    /// Does the same as [`Clerk::watch`], but starts at the position at which another watch stopped
     /// ([`Watch::cursor`]).
     #[must_use]
     pub fn watch_from(&self, prefix: &str, from: Cursor) -> Watch {
@@ -200,9 +203,9 @@ impl Clerk {
         error::delete(answered)
     }
 
-    /// Makes all writes of the transaction atomically if all its conditions hold, and returns their
-    /// revision. Without a session, a resent transaction can take effect twice, unless one of its
-    /// conditions prevents that.
+    /// Applies all writes of the transaction atomically if all its conditions hold, and returns the
+    /// revision of the writes. Without a session, a resent transaction can take effect twice,
+    /// unless one of its conditions prevents that.
     ///
     /// # Errors
     /// Returns a [`TransactError`]. Each variant says whether the writes may have been made.
@@ -211,8 +214,9 @@ impl Clerk {
     }
 
     /// Grants a lease. The lease ends if it is not [kept alive](Clerk::keep_alive) for `ttl`. This
-    /// time is measured in log time, which stands still while there is no leader. A lease may
-    /// therefore last longer than `ttl`, but it never ends early.
+    /// time is measured in log time: the clock that leaders write into the log. That clock stands
+    /// still while there is no leader. A lease may therefore last longer than `ttl`, but it never
+    /// ends early.
     ///
     /// # Errors
     /// Returns a [`LeaseError`]. If the lease was granted despite the error, it ends by itself.
@@ -221,8 +225,8 @@ impl Clerk {
     }
 
     /// Renews a lease, so that its time to live starts again, and returns the time to live. The
-    /// renewal may happen at any moment during the call, so the holder must count the time to live
-    /// from *before* the call.
+    /// renewal may take effect at any moment during the call, so the holder must count the time to
+    /// live from *before* the call.
     ///
     /// # Errors
     /// Returns a [`LeaseError`]. [`LeaseError::NoLease`] means that the lease has ended and its
@@ -266,8 +270,8 @@ impl Clerk {
     }
 }
 
-/// The error for an answer that does not fit the request, which means that client and node run
-/// different programs. The command may have taken effect.
+/// Returns the error for an answer that does not fit the request. Such an answer means that the
+/// client and the node run different programs. The command may have taken effect.
 fn wrong_kind() -> ClientError {
     ClientError::Unreadable {
         reason: "it is of the wrong kind, so client and node may run different programs".to_owned(),

@@ -320,8 +320,8 @@ async fn act(action: Action) -> Result<(), Failure> {
     }
 }
 
-/// Parses a number of concurrent lines. It is limited because each of these lines is held in
-/// memory.
+/// Parses the number of lines that are written concurrently. The number has a limit, because each
+/// of these lines is held in memory.
 fn window(text: &str) -> Result<NonZeroUsize, String> {
     const WINDOW_MAX: usize = 4096;
     match text.parse::<NonZeroUsize>() {
@@ -359,7 +359,7 @@ fn host(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses the name of a cluster or a client. It becomes a part of URIs and of paths.
+/// Parses the name of a cluster or a client. The name must be usable in URIs and in file paths.
 fn name(text: &str) -> Result<String, String> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     match is_plain && text.len() <= 48 && text.starts_with(char::is_alphanumeric) {

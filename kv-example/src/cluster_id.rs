@@ -1,5 +1,5 @@
-//! The option `--cluster-id` of the commands that are clients. All clients that this crate creates
-//! afterwards use only nodes of this cluster.
+//! The option `--cluster-id` of the client commands. Once the option is set, every client that this
+//! crate creates uses only nodes of that cluster.
 //!
 //! `mapreduce-example` compiles this file too.
 

@@ -39,7 +39,7 @@ pub(crate) fn connect_to(
     Ok(Client::new(connector, runtime, options))
 }
 
-/// Returns the options of a client whose operations end after `deadline`.
+/// Returns client options with a time limit: each operation ends after `deadline`.
 #[must_use]
 pub fn within(deadline: Duration) -> ClientOptions {
     let mut options = ClientOptions::default();
@@ -56,8 +56,8 @@ pub(crate) fn patient(timeout: Duration) -> ClientOptions {
 }
 
 /// Returns the options of a client for a command with the time limit `timeout`. The client waits up
-/// to a tenth of it for each node. On a slow network, a write through a new connection takes four
-/// round trips: users who allow more time for the command also allow more time for these.
+/// to a tenth of `timeout` for each node. The wait grows with `timeout` so that users on a slow
+/// network can raise both: a write through a new connection takes four round trips.
 pub(crate) fn for_command(timeout: Duration) -> ClientOptions {
     let mut options = within(timeout);
     options.call_timeout = options.call_timeout.max(timeout / 10);
@@ -70,8 +70,8 @@ pub(crate) fn host_of(address: &str) -> &str {
     parts.map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-/// Returns whether an address stands for every address of a machine, as `0.0.0.0:7101` does. A node
-/// can listen there, but other nodes cannot reach it there.
+/// Returns whether an address is a wildcard address, such as `0.0.0.0:7101`. A node can listen on
+/// such an address, but other nodes cannot connect to it.
 pub(crate) fn is_every_address(address: &str) -> bool {
     let host = host_of(address);
     host == "0" || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())

@@ -20,8 +20,8 @@ use crate::text::{self, Import, Imported};
 /// The text to import: eight plays in the spelling of 1623. See `text/README.md`.
 const TEXT: &[u8] = include_bytes!("../text/histories.txt");
 
-/// The time limit of each step. It is far longer than an election or a catch-up takes, so it only
-/// ends a demonstration that has failed.
+/// The time limit of each step. An election or a catch-up takes far less time, so the limit is
+/// reached only if the demonstration has failed.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The settings of the demonstration.

@@ -44,7 +44,8 @@ impl Failure {
         ))
     }
 
-    /// Returns the failure of an operator's request. A missing role counts as a refusal.
+    /// Converts the error of an operator's request. If the operator lacks the required role, the
+    /// result is [`Failure::refused`].
     pub(crate) fn of_request(error: &raft_rsm::ClientError) -> Failure {
         match matches!(error, raft_rsm::ClientError::NotAdmitted { .. }) {
             true => Failure::refused(error),

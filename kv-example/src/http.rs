@@ -1,13 +1,13 @@
-//! Serves the store over HTTP, beside the binary protocol. `docs/http.md` describes the interface.
-//! A node never forwards a request to another node, so no request holds memory or a connection at
-//! two nodes.
+//! Serves the store over HTTP, in addition to the binary protocol. `docs/http.md` describes the
+//! interface. A node never forwards a request to another node, so no request holds memory or a
+//! connection at two nodes.
 //!
 //! | file | content |
 //! |---|---|
 //! | `connections` | accepts connections, and limits their number and idle time |
-//! | `patience` | a socket that fails if the client reads too slowly |
+//! | `slow_client` | a socket that fails if the client reads too slowly |
 //! | `lingering` | closes a connection so that the client can still read an early response |
-//! | `room`, `held` | memory budgets, and responses that hold their memory until they are sent |
+//! | `memory_budget`, `held` | memory budgets, and responses that hold their memory until they are sent |
 //! | `routes` | the paths and their handlers |
 //! | `head` | checks the request line and the headers |
 //! | `guard`, `tokens` | TLS, and the role that a certificate or a bearer token gives a request |
@@ -17,7 +17,7 @@
 //! | `key`, `condition`, `entry` | parse a key in a path, a condition in a header, a value in a transaction |
 //! | `tags` | entity tags, and conditions of reads |
 //! | `keys`, `pages`, `transactions`, `leases`, `watches` | the handlers of requests to the store |
-//! | `write`, `leader` | carries out writes, and finds the leader if this node cannot carry them out |
+//! | `write`, `leader` | carries out writes, and finds the leader if this node is not the leader |
 //! | `probes`, `metrics`, `dashboard` | report the state of the node |
 
 mod body;
@@ -87,13 +87,12 @@ pub const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 pub const BODY_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The minimum rate at which a request body must arrive, in bytes per second. This keeps slow
-/// clients from holding memory that others need. The whole body may take [`BODY_PAUSE_MAX`] in
-/// addition to the time that it needs at this rate.
+/// clients from holding memory that others need. The time limit for a whole body is its transfer
+/// time at this rate plus [`BODY_PAUSE_MAX`].
 pub const BODY_BYTES_PER_SECOND_MIN: u32 = 32 * 1024;
 
-/// How long the node waits for a client that reads nothing of a response, before it closes the
-/// connection. The whole response may take this time in addition to the time that it needs at
-/// [`BODY_BYTES_PER_SECOND_MIN`].
+/// The node closes a connection if the client reads nothing of a response for this long. The time
+/// limit for a whole response is this time plus its transfer time at [`BODY_BYTES_PER_SECOND_MIN`].
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The maximum memory for all request bodies together, in bytes.
@@ -105,10 +104,10 @@ const RESPONSES_BYTES_MAX: u32 = 64 * 1024 * 1024;
 /// The maximum number of open watches. Each watch holds a connection and a waiting query.
 pub const WATCHES_MAX: usize = 256;
 
-/// How long a node that stops waits for responses that are being sent.
+/// How long a stopping node waits for responses that are still being sent.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// Returns how long this many bytes take at [`BODY_BYTES_PER_SECOND_MIN`].
+/// Returns the time that a transfer of `bytes` takes at [`BODY_BYTES_PER_SECOND_MIN`].
 fn paid_for(bytes: usize) -> Duration {
     Duration::from_secs_f64(bytes as f64 / f64::from(BODY_BYTES_PER_SECOND_MIN))
 }
@@ -126,8 +125,8 @@ pub struct Options {
     pub connections_max: usize,
 }
 
-/// A bound port that is not served yet. The port is bound before the node starts, because the store
-/// reports this address to other nodes.
+/// An HTTP port that is bound, but does not serve requests yet. The port is bound before the node
+/// starts, because the store needs the address to report it to other nodes.
 #[derive(Debug)]
 pub struct Listening {
     listener: TcpListener,
@@ -161,7 +160,8 @@ impl Listening {
         Listening::on(TcpListener::from_std(listener)?, name, options)
     }
 
-    /// Other nodes give the address `name` to their clients, unless the options have another one.
+    /// Wraps a bound listener. `name` is the address that other nodes give to their clients, unless
+    /// `options.advertise` overrides it.
     fn on(listener: TcpListener, name: Option<String>, options: &Options) -> io::Result<Listening> {
         let address = listener.local_addr()?;
         let advertised = options.advertise.clone().or(name).unwrap_or_else(|| address.to_string());
@@ -185,8 +185,8 @@ impl Listening {
         Listening { data: Some(data.to_owned()), ..self }
     }
 
-    /// Sets what the store of this node knows about repeated versions. Otherwise, entity tags are
-    /// versions, which are not unique.
+    /// Shares the store's record of reused versions with the server. Without this record, an entity
+    /// tag is only the version of the key, and so is not unique.
     pub(crate) fn with_repeats(self, repeats: Arc<RwLock<Repeats>>) -> Listening {
         Listening { repeats: Some(repeats), ..self }
     }
@@ -275,10 +275,11 @@ struct Node {
     watches: Arc<Semaphore>,
     /// The data directory of the node, if it is known.
     data: Option<PathBuf>,
-    /// Whether a node with TLS also serves requests without it.
+    /// Whether the node also serves plain HTTP although it has TLS.
     accepts_plain: bool,
     /// The origins whose web pages may use the node.
     origins: Origins,
-    /// What the store knows about repeated versions, if the server has access to it.
+    /// The store's record of reused versions, which makes entity tags unique. `None` if the server
+    /// has no access to it.
     repeats: Option<Arc<RwLock<Repeats>>>,
 }

@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-/// The allocator of glibc keeps the memory of deleted keys. This one returns it to the system.
+/// mimalloc returns the memory of deleted keys to the system, whereas the allocator of glibc keeps
+/// it.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -16,7 +17,7 @@ fn main() -> ExitCode {
         }
     };
     let code = runtime.block_on(kv_example::cli::run(std::env::args_os()));
-    // Threads can still be busy, for example with a host name. The program does not wait for them.
+    // Do not wait for threads that are still busy, for example with a DNS lookup.
     runtime.shutdown_background();
     code
 }

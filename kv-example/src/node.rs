@@ -22,28 +22,28 @@ use crate::{http, tls};
 /// The default of [`Options::snapshot_log_bytes`].
 pub const SNAPSHOT_LOG_BYTES: u64 = 16 * MIB;
 
-/// The default of [`Tuning::connections_max`] for [`run`], which raises the limit of open files.
+/// The default of [`Tuning::connections_max`] for [`run`]. It can be this high because `run` raises
+/// the limit on open files.
 pub(crate) const CONNECTIONS_MAX: usize = 16 * 1024;
 
 /// The default of [`Tuning::idempotency_keys_max`].
 pub(crate) const IDEMPOTENCY_KEYS_MAX: u64 = 1_000_000;
 
-/// The memory that the node provides for each idempotency key on average, in bytes. It suffices for
-/// the longest key and the response to a successful write.
+/// The average memory that the node allows for each idempotency key, in bytes. It is enough for the
+/// longest key together with the response to a successful write.
 const IDEMPOTENCY_KEY_BYTES_MAX: u64 = 512;
 
-/// The minimum and maximum size of a log file. Within these limits, a file is as long as the log
-/// may grow between two snapshots. Longer files would keep compacted entries on the disk, because
-/// compaction removes only whole files.
+/// The minimum and maximum size of a log file. Within these limits, the size of a file equals the
+/// growth of the log between two snapshots. Compaction removes only whole files, so larger files
+/// would keep compacted entries on the disk.
 const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = MIB..=64 * MIB;
 
-/// How long a starting node waits for the process of its previous run to release the HTTP port.
-/// The kernel needs some milliseconds to end a killed process, and longer if the process has
-/// much memory.
+/// How long a starting node waits for its previous process to release the HTTP port. The kernel
+/// needs some milliseconds to end a killed process, and longer if the process has much memory.
 const LETTING_GO: Duration = Duration::from_secs(1);
 
-/// The shortest time limit for asking the leader for its HTTP address. A follower needs this
-/// address when it refuses a write and refers the client to the leader.
+/// The minimum time limit of a query for the leader's HTTP address. A follower needs this address
+/// when it refuses a write and refers the client to the leader.
 const LEADER_ASKED_FOR: Duration = Duration::from_millis(500);
 
 const MIB: u64 = 1024 * 1024;
@@ -64,8 +64,8 @@ pub struct Options {
     pub advertise: Option<String>,
     /// The data directory of the node.
     pub data: PathBuf,
-    /// Whether the node starts for the first time, and whether it then begins a new cluster or
-    /// joins one.
+    /// How the node starts: it bootstraps a new cluster, joins a cluster, or restarts with its
+    /// data.
     pub begin: Begin,
     /// The node takes a snapshot each time the log has grown by this many bytes.
     pub snapshot_log_bytes: u64,
@@ -124,10 +124,10 @@ impl Options {
     }
 }
 
-/// More settings of a node. They are no fields of [`Options`], because a new field would break
-/// programs that construct it.
+/// More settings of a node. They are not part of [`Options`], because a new field there would break
+/// programs that construct that struct.
 pub(crate) struct Tuning {
-    /// How the node finds its cluster, apart from [`Options::begin`].
+    /// The options that decide, together with [`Options::begin`], how the node finds its cluster.
     pub(crate) start: StartArgs,
     /// The shortest time without a leader after which the node starts an election.
     pub(crate) election_timeout: Duration,
@@ -136,12 +136,12 @@ pub(crate) struct Tuning {
     pub(crate) heartbeat_interval: Duration,
     /// How long the nodes remember an idempotency key, in log time.
     pub(crate) idempotency_key_age: Duration,
-    /// The most idempotency keys that the nodes remember. Beyond this limit, the leader refuses
-    /// writes with new keys.
+    /// The maximum number of idempotency keys that the nodes remember. Beyond this limit, the
+    /// leader refuses writes with new keys.
     pub(crate) idempotency_keys_max: u64,
     /// The greatest version of the store that the node offers the cluster.
     pub(crate) version_max: u32,
-    /// The most open connections from clients on the port of the node.
+    /// The maximum number of open client connections on the node's Raft port.
     pub(crate) connections_max: usize,
     /// The origins whose web pages may use the HTTP server.
     pub(crate) http_origins: Vec<http::Origin>,
@@ -152,13 +152,14 @@ pub(crate) struct Tuning {
 }
 
 impl Tuning {
-    /// Lowers the limit of connections, so that clients cannot take the files that the log needs.
+    /// Lowers the limit on connections to fit a limit of `files` open files. Otherwise clients
+    /// could use up the file descriptors that the log needs.
     fn fit_into(&mut self, files: usize) {
         let connections_max = (files / 4 * 3).max(TcpLimits::default().connections_max);
         self.connections_max = self.connections_max.min(connections_max);
     }
 
-    /// Returns an error of the library in the words of this program.
+    /// Converts an error of the library into a failure that names the options of this program.
     fn reword(&self, error: &str) -> Failure {
         Failure::environment(self.start.reword(error, "--rejoin", "--init, --join and --rejoin"))
     }
@@ -198,8 +199,8 @@ pub(crate) async fn run_tuned(options: Options, mut tuning: Tuning) -> Result<()
             files.saturating_sub(options.http.as_ref().map_or(0, |http| http.connections_max)),
         );
     }
-    // The signals are handled from here on, because a process that waits for the line `ready: ...`
-    // may send a signal as soon as it has read that line.
+    // Install the signal handlers before the line `ready: ...` is printed. A process that waits for
+    // that line may send a signal as soon as it has read it.
     let mut told_to_stop = reload_at_hangup()
         .and_then(|()| Signals::new())
         .map_err(|error| Failure::environment(format!("cannot listen for signals: {error}")))?;
@@ -275,7 +276,8 @@ fn say_ready(
         let has_tls = tls::current().is_some();
         ready
             .push_str(&format!(", serves {} on {address}", if has_tls { "HTTPS" } else { "HTTP" }));
-        // If other machines can reach the node's own port, the transport has logged the warning.
+        // Warn only if the Raft port is local and the HTTP port is not. If the Raft port is
+        // reachable from other machines, the transport has already logged this warning.
         let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
         if !has_tls && bound.is_some_and(is_local) && !is_local(address) {
             tracing::warn!(%address, "this node has no TLS: any program that reaches it can read and change all data; see docs/tls.md");
@@ -311,8 +313,8 @@ async fn start_tuned<M: StateMachine>(
     let Options { id, cluster, advertise, data, snapshot_log_bytes, limits, begin, .. } = options;
     let address = options.address()?;
     if *begin == Begin::Join || (tuning.start.auto && cluster.address(*id).is_none()) {
-        // Other nodes will need an address at which they can reach this node. If there is none, the
-        // start fails here, before the data directory is created.
+        // Fail before the data directory is created if the node has no address at which other nodes
+        // can reach it.
         options.reached()?;
     }
     if *begin == Begin::Again && !tuning.start.auto && is_unused(data) {
@@ -338,7 +340,8 @@ async fn start_tuned<M: StateMachine>(
         .options(|raft| {
             raft.snapshot_log_bytes = *snapshot_log_bytes;
             if TypeId::of::<M>() == TypeId::of::<Store>() {
-                // The store never blocks, and promises no order among concurrent writes.
+                // These two optimizations are safe here: the store never blocks, and it promises no
+                // order among concurrent writes.
                 raft.apply_inline_max = Duration::from_millis(1);
                 raft.large_command_bytes = Some(128 * 1024);
             }

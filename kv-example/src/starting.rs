@@ -1,5 +1,5 @@
-//! The parts of a node's start that all example programs share: its options, the words of its
-//! errors, and the wait of an automatic node.
+//! The start-up code that all example programs share: the options for a node's start, the wording
+//! of start errors, and the wait until a node with `--auto` has joined its cluster.
 
 use std::path::Path;
 
@@ -10,13 +10,14 @@ use raft_rsm::{Begin, Cluster, ClusterId, NodeId, Raft, ServeOptions, StateMachi
 /// The options that decide how a node finds its cluster.
 #[derive(Args, Copy, Clone, Debug, Default)]
 pub(crate) struct StartArgs {
-    /// Use the same command for every start: restart with the data in --data, found the cluster once
-    /// all nodes of --cluster answer without data, or return to the cluster after the loss of the
-    /// disk. The directory must exist
+    /// Use the same command for every start: restart with the data in --data, create a new cluster
+    /// once all nodes of --cluster answer that they have no data, or rejoin the cluster after the
+    /// loss of the disk. The directory must exist
     #[arg(long, conflicts_with = "init")]
     pub(crate) auto: bool,
-    /// Take part only in this cluster, and never found one. The log of a node shows the id. Set it once
-    /// the cluster exists, so that the nodes do not begin anew after the loss of all disks
+    /// Take part only in this cluster, and never create a new one. The log of a node shows the id.
+    /// Set it once the cluster exists, so that the nodes do not create an empty cluster after the
+    /// loss of all disks
     #[arg(long, value_name = "HEX", conflicts_with = "init")]
     cluster_id: Option<ClusterId>,
     /// Wait for answers from all other voters before this node votes. Use this if the directory may
@@ -26,7 +27,7 @@ pub(crate) struct StartArgs {
 }
 
 impl StartArgs {
-    /// Returns the options of the library. `begin` applies unless the start is automatic.
+    /// Returns the start options for the library. With `--auto`, `begin` is ignored.
     pub(crate) fn options(
         self,
         cluster: &Cluster,
@@ -43,8 +44,9 @@ impl StartArgs {
             .options(|options| options.verify_start = self.verify_start)
     }
 
-    /// Replaces the calls in an error of the library by the options of the program. `rejoin` is its
-    /// option for a lost disk, and `first` lists its options for a first start.
+    /// Rewrites an error message of the library, so that it names options of the program instead of
+    /// variants of `Begin`. `rejoin` is the option for a node that has lost its disk. `first` lists
+    /// the options for a first start.
     pub(crate) fn reword(self, error: &str, rejoin: &str, first: &str) -> String {
         let (init, rejoin) = if self.auto { ("--auto", "--auto") } else { ("--init", rejoin) };
         error
@@ -54,7 +56,8 @@ impl StartArgs {
     }
 }
 
-/// Completes when the node takes part in its cluster. Never completes if the node stops before that.
+/// Completes when the node has become a working member of its cluster. Never completes if the node
+/// stops before that.
 pub(crate) async fn takes_part<M: StateMachine>(raft: &Raft<M>) {
     let mut changes = raft.status_changes();
     while let Some(status) = changes.next().await {

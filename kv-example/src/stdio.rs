@@ -1,4 +1,4 @@
-//! Lines on stdout and stderr that never stop or delay the program.
+//! Writes lines to stdout and stderr without ever blocking or stopping the program.
 //!
 //! A node keeps running if the process that reads its log has ended or hangs, or if the disk that
 //! holds the log is full. For this, each stream has a thread that writes the lines. All other
@@ -27,7 +27,8 @@ static STDERR: LazyLock<Stream> = LazyLock::new(|| Stream::start(io::stderr()));
 
 struct Stream {
     items: SyncSender<Item>,
-    /// The number of lines that could not be queued or written, and were not reported yet.
+    /// The number of dropped lines that no note has reported yet. A line is dropped if the queue is
+    /// full or the write fails.
     missing: Arc<AtomicU64>,
 }
 
@@ -59,7 +60,8 @@ impl Stream {
         Stream { items, missing }
     }
 
-    /// Queues a line. If earlier lines are missing, a note in front of it says so.
+    /// Queues a line. If earlier lines were dropped, puts a note with their number in front of the
+    /// line.
     fn write(&self, mut line: Vec<u8>) {
         let missing = self.missing.swap(0, Ordering::Relaxed);
         if missing > 0 {
@@ -74,18 +76,19 @@ impl Stream {
     fn finish(&self) {
         let (sender, is_done) = sync_channel(0);
         if self.items.try_send(Item::Finish(sender)).is_ok() {
-            // The result is always an error: the sender was dropped, or the time is over.
+            // Nothing is ever sent, so the result is always an error: the sender was dropped, or
+            // the time is over.
             let _ = is_done.recv_timeout(FINISH_TIMEOUT);
         }
     }
 }
 
-/// Writes a line to stdout. Returns at once, and ignores errors.
+/// Prints a line on stdout. Returns at once, and ignores errors.
 pub fn say(line: &str) {
     STDOUT.write(format!("{line}\n").into_bytes());
 }
 
-/// Writes a line to stderr. Returns at once, and ignores errors.
+/// Prints a line on stderr. Returns at once, and ignores errors.
 pub fn tell(line: &str) {
     STDERR.write(format!("{line}\n").into_bytes());
 }
@@ -114,8 +117,8 @@ pub fn usage(error: &clap::Error) -> ExitCode {
     if error.use_stderr() { ExitCode::from(2) } else { ExitCode::SUCCESS }
 }
 
-/// Replaces control characters with spaces. The message stays on one line, whatever a path, a key
-/// or the error of another program contains.
+/// Replaces control characters with spaces, so that the message stays on one line. Paths, keys and
+/// the errors of other programs may contain such characters.
 pub(crate) fn one_line(message: &str) -> String {
     message.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
@@ -161,7 +164,7 @@ mod tests {
 
     impl Write for Locked {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            // Nobody listens after the first line.
+            // The test drops the receiver after the first line.
             let _ = self.begun.send(());
             self.written.lock().unwrap().write(bytes)
         }

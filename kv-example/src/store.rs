@@ -36,8 +36,9 @@ use self::limits::Limits;
 use self::recent::HiddenChanges;
 pub(crate) use self::repeats::{RECOVERY_SKIPS, Repeats};
 
-/// The maximum size of the keys and values on one page of a scan, in bytes. It makes the page fit
-/// into a message. A page has at least one entry, even if this entry is larger.
+/// The maximum size of the keys and values on one page of a scan, in bytes. This limit ensures that
+/// the page fits into a message. A page has at least one entry, even if that entry exceeds the
+/// limit.
 pub const SCAN_BYTES_MAX: usize = 1024 * 1024;
 
 /// The encoded size of one entry on a page of a scan, without its key and value, in bytes. It
@@ -64,7 +65,7 @@ pub struct Store {
     limits: Limits,
     /// Information about this node. It is not part of the replicated state.
     about: About,
-    /// The same as in `state`, for the HTTP server of this node.
+    /// A copy of `state.repeats`, which the HTTP server of this node reads.
     repeats: Arc<RwLock<Repeats>>,
 }
 
@@ -77,14 +78,16 @@ struct State {
     revision: Revision,
     /// The log time of the last applied entry.
     time: Duration,
-    /// Empty until version 2 of the state machine is in force.
+    /// The record of reused versions. Empty until version 2 of the state machine is active.
     repeats: Repeats,
-    /// `None` until version 2 of the state machine is in force.
+    /// The recent changes that the map does not show. `None` until version 2 of the state machine
+    /// is active.
     hidden: Option<HiddenChanges>,
 }
 
-/// The map and the history share each value. The map holds pointers instead of values, because the
-/// nodes of its tree always have unused slots, and small slots waste less memory.
+/// The values are behind an `Arc` for two reasons. The map and the history share each value. And
+/// the tree nodes of the map always have unused slots, which waste less memory if a slot is only a
+/// pointer.
 type Map = OrdMap<Arc<str>, Arc<Versioned>>;
 
 impl Store {
@@ -100,7 +103,8 @@ impl Store {
         Store { about, ..self }
     }
 
-    /// Returns what this node knows about repeated versions. It changes with the store.
+    /// Returns a shared handle to the record of reused versions. The store keeps the record up to
+    /// date.
     pub(crate) fn repeats(&self) -> Arc<RwLock<Repeats>> {
         Arc::clone(&self.repeats)
     }
@@ -234,7 +238,7 @@ impl Store {
         }
     }
 
-    /// Deletes the keys of a lease that has ended. The lease itself is already removed.
+    /// Deletes the keys of a lease that has ended. The caller has already removed the lease itself.
     fn ended(&mut self, at: Revision, lease: &Lease) {
         for key in &lease.keys {
             self.remove(at, key);
@@ -302,20 +306,23 @@ impl Store {
         self.history.push(at, key, happened, self.limits.history_bytes_max);
     }
 
-    /// Begins to record what version 2 of the state machine adds, once it is in force.
+    /// Starts to record the additional state of version 2 of the state machine, once that version
+    /// is active.
     fn begin_version(&mut self, context: &Context) {
         if self.state.hidden.is_none() && context.version() >= VERSION {
             self.state.hidden = Some(HiddenChanges::from(self.revision().next()));
         }
     }
 
-    /// Returns the revision of the latest change, or that of a later recovery.
+    /// Returns the revision of the latest change. If the cluster was recovered after that change,
+    /// returns the revision of the recovery.
     fn revision(&self) -> Revision {
         self.state.revision.max(self.history.begins_after())
     }
 
-    /// Ends all watches from before a recovery at revision `at`. No response to a command depends on
-    /// this, so older programs, which do not do it, give the same responses.
+    /// Discards the history up to a recovery at revision `at`, so that all earlier watches fail.
+    /// Older programs skip this step. They still agree with this program, because no response to a
+    /// command depends on the history.
     fn forget_changes_until(&mut self, at: Revision) {
         self.history = History::since(at);
         if let Some(hidden) = &mut self.state.hidden {
@@ -413,7 +420,8 @@ impl StateMachine for Store {
 
     fn advance(&mut self, context: &Context) {
         let at = Revision(context.index.0);
-        // A snapshot of version 1, or one of an older program, does not show a recovery.
+        // Detect a recovery by the jump in revisions. A snapshot does not record the recovery if an
+        // older program or version 1 of the state machine wrote it.
         if at.0.saturating_sub(self.history.span().1.0) >= RECOVERY_SKIPS {
             self.forget_changes_until(Revision(at.0 - 1));
         }

@@ -3,7 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | this file | reads, puts, deletions and transactions |
-//! | `swarm/beside.rs` | leases and watches |
+//! | `swarm/leases_and_watches.rs` | leases and watches |
 //! | `swarm/model.rs` | the model of the keys for the linearizability checker |
 //! | `swarm/outcome.rs` | what a client knows after an operation |
 //! | `swarm/oracle.rs` | the effects that the commands in the log must have |
@@ -53,9 +53,8 @@ const SESSIONS: u64 = 3;
 /// The deadline of a request in an operation that may consist of several requests.
 const BRIEFLY: Duration = Duration::from_secs(4);
 
-/// Clients send commands with a name (an idempotency key) only if the nodes remember names for at
-/// least this time. No client resends a command for this long, so the nodes recognize every
-/// duplicate.
+/// Clients use idempotency keys only if the nodes remember the keys for at least this time. No
+/// client resends a command for this long, so the nodes recognize every duplicate.
 const NAMES_REMEMBERED_MIN: Duration = Duration::from_secs(30);
 
 /// Returns the store that the simulated nodes run.
@@ -67,15 +66,16 @@ pub fn store() -> Store {
 /// Clients that get, scan, put and delete a few keys, make transactions, hold leases and watch
 /// keys. They write in three ways:
 ///
-/// - By versions: the store's client, the [`Clerk`], resends a write until it is answered, and
-///   relies on the version to reject duplicates. A deleted key starts again at version 0, so a
-///   resent write to it could take effect twice. Therefore, clients send a write only once if its
-///   key may be deleted. The clerk also sends a deletion without a version only once.
+/// - With expected versions: the store's client, the [`Clerk`], resends a write until it is
+///   answered, and relies on the version to reject duplicates. A deleted key starts again at
+///   version 0, so a resent write to it could take effect twice. Therefore, clients send a write
+///   only once if its key may be deleted. The clerk also sends a deletion without a version only
+///   once.
 /// - In sessions: the nodes recognize duplicates, so all writes are resent.
-/// - Under names: the nodes carry out commands with the same name only once.
+/// - With idempotency keys: the nodes carry out commands with the same idempotency key only once.
 pub struct Clerks<M = Store> {
-    /// The number of keys of each kind, at most 10. Some keys are never deleted, others are created
-    /// and deleted, and others belong to the transactions.
+    /// The number of keys of each kind, at most 10. There are three kinds: keys that are never
+    /// deleted, keys that are created and deleted, and keys that transactions use.
     pub keys: usize,
     /// The maximum length of the random part of a value, in bytes.
     pub value_bytes_max: usize,
@@ -108,8 +108,8 @@ struct Member {
     /// A clerk in one of the shared [`SESSIONS`].
     in_session: Clerk,
     may_use_names: bool,
-    /// Whether the nodes have room to remember all sessions, the names of all commands, and the
-    /// answers to these commands.
+    /// Whether the nodes have enough capacity for all sessions, for the idempotency keys of all
+    /// commands, and for the responses to these commands.
     is_roomy: bool,
     favourite: Kind,
     runtime: Arc<dyn Runtime>,
@@ -145,7 +145,7 @@ enum Way {
     /// The client sends the write once.
     Once,
     InSession,
-    /// The client sends the write twice at the same time, under the same name.
+    /// The client sends the write twice at the same time, with this idempotency key.
     Named(u64),
 }
 
@@ -265,12 +265,11 @@ impl<M> Clerks<M> {
         }
     }
 
-    /// Writes a key in a session or under a name. In both cases the nodes recognize duplicates, so
-    /// even deletions and re-creations can be resent.
+    /// Writes a key in a session or with an idempotency key. In both cases the nodes recognize
+    /// duplicates, so the client can even resend a write that deletes or re-creates the key.
     async fn in_session<W: StoreWorkload>(&self, session: &mut Session<W>, member: &Member) {
         if session.random().chance(0.03) {
-            // This tests a session that is closed while other clients that share it have commands
-            // in flight.
+            // Close the session while other clients that share it still have commands in flight.
             let close = async {
                 // If the nodes do not get the request, the session expires by itself.
                 let _ = member.in_session.close().await;
@@ -331,8 +330,8 @@ impl<M> Clerks<M> {
         }
     }
 
-    /// Sets a key that the transactions use, usually without an expected version. Without an
-    /// expected version, the nodes recognize a duplicate only by the name of the command.
+    /// Sets a key that the transactions use, usually without an expected version. The nodes can
+    /// then recognize a duplicate only by its idempotency key.
     async fn set<W: StoreWorkload>(&self, session: &mut Session<W>, member: &Member, found: &Keys) {
         let key = format!("{TOGETHER}{}", session.random().index(self.keys));
         let current = found.get(&key).map_or(0, |(version, _)| *version);
@@ -466,15 +465,16 @@ impl<M> Clerks<M> {
             (Ended::Maybe, _) => "maybe in a session",
             (Ended::Failed, _) => "no room for a session",
         });
-        // A failed command had no effect, for example because there was no room for a session. The
-        // client then sends it again, without a session or a name.
+        // If the command definitely failed, for example because the session table was full, send it
+        // again without a session or an idempotency key.
         match ended {
             Ended::Failed => once(member.brief.client(), command).await,
             ended @ (Ended::Answered(_) | Ended::Maybe) => ended,
         }
     }
 
-    /// Sends a command twice at the same time under one name. Both answers must be the same.
+    /// Sends a command twice at the same time with one idempotency key. Both answers must be the
+    /// same.
     async fn named(&self, member: &Member, name: u64, command: &Command) -> Ended<Reply> {
         let (name, client) = (name.to_le_bytes(), member.brief.client());
         let (one, other) = futures::join!(
@@ -512,8 +512,8 @@ impl<W: Workload<Machine: StoreMachine, Model = StoreModel>> StoreWorkload for W
 
 const DONE: Ended<Reply> = Ended::Answered(Reply::Done);
 
-/// Returns whether the nodes have room for the names of all commands, and for a few sessions in
-/// which 15 clients have commands in flight.
+/// Returns whether the nodes have enough capacity for the idempotency keys of all commands, and for
+/// a few sessions in which 15 clients have commands in flight.
 fn is_roomy(options: &Options) -> bool {
     options.sessions_max >= 1000
         && options.session_bytes_max >= 100_000
@@ -521,10 +521,11 @@ fn is_roomy(options: &Options) -> bool {
         && options.name_bytes_max >= 100_000
 }
 
-/// Returns whether a client may send a command in a session. If the nodes have no room for the
-/// session, the command gets no answer before its deadline, and the outcome of its last
-/// transmission is unknown. Once all faults have ended, every command must be answered, so clients
-/// then use sessions only if there is room.
+/// Returns whether a client may send a command in a session.
+///
+/// If the session table is full, the command gets no answer before its deadline, and its outcome is
+/// unknown. That is allowed during faults. But once all faults have ended, every command must get
+/// an answer, so clients then use sessions only if the table is large enough.
 fn may_be_in_session<W: StoreWorkload>(session: &Session<W>, member: &Member) -> bool {
     member.is_roomy || !session.must_be_answered()
 }

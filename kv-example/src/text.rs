@@ -3,8 +3,8 @@
 //! Line 1 has the key `0000000001`, and so on. Its value is the line without the line feed, but
 //! with the carriage return if there is one. The key `import` holds the [`Manifest`]: the number of
 //! lines, and whether the last one ends with a line feed. An import writes the manifest as
-//! incomplete before the first line, and as complete after the last one. An export therefore never
-//! returns a part of a text, or a text that ends with the rest of an earlier, longer one.
+//! incomplete before the first line, and as complete after the last one. So an export never returns
+//! a partly imported text, or leftover lines of an earlier, longer text.
 
 mod export;
 mod import;

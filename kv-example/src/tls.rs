@@ -1,5 +1,5 @@
-//! The option `--tls`, which gives the process its certificate. All clients and nodes that this crate
-//! creates afterwards use the certificate.
+//! The option `--tls`, which gives the process its certificate. Once the option is parsed, every
+//! client and node that this crate creates uses the certificate.
 //!
 //! `mapreduce-example` compiles this file too.
 
@@ -14,7 +14,7 @@ use raft_rsm::transport::Tls;
 
 use crate::{cluster_id, stdio};
 
-/// The environment variable that stands in for `--tls`.
+/// The environment variable that is used if `--tls` is not given.
 pub const VARIABLE: &str = "RAFT_TLS";
 
 const FOLDER: &str = "tls";
@@ -31,11 +31,12 @@ pub(crate) fn current() -> Option<Tls> {
     CURRENT.read().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// Parses a command line, and reads the certificate that it names. Each subcommand with the option
-/// `--cluster` gets the option `--tls`, and each client among them gets `--cluster-id`.
+/// Parses a command line, and reads the certificate that `--tls` names. Before parsing, this
+/// function adds `--tls` to each subcommand that has `--cluster`. It also adds `--cluster-id` to
+/// those subcommands that are clients.
 ///
 /// # Errors
-/// Returns the exit code after it has printed an error or the help.
+/// Prints the error or the requested help, and returns the exit code.
 pub fn parse<A: FromArgMatches>(
     command: Command,
     args: impl IntoIterator<Item = OsString>,

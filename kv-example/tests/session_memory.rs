@@ -1,4 +1,4 @@
-//! Tests how much memory a node allocates for sessions and idempotency names.
+//! Tests how much memory a node allocates for sessions and idempotency keys.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
@@ -19,9 +19,9 @@ const SESSIONS: u64 = 100_000;
 /// How many sessions are used at the same time.
 const AT_A_TIME: u64 = 1_000;
 
-/// The number of commands, each of which is sent with its own idempotency name. The state machine
-/// refuses each command, because its key exists. The node also stores the answers to refused
-/// commands.
+/// The number of commands, each with its own idempotency key. The state machine refuses each
+/// command, because the key that it writes already exists. The node still stores the response to a
+/// refused command.
 const NAMES: u64 = 50_000;
 
 const BYTES_A_SESSION_MAX: i64 = 200;
@@ -58,8 +58,8 @@ fn kv_memory_of_sessions() {
     block_on(stand.raft.shutdown());
 }
 
-/// Checks that idempotency names take no more memory than the node counts for them. The node
-/// applies the memory limit for names to this count.
+/// Checks that idempotency keys take no more memory than the node estimates. The node enforces its
+/// memory limit for these keys by that estimate.
 fn names_take_no_more_than_they_count_for(stand: &Stand) {
     let counted = || i64::try_from(stand.raft.status().remembered.names.bytes).unwrap();
     let client = stand.client();

@@ -26,7 +26,7 @@ use crate::run;
 
 const ABOUT: &str = "Distributed locks on the replicated store of kv-example, with fencing tokens";
 
-/// The time limit of one client request. A longer `--wait` raises it.
+/// The time limit of one client request. If `--wait` is longer, the limit is raised.
 pub(crate) const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Parser)]

@@ -1,7 +1,7 @@
 //! A resource that refuses old fencing tokens. Without this check, a distributed lock is not safe.
 //!
 //! A lock over a network cannot guarantee that its holder still holds it when a write arrives. A
-//! process can be paused between its last look at the clock and its write. Its lease expires,
+//! process can be paused after it has checked its lease and before it writes. Its lease expires,
 //! another process takes the lock, and then the first process wakes up and writes. Only the
 //! resource can detect this. Each holder's token is greater than the tokens of all earlier holders,
 //! so the resource stores the greatest token that it has seen and refuses smaller ones.
@@ -44,8 +44,8 @@ pub struct StaleToken {
     pub latest: Token,
 }
 
-/// Checks fencing tokens. For this check, it remembers the greatest token that it has admitted. A
-/// resource has to store this token with its data, and to change both atomically.
+/// Checks fencing tokens against the greatest token that it has admitted. A resource has to store
+/// that token with its data, and to update both atomically.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fence {
     latest: Option<Token>,
@@ -153,9 +153,9 @@ impl FencedFile {
         // the write.
         file.lock().map_err(cannot)?;
         let mut fence = self.fence(&mut file)?;
-        // The name of the file must be durable before the first line is written. Another process
-        // may have created the file and not synced its directory, so the directory is synced as
-        // long as the file has no line.
+        // The directory entry of the file must be durable before the first line is written. Another
+        // process may have created the file without syncing the directory. So sync the directory
+        // whenever the file has no line yet.
         if fence.latest().is_none() {
             sync_directory_of(&self.path).map_err(cannot)?;
         }
@@ -167,8 +167,8 @@ impl FencedFile {
         OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&self.path)
     }
 
-    /// Reads the token of the last line, and moves the file's position to where the next line goes.
-    /// A last line without a line feed was never acknowledged, so it is removed.
+    /// Reads the token of the last line, and moves the file's position to the place for the next
+    /// line. A last line without a line feed was never acknowledged, so it is removed.
     fn fence(&self, file: &mut File) -> Result<Fence, AppendError> {
         let cannot = |error| AppendError::File { path: self.path.clone(), error };
         let no_token = || AppendError::NoToken { path: self.path.clone() };
@@ -241,7 +241,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         FencedFile::new(&path).append(token(7), "seven").unwrap();
-        // The second instance stands for another process.
+        // The second instance simulates another process.
         let other = FencedFile::new(&path);
         assert!(matches!(other.append(token(6), "six"), Err(AppendError::Stale(_))));
         other.append(token(10), "ten\nand more").unwrap();
@@ -274,7 +274,7 @@ mod tests {
         let path = dir.path().join("file");
         std::fs::write(&path, "").unwrap();
         sync_directory_of(&path).unwrap();
-        // A name without a directory. The tests run in the directory of the package.
+        // A relative path without a directory. The tests run in the directory of the package.
         sync_directory_of(Path::new("Cargo.toml")).unwrap();
         sync_directory_of(&dir.path().join("none")).unwrap_err();
     }

@@ -1,4 +1,5 @@
-//! A lock that passes on when its holder dies. It combines a lease, a queue and a fencing token.
+//! A lock that passes to the next client when its holder dies. It combines a lease, a queue and a
+//! fencing token.
 //!
 //! To queue for the lock `n`, a client puts the key `lock/n/<lease>`, which is tied to a lease of
 //! its own. The client whose key was created first holds the lock. Each other client watches only
@@ -15,7 +16,7 @@
 //! |---|---|
 //! | `fenced.rs` | acquires and releases the lock |
 //! | `fenced/lease.rs` | keeps a lease alive in the background, and tells when it counts as lost |
-//! | `fenced/line.rs` | the queue: which client holds the lock, and which key each other client watches |
+//! | `fenced/queue.rs` | the queue: which client holds the lock, and which key each other client watches |
 
 mod lease;
 mod line;
@@ -41,13 +42,14 @@ pub const TTL_MAX: Duration = kv_example::limits::LEASE_TTL_MAX;
 /// The maximum length of a lock's name, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 
-/// How long a client that gives up waits for the store to remove it from the queue.
+/// How long a client that gives up waits for the store to confirm that the client has left the
+/// queue.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
 
 /// The pause before a failed request to the store is repeated.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Access to the fenced locks of a store, by name. Cheap to clone.
+/// A client for the fenced locks of a store, which are identified by name. Cheap to clone.
 #[derive(Clone)]
 pub struct FencedLock {
     clerk: Clerk,
@@ -59,7 +61,8 @@ pub struct FencedLock {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AcquireError {
-    /// Other clients held the lock for the whole time, and the store still answered at the end.
+    /// Other clients held the lock during the whole wait. The store was still reachable when the
+    /// wait ended.
     #[error("other clients held the lock for the whole waiting time")]
     TimedOut,
     /// The store did not answer in time, or only after the lease of this attempt had expired. It is
@@ -87,8 +90,8 @@ pub enum AcquireError {
 }
 
 impl FencedLock {
-    /// Creates access to the locks of a store. `clerk` is the client of that store. This function
-    /// sends no request.
+    /// Creates a client for the locks of a store. `clerk` is the client of that store. This
+    /// function sends no request.
     #[must_use]
     pub fn new(clerk: Clerk, runtime: Arc<dyn Runtime>) -> FencedLock {
         FencedLock { clerk, runtime }
@@ -148,7 +151,7 @@ impl FencedLock {
         self.outcome(name, token, place).await.map(Some)
     }
 
-    /// Returns how many clients hold the lock `name` or wait for it.
+    /// Returns the length of the queue of the lock `name`: the holder and all waiting clients.
     ///
     /// # Errors
     /// The store did not answer in time.
@@ -165,9 +168,9 @@ impl FencedLock {
         place: &mut Option<KeptLease>,
     ) -> Result<Token, AcquireError> {
         loop {
-            // In a repeated attempt, the previous queue entry has expired, and the client joins the
-            // end of the queue again. It does not know yet whether other clients are ahead of its
-            // new entry.
+            // If this is a repeated attempt, the previous queue entry has expired, and the client
+            // joins the end of the queue again. The client does not know yet whether other clients
+            // are ahead of its new entry.
             line.forget_others();
             let lease = place.insert(self.grant(ttl).await?);
             if let Some(token) = self.stand(line, lease).await? {
@@ -216,8 +219,8 @@ impl FencedLock {
         ttl: Duration,
         place: &mut Option<KeptLease>,
     ) -> Result<Option<Token>, AcquireError> {
-        // One request shows whether the queue is empty. If it is not, joining it would cost several
-        // requests without any use.
+        // Check with one request whether the queue is empty. If it is not, joining it would waste
+        // several requests.
         if line.len().await? > 0 {
             return Ok(None);
         }
@@ -254,9 +257,9 @@ impl FencedLock {
     ) -> Result<Guard, AcquireError> {
         match (token, place) {
             (Ok(token), Some(lease)) => Ok(Guard { name: name.to_owned(), token, lease }),
-            // `TimedOut` promises that the store still answered at the end. A lease that is still
-            // valid shows only that the store answered recently. So this method returns `TimedOut`
-            // only if the store confirms that this client has left the queue.
+            // `TimedOut` promises that the store was reachable when the wait ended. A valid lease
+            // proves only that the store answered recently. So return `TimedOut` only if the store
+            // confirms that this client has left the queue.
             (Err(AcquireError::TimedOut), place) => match self.leave(place).await {
                 true => Err(AcquireError::TimedOut),
                 false => Err(AcquireError::NoAnswer),
@@ -268,16 +271,16 @@ impl FencedLock {
         }
     }
 
-    /// Leaves the queue by ending `place`, the lease of the queue entry, if there is one. Returns
-    /// whether the store has confirmed this in time. If not, the lease is revoked in the
-    /// background, or expires.
+    /// Leaves the queue. `place` is the lease of the queue entry, if the client has one. Returns
+    /// whether the store has confirmed the end of this lease in time. If not, the lease is revoked
+    /// in the background, or expires.
     async fn leave(&self, place: Option<KeptLease>) -> bool {
         let Some(lease) = place else { return true };
         matches!(within(&*self.runtime, LEAVE_MAX, lease.end()).await, Some(Ok(())))
     }
 }
 
-/// The result of one look at the queue.
+/// The result of one read of the queue.
 enum Step {
     First(Token),
     /// The client directly ahead has left the queue. The queue has to be read again.

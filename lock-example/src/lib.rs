@@ -4,7 +4,7 @@
 //! | file | content |
 //! |---|---|
 //! | [`versioned`] | a lock built only on versioned put and get; handles requests of unknown outcome |
-//! | [`fenced`] | a lock that passes on when its holder dies: leases, a queue, fencing tokens |
+//! | [`fenced`] | a lock that survives the death of its holder: leases, a queue, fencing tokens |
 //! | [`fence`] | a resource that refuses old fencing tokens |
 //! | [`cli`] | the command line |
 //! | [`run`] | `lock-example run`: runs a command while it holds a lock |

@@ -14,7 +14,7 @@ fn main() -> ExitCode {
         }
     };
     let code = runtime.block_on(lock_example::cli::run(std::env::args_os()));
-    // Do not wait for threads that are still busy, for example with a host name lookup.
+    // Do not wait for threads that are still busy, for example with a DNS lookup.
     runtime.shutdown_background();
     code
 }

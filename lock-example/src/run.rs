@@ -53,8 +53,8 @@ pub struct Options {
 /// Waits for the lock, runs the command, and returns the exit code that `lock-example run --help`
 /// describes.
 ///
-/// Call this function only in a process that does nothing else. It handles the signals of the
-/// process, and collects the exit status of all its child processes.
+/// Call this function only in a process that does nothing else. The function takes over the signal
+/// handling of the process, and collects the exit status of all its child processes.
 pub async fn run(locks: &FencedLock, options: Options) -> ExitCode {
     // The signal handlers are installed before the lock is acquired. If the installation fails,
     // there is no lock to release.
@@ -68,9 +68,9 @@ pub async fn run(locks: &FencedLock, options: Options) -> ExitCode {
             Ok(guard) => guard,
             Err(error) => return not_held(&options, &error),
         },
-        // `select!` drops the future that waits for the lock. The client then sends a request to
-        // leave the queue, in the background. This process must not exit before the store has
-        // received that request.
+        // `select!` drops the future that waits for the lock. The client then leaves the queue by a
+        // request in the background. This process must not exit before the store has received that
+        // request.
         signal = signals.end() => {
             tokio::time::sleep(LEAVE).await;
             return ExitCode::from(signal.exit_code());
@@ -115,9 +115,9 @@ async fn released(
 ) -> Result<(), String> {
     let told = async {
         let _ = signal.await;
-        // A key such as Ctrl-C signals the command and this process at almost the same time. So the
-        // signal can arrive here just when the command has ended. The release still gets some time,
-        // because otherwise the next client would have to wait until the lease expires.
+        // A key such as Ctrl-C signals the command and this process at almost the same time, so the
+        // signal can arrive here just after the command has ended. Give the release a little more
+        // time. Otherwise the next client would have to wait until the lease expires.
         tokio::time::sleep(LEAVE).await;
     };
     let (mut release, mut told) = (pin!(release), pin!(told));
@@ -223,7 +223,7 @@ impl Ending {
 
     /// Stops the command and this process until a shell continues them.
     ///
-    /// This process cannot renew the lease while it is stopped. So it goes on by itself before the
+    /// This process cannot renew the lease while it is stopped. So it resumes by itself before the
     /// lease expires, and ends the command while it still holds the lock.
     async fn suspend(&mut self, guard: &Guard, signals: &mut Signals, child: &mut Child) {
         child.stop().await;
@@ -284,7 +284,7 @@ fn failed(code: u8, problem: impl fmt::Display) -> ExitCode {
 }
 
 fn told(code: u8, problem: impl fmt::Display) -> u8 {
-    // `Failure` prints any text as one line.
+    // `Failure` formats any text as a single line.
     tell(&format!("error: {}", Failure::environment(problem)));
     code
 }

@@ -1,8 +1,8 @@
 //! The simulator's workload for the locks. [`model`] specifies which answers the clients may get.
 //!
 //! A client that takes the [fenced] lock runs as its own process, with a clock that drifts. The
-//! process may die while it holds the lock, or be paused for longer than its lease lives and then
-//! go on. While it holds the lock, it writes to a resource behind a [`Fence`]. Clients of the
+//! process may die while it holds the lock, or be paused until its lease has expired and then
+//! resume. While it holds the lock, it writes to a resource behind a [`Fence`]. Clients of the
 //! [versioned](crate::versioned) lock never die, because their lock would stay held. Their requests
 //! and answers can be lost like all others.
 
@@ -39,12 +39,12 @@ const PATIENCE: Duration = MS.saturating_mul(9_000);
 /// are late.
 const SHARERS: u64 = 4;
 
-/// Holders die or pause only before this time. When all faults have ended, each client has to get
-/// the lock in time, and a dead or paused holder would delay it.
+/// Holders die or pause only before this simulated time. Afterwards each client has to get the lock
+/// within its time limit, and a dead or paused holder would delay it.
 const RECKLESS_UNTIL: Duration = MS.saturating_mul(40_000);
 
-/// The range of lease times. On the slow simulated network, some answers take as long as a lease
-/// lives, but most answers are faster.
+/// The range of lease times. On the slow simulated network, some answers take as long as a whole
+/// lease, but most are faster.
 const TTLS: std::ops::Range<Duration> = MS.saturating_mul(1_000)..MS.saturating_mul(1_500);
 
 /// The range of pauses. Some are shorter than a lease, and some are longer.
@@ -69,7 +69,7 @@ pub struct Locks {
     versioned: Mutex<BTreeMap<u64, Versioned>>,
 }
 
-/// A client's access to the versioned lock.
+/// A client of the versioned lock.
 struct Versioned {
     lock: Lock,
     /// Identifies the client's last attempt to acquire the lock. The value is the number of
@@ -107,8 +107,8 @@ impl Workload for Locks {
         if self.has_failed_to_release(session.number()) && session.random().chance(0.4) {
             return self.take_versioned(session).await;
         }
-        // A client that may hold the versioned lock keeps others waiting, so it releases that lock
-        // first.
+        // If this client may still hold the versioned lock, it keeps other clients waiting. So
+        // release that lock first.
         if !self.let_go(session).await {
             return;
         }

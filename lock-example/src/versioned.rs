@@ -1,11 +1,12 @@
 //! A lock built only on versioned put and get. It shows how to handle requests of unknown outcome.
 //!
 //! The lock is a key. Its value is empty while the lock is free. While the lock is held, the value
-//! is a random id that no other acquisition uses. To acquire the lock, a client puts its id at the
-//! version at which it has read an empty value. To release the lock, the client puts an empty value
-//! at the version of its acquisition. The key is never deleted, so its versions never start again.
-//! Each put therefore takes effect at most once, however often it is sent and however late it
-//! arrives.
+//! is a random id that no other acquisition uses. To acquire the lock, a client reads the key. If
+//! the value is empty, the client puts its id, on the condition that the key still has the same
+//! version. To release the lock, the client puts an empty value, on the condition that the key has
+//! the version that its first put created. The key is never deleted, so its versions never start
+//! again. Each put therefore takes effect at most once, however often it is sent and however late
+//! it arrives.
 //!
 //! If the holder dies, the lock is never free again. [`FencedLock`](crate::fenced::FencedLock) does
 //! not have this problem.
@@ -24,14 +25,13 @@ use crate::time::within;
 /// is twice as long.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How old an answer of the store may be for [`AcquireError::Taken`]. This error means that an
-/// acquire ran out of time, and that the store has recently shown the lock as taken. If the last
-/// such answer is older, the store may have become unreachable, and the error is
-/// [`AcquireError::NoAnswer`].
+/// Decides which error a timed-out acquire returns. If the store has shown the lock as taken within
+/// this time, the error is [`AcquireError::Taken`]. Otherwise the store may have become
+/// unreachable, and the error is [`AcquireError::NoAnswer`].
 const FRESH: Duration = Duration::from_secs(1);
 
-/// One client's access to a lock. It needs no session, because the clerk (the client of the store)
-/// recognizes repeated requests by the versions in them.
+/// One client's handle to a lock. It needs no session, because each put expects a version, so the
+/// store rejects duplicates.
 pub struct Lock {
     clerk: Clerk,
     runtime: Arc<dyn Runtime>,
@@ -39,12 +39,12 @@ pub struct Lock {
     state: State,
 }
 
-/// The state of this client's hold on the lock, as far as the client knows it.
+/// Whether this client holds the lock, as far as the client knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum State {
     Free,
-    /// A put of `id` at `version` was sent and not answered. It may have taken effect, or may still
-    /// do so.
+    /// The client has sent a put of `id` that expects `version`, and got no answer. The put may
+    /// have taken effect, or may still do so.
     Unsettled {
         id: Bytes,
         version: Version,
@@ -54,8 +54,9 @@ enum State {
     Held {
         version: Version,
     },
-    /// A put of an empty value at `version` was sent and not answered. This client had acquired the
-    /// lock at that version. Once the put takes effect, other clients can take the lock.
+    /// The client has sent a put of an empty value to release the lock, and got no answer. The put
+    /// expects `version`, at which this client held the lock. Once the put takes effect, other
+    /// clients can take the lock.
     Releasing {
         version: Version,
     },
@@ -84,7 +85,7 @@ pub enum AcquireError {
 }
 
 impl Lock {
-    /// Creates access to the lock that is stored at `key`. This function sends no request.
+    /// Creates a handle to the lock that is stored at `key`. This function sends no request.
     #[must_use]
     pub fn new(clerk: Clerk, runtime: Arc<dyn Runtime>, key: &str) -> Lock {
         Lock { clerk, runtime, key: key.to_owned(), state: State::Free }
@@ -128,9 +129,9 @@ impl Lock {
     /// takes effect only at the version at which this client held the lock.
     ///
     /// # Errors
-    /// The release was not confirmed, so the lock may still be held in this client's name. This
-    /// client no longer counts itself as the holder. Call `release` again. Also call it again if
-    /// the future was dropped before it completed.
+    /// The release was not confirmed, so the key may still contain this client's id. This client
+    /// must no longer act as the holder. Call `release` again. Also call it again if the future was
+    /// dropped before it completed.
     pub async fn release(&mut self) -> Result<(), ClientError> {
         self.settle().await?;
         let State::Held { version } = self.state else { return Ok(()) };
@@ -140,8 +141,8 @@ impl Lock {
         self.settle().await
     }
 
-    /// Repeats attempts until the lock is held. `taken_at` receives the last time at which another
-    /// client was seen to hold the lock.
+    /// Tries to acquire the lock until it succeeds. Stores in `taken_at` the last time at which
+    /// another client was seen to hold the lock.
     async fn acquire_at_last(
         &mut self,
         taken_at: &mut Option<Duration>,
@@ -174,7 +175,7 @@ impl Lock {
             Ok(version) => self.state = State::Held { version },
             Err(PutError::VersionMismatch { .. } | PutError::NoKey) => self.state = State::Free,
             // The key has a newer version than `version`. So the put has either taken effect
-            // already, or it never will. `look` reads the key's value, which shows whether it has.
+            // already, or it never will. `look` reads the key's value to find out which.
             Err(PutError::Maybe) => self.look().await.map_err(|_| AcquireError::Maybe)?,
             Err(error) => {
                 let error = failed(error);
@@ -188,10 +189,12 @@ impl Lock {
         Ok(self.is_held())
     }
 
-    /// Finds out whether an unanswered put took effect, and completes a release. Reading the key is
-    /// not enough, because the put may still be on its way. Instead, this method puts an empty
-    /// value at the same version. If this second put succeeds, the earlier one can no longer take
-    /// effect. If the version has changed, `look` finds out what happened.
+    /// Finds out whether an unanswered put took effect, and completes an unanswered release.
+    ///
+    /// Reading the key is not enough, because the put may still be on its way. So this method sends
+    /// a second put, with an empty value and the same expected version. If the second put succeeds,
+    /// the first one can no longer take effect. If the version has changed, `look` finds out what
+    /// happened.
     async fn settle(&mut self) -> Result<(), ClientError> {
         let version = match self.state {
             State::Free | State::Held { .. } => return Ok(()),
@@ -207,8 +210,8 @@ impl Lock {
         Ok(())
     }
 
-    /// Updates the state after a put whose outcome is final: the put has taken effect already, or
-    /// it never will.
+    /// Reads the key and updates the state. Call this only when the outcome of the last put is
+    /// final: the put has taken effect already, or it never will.
     async fn look(&mut self) -> Result<(), ClientError> {
         self.state = match &self.state {
             State::Free | State::Held { .. } => return Ok(()),
@@ -229,7 +232,7 @@ impl Lock {
     }
 }
 
-/// Converts the error of a put. The callers handle errors about the version themselves.
+/// Converts the error of a put. The callers have already handled version conflicts.
 fn failed(error: PutError) -> ClientError {
     match error {
         PutError::Client(error) => error,

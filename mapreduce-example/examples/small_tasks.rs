@@ -13,7 +13,7 @@
 //!
 //! The tasks do nothing, so only the cost of their distribution is measured. Each worker runs one
 //! task at a time. For each task, the coordinator grants a lease and receives a report. A majority
-//! of the nodes stores both on disk before the worker starts its next task.
+//! of the nodes stores the lease and the report on disk before the worker starts its next task.
 
 use std::error::Error;
 use std::ffi::OsString;

@@ -6,12 +6,12 @@
 //! cargo run --release -p mapreduce-example --example word_count_cost -- --bytes 100000000 --rounds 1 --hasher std
 //! ```
 //!
-//! The two programs, `ours` and `plain`, take turns in the order A B B A, so that other load on the
+//! The two programs run in the order `ours`, `plain`, `plain`, `ours`, so that other load on the
 //! machine affects both. `ours` is `mapreduce-example run` with two workers of one slot each. Its
 //! processes report their CPU time and peak memory when they end. `plain` is one process with two
-//! threads and a hash table for each. It uses the hasher of the standard library or the faster one
-//! of `hashbrown`, which is the default. The exit code is 1 if `ours` needs more CPU time or memory
-//! than its limits allow. A message names the exceeded limit.
+//! threads and a hash table for each. By default it uses the fast hasher of `hashbrown`. `--hasher
+//! std` selects that of the standard library. The exit code is 1 if `ours` needs more CPU time or
+//! memory than its limits allow. A message names the exceeded limit.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -40,7 +40,7 @@ const SEED: u64 = 1;
 const RATIO_MAX: f64 = 1.5;
 /// The maximum peak memory of a worker, in bytes.
 const RESIDENT_BYTES_MAX: u64 = 512 << 20;
-/// The limit for the coordinator's share of the CPU time, in percent. The share must be lower.
+/// The coordinator's share of the CPU time must be below this limit, in percent.
 const COORDINATOR_PERCENT_LIMIT: f64 = 2.0;
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;

@@ -123,7 +123,7 @@ struct JobArgs {
     failures: u32,
 }
 
-/// The time limit for tasks without a sign of life.
+/// The time limit after which a task that makes no progress counts as hung.
 #[derive(Debug, Args)]
 struct HangArgs {
     /// A task that reads, writes and emits nothing for this many seconds counts as hung: the task

@@ -40,23 +40,28 @@
 //! log time ([`Context::time`]): the leader stores this time in each log entry, so all replicas
 //! agree on it. A task is pending while it is unfinished and no attempt at it runs.
 //!
-//! A task gets another attempt when an attempt fails, is given back, or loses its lease. A
-//! straggler also gets a second, concurrent attempt. The first attempt that reports success
-//! finishes the task. A finished task runs again only if its output is lost.
+//! A task gets another attempt when an attempt fails, is given back, or loses its lease. If an
+//! attempt is a *straggler*, which means that it runs unusually long, its task also gets a second,
+//! concurrent attempt. The first attempt that reports success finishes the task. A finished task
+//! runs again only if its output is lost.
 //!
 //! A failed task goes to another worker if possible. A worker is *busy* while it runs an attempt.
 //! The coordinator expects only busy workers to ask for more tasks, because an idle worker may have
-//! exited unnoticed. If no other worker is busy, the worker that failed gets the task again after
-//! [`limits::FAILED_REST`], and otherwise after [`limits::FAILED_REST_MAX`].
+//! exited unnoticed. The worker that failed gets the task again only after a *backoff*. The backoff
+//! is [`limits::FAILED_REST`] if no other worker is busy, and [`limits::FAILED_REST_MAX`]
+//! otherwise.
 //!
 //! A worker that fails becomes a suspect: it may be broken. It stays a suspect until it finishes a
-//! task, or until [`limits::SUSPECTED_FOR`] has passed since its last failure. While workers that
-//! are not suspects are busy, two rules apply to suspects. First, further failures of a suspect do
-//! not count against the job. Broken workers therefore cannot make a job fail, as long as there are
-//! fewer of them than the `failures_max` of the job. Second, for [`limits::FAILED_REST_MAX`] after
-//! its last failure, a suspect gets only tasks that have not failed recently. If a job itself
-//! always fails, all of its workers become suspects. From then on all failures count, so the job
-//! still ends soon.
+//! task, or until [`limits::SUSPECTED_FOR`] has passed since its last failure. Two rules apply to
+//! suspects, as long as at least one busy worker is not a suspect:
+//!
+//! - Further failures of a suspect do not count against the job. So broken workers cannot make a
+//!   job fail, as long as there are fewer of them than the `failures_max` of the job.
+//! - For [`limits::FAILED_REST_MAX`] after its last failure, a suspect gets only tasks that have
+//!   not failed recently.
+//!
+//! If a job itself always fails, all of its workers become suspects. From then on all failures
+//! count, so the job still ends soon.
 //!
 //! When a worker cannot read the output of a map task, the map task does not run again at once: the
 //! worker itself may be broken. The map task runs again when a second worker reports a loss, when
@@ -113,8 +118,8 @@ impl StateMachine for Coordinator {
 
     fn apply(&mut self, context: &Context, command: Command) -> Response {
         let state = &mut self.state;
-        // This has no effect on a node, which has already called `advance` with this context. But
-        // some tests call only `apply`.
+        // A node has already called `advance` with this context, so this call changes nothing
+        // there. It is for tests that call only `apply`.
         state.advance(context.index.0, context.time);
         match command {
             Command::Submit { token, spec } => state.submit(token, spec),

@@ -19,7 +19,7 @@ use crate::task::{JobId, JobSpec, TaskId};
 const JOBS_MAX: usize = 50;
 /// The page shows the details of at most this many jobs.
 const DETAILS_MAX: usize = 5;
-/// The most attempts, and the most workers, in the details of a job.
+/// The details of a job list at most this many attempts and at most this many workers.
 const ROWS_MAX: usize = 32;
 
 const NO_ANSWER: &str = "The coordinator does not answer. The figures may be outdated.";
@@ -32,8 +32,9 @@ pub(crate) struct Dashboard {
     /// The state in the latest sample.
     state: Value,
     sampled_at: Instant,
-    /// For each job in the latest sample: the bytes that its finished map and reduce tasks have read,
-    /// and the number of these tasks. `None` while the node may be catching up with old work.
+    /// For each job in the latest sample: the bytes that its finished map tasks have read, the
+    /// bytes that its finished reduce tasks have read, and the number of finished tasks. `None`
+    /// while the node may still be applying old entries.
     totals: Option<BTreeMap<JobId, [u64; 3]>>,
 }
 
@@ -54,7 +55,7 @@ impl Dashboard {
         dashboard
     }
 
-    /// Takes the latest view of the job, or `None` if the coordinator does not answer.
+    /// Shows the latest view of the job. `None` means that the coordinator does not answer.
     pub(crate) fn show(&mut self, view: Option<&JobView>, spec: &JobSpec) {
         let Some(view) = view else { return self.publish_no_answer() };
         let has_ended = view.state != JobState::Unfinished;
@@ -78,7 +79,8 @@ impl Dashboard {
         });
     }
 
-    /// Stale queries need no leader, so this works on every node.
+    /// Samples the jobs from the local replica. Stale queries need no leader, so this works on
+    /// every node.
     async fn sample_node(&mut self, raft: &Raft<Coordinator>) {
         let (status, is_watched) = (raft.status(), self.page.is_watched());
         let ask = |query| raft.query_with(query, Consistency::Stale);
@@ -121,7 +123,8 @@ impl Dashboard {
         self.page.publish(&self.state, &json!({}), false);
     }
 
-    /// Returns the growth of the totals since the previous sample, per second.
+    /// Updates the totals, and returns how much they have grown per second since the previous
+    /// sample.
     fn advance_totals(&mut self, jobs: &[JobSummary]) -> [f64; 3] {
         let totals =
             BTreeMap::from_iter(jobs.iter().map(|JobSummary { id, maps, reduces, .. }| {
@@ -140,7 +143,8 @@ impl Dashboard {
     }
 }
 
-/// Returns the output of `status --json` with the oldest attempts, their inputs, and the workers.
+/// Returns the details of a job: the output of `status --json`, extended by the oldest attempts,
+/// their inputs, and the workers.
 fn details_json(view: &JobView, spec: Option<&JobSpec>) -> Value {
     let mut shown = view.clone();
     shown.running.truncate(ROWS_MAX);

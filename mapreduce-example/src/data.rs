@@ -8,8 +8,8 @@
 //! | `data/patterns.rs` | the search for the files that a pattern or a folder names |
 //! | `data/inputs.rs` | the splits of the inputs, and samples of them |
 //! | `data/lines.rs` | reading the lines of a part of a file, in bounded pieces |
-//! | `data/whole.rs` | reading a whole file, which may be packed or in UTF-16 |
-//! | `data/packed.rs` | unpacking gzip, bzip2 and zstd |
+//! | `data/whole.rs` | reading a whole file, which may be compressed or in UTF-16 |
+//! | `data/compression.rs` | decompressing gzip, bzip2 and zstd |
 //! | `data/charset.rs` | the character encodings of texts |
 //! | `data/encode.rs` | the encoding of keys and values |
 //! | `data/run.rs` | the format of a sorted run, which a map task writes and reduce tasks read |
@@ -17,13 +17,13 @@
 //! | `data/merge.rs` | the merge of many sorted runs |
 //! | `data/layout.rs` | the names of all files that a job writes |
 //! | `data/publish.rs` | the final names of the results |
-//! | `data/shown.rs` | the format of keys in messages |
+//! | `data/format.rs` | the format of keys in messages |
 //! | `data/wait.rs` | waiting for a store's future on the calling thread |
 //!
 //! All functions are synchronous, because `data/wait.rs` drives each future of a store on the
 //! calling thread. Local files are read and written by this thread itself. The stores of the
-//! `cloud` feature need a tokio runtime. The caller has to enter the handle of this runtime on a
-//! thread that does not belong to the runtime, because the functions here block their thread.
+//! `cloud` feature need a tokio runtime. The functions here block their thread, so call them on a
+//! thread outside that runtime, and enter the runtime's handle on that thread first.
 
 mod catalogues;
 mod charset;

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `execute/map.rs` | reads a split and writes sorted runs |
 //! | `execute/reduce.rs` | reads one partition of all runs and writes a result file |
-//! | `execute/told.rs` | adds the task or the key to the errors and panics of a job |
+//! | `execute/errors.rs` | adds the task or the key to the errors and panics of a job |
 
 mod map;
 mod reduce;
@@ -30,8 +30,8 @@ pub struct Limits {
     pub table_bytes_max: usize,
     /// The number of bytes that are read at once from an input or a run.
     pub read_bytes: u64,
-    /// The maximum number of runs that are merged at once. Each has a buffer of `read_bytes`. At
-    /// least 2. More runs are merged at once if they are so short that they need no more memory.
+    /// The maximum number of runs in one merge, at least 2. Each run has a buffer of `read_bytes`.
+    /// A merge may take more runs if they are so short that they need no more memory in total.
     pub fan_in_max: usize,
 }
 
@@ -131,7 +131,7 @@ struct Leftovers(Vec<Location>);
 impl Drop for Leftovers {
     fn drop(&mut self) {
         // Stop at the first error. Otherwise each deletion would wait for an unreachable store. The
-        // publication of the job's results deletes the remaining files.
+        // publish task deletes any remaining files later.
         let _ = self.0.iter().try_for_each(Location::delete);
     }
 }

@@ -28,7 +28,7 @@ impl Failure {
         Failure { code: 2, message: one_line(&message.to_string()) }
     }
 
-    /// Puts `what` in front of the message: a description of what the command had done before it
+    /// Prefixes the message with `what`, which describes what the command had done before it
     /// failed.
     #[must_use]
     pub(crate) fn after(self, what: &str) -> Failure {

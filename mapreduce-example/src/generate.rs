@@ -71,11 +71,10 @@ impl Word {
 /// The words and their frequencies.
 struct Vocabulary {
     words: Vec<Word>,
-    /// The table of the alias method, which draws a word with a single lookup. The table has one
-    /// entry for each word. A draw first chooses an entry, each with the same probability. The
-    /// first number in the entry is the probability that the draw returns the word of this entry,
-    /// as a fraction of 2³². The second number is the index of the word that the draw returns
-    /// otherwise.
+    /// The table of the alias method, which draws a word with a single lookup. It has one entry for
+    /// each word. A draw chooses an entry uniformly at random. The first number of the entry is the
+    /// probability of returning the entry's own word, as a fraction of 2³². The second number is
+    /// the index of the word to return otherwise.
     draws: Vec<(u32, u32)>,
 }
 
@@ -114,8 +113,8 @@ impl Vocabulary {
                 // several times as fast.
                 line[len..len + SLOT_BYTES].copy_from_slice(&word.letters);
                 len += usize::from(word.len);
-                // Choose the punctuation by the highest bits, which the choice of the word does not
-                // use.
+                // Choose the punctuation from the highest bits of the random number. The choice of
+                // the word does not use these bits.
                 let mark = match draw >> 57 {
                     0..8 => b',',
                     8..14 => b'.',

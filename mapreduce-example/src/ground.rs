@@ -1,4 +1,4 @@
-//! Creates clients of the coordinator, and runs blocking work outside the tokio runtime.
+//! Creates clients of the coordinator, and runs blocking work on threads outside the tokio runtime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,8 +54,7 @@ pub fn worker_client(cluster: &Cluster) -> (Arc<dyn Runtime>, Client<Coordinator
     (runtime, client)
 }
 
-/// Runs `work` on a thread of its own and returns its result. This is for work that blocks, such as
-/// reading data.
+/// Runs blocking `work`, such as reading data, on a new thread, and returns its result.
 ///
 /// # Errors
 /// Returns an error if `work` panicked.

@@ -128,8 +128,8 @@ pub trait Job: Sized + Send + Sync + 'static {
 pub struct Piece<'a> {
     /// The name of the input: the path of a local file, or a URL.
     pub name: &'a str,
-    /// The position of the piece in the input, in bytes. If the input is packed or converted, this
-    /// is the position in the unpacked text, as UTF-8.
+    /// The position of the piece in the input, in bytes. If the input is compressed or has another
+    /// encoding, this is the position in the decompressed text after its conversion to UTF-8.
     pub offset: u64,
     /// The lines in UTF-8, each with its line end. The last line of an input may lack one.
     pub contents: &'a [u8],

@@ -164,8 +164,8 @@ pub(crate) fn ready_split_off(printed: &[u8]) -> (&[u8], bool) {
     at.map_or((printed, false), |at| (&printed[..at], true))
 }
 
-/// The exit code by which a worker tells its parent process that all jobs are done. After any other
-/// exit code, even 0, the parent assumes that work is left.
+/// The exit code with which a worker tells its parent process that all jobs are done. After any
+/// other exit code, even 0, the parent assumes that work remains.
 pub(crate) const ALL_IS_DONE: u8 = 10;
 
 /// The CPU time and memory that a process has used.
@@ -211,7 +211,8 @@ impl Used {
         Some(Used { cpu_seconds: cpu_seconds.parse().ok()?, peak_bytes: peak_bytes.parse().ok()? })
     }
 
-    /// Combines the usage of two processes: the sum of the CPU times, and the larger memory.
+    /// Combines the usage of two processes: the sum of the CPU times, and the larger of the two
+    /// memory peaks.
     pub(crate) fn and(self, other: Used) -> Used {
         let cpu_seconds = self.cpu_seconds + other.cpu_seconds;
         Used { cpu_seconds, peak_bytes: self.peak_bytes.max(other.peak_bytes) }
@@ -256,8 +257,8 @@ fn told_to_stop(with_parent: bool) -> Result<impl Future<Output = ()>, Failure> 
 }
 
 /// Listens for SIGTERM, SIGINT and SIGHUP from this call on. Completes at the first signal, and
-/// returns its name. The system sends SIGHUP when the terminal is closed. A process that `nohup` has
-/// started must continue then.
+/// returns its name. The system sends SIGHUP when the terminal is closed. A process that was
+/// started by `nohup` keeps ignoring SIGHUP.
 pub(crate) fn stop_signal() -> Result<impl Future<Output = &'static str>, Failure> {
     let listen = |kind| {
         signal(kind)
@@ -282,8 +283,8 @@ pub(crate) fn stop_signal() -> Result<impl Future<Output = &'static str>, Failur
     })
 }
 
-/// Whether the process was started to ignore SIGHUP. Only Linux tells this, so the answer is `true`
-/// on other systems.
+/// Whether the process was started with SIGHUP ignored. Only Linux provides this information, so
+/// the result is `true` on other systems.
 fn may_ignore_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

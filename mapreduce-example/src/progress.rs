@@ -40,7 +40,7 @@ pub async fn follow(clerk: &Clerk, job: JobId) -> Result<JobView, Failure> {
     }
 }
 
-/// Displays the progress of a job on stderr.
+/// A progress display for a job, on stderr.
 pub struct Shown {
     job: JobId,
     bars: Option<[ProgressBar; 2]>,

@@ -34,15 +34,15 @@ use crate::progress::{Shown, bytes, place, seconds};
 use crate::stdio::tell;
 use crate::task::{JobId, JobSpec, TaskError};
 
-/// The timeout of a request to the coordinator. A node that was killed needs much less time to
-/// become ready again.
+/// The timeout of a request to the coordinator. It is much longer than the restart of a killed node
+/// takes.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The interval at which the job and the children are checked.
 const EACH: Duration = Duration::from_millis(200);
 
-/// How long the workers may take to exit after the end of the job. The coordinator's nodes may take
-/// equally long after a request to stop. After this time, the processes are killed.
+/// How long a child may take to exit before it is killed. For workers, this time starts at the end
+/// of the job. For the coordinator's nodes, it starts at the request to stop.
 const ENDING: Duration = Duration::from_secs(10);
 
 /// How long a merge may take to stop after a signal. After this time, the program exits without
@@ -61,9 +61,9 @@ pub struct Options {
     pub workers: u32,
     /// The number of concurrent attempts of each worker.
     pub slots: u32,
-    /// How long an attempt may run without a sign of life ([`Stop`](crate::task::Stop)). After this
-    /// time it fails, and its worker is started again. The value must be whole seconds, and at
-    /// least one.
+    /// How long an attempt may run without reporting progress (see [`Stop`](crate::task::Stop)).
+    /// After this time the attempt fails, and its worker is restarted. The value must be a whole
+    /// number of seconds, and at least one.
     pub hang_max: Duration,
     /// The number of coordinator nodes.
     pub coordinators: u32,
@@ -170,8 +170,8 @@ pub(crate) async fn run_with_page(
     let done = tokio::select! {
         biased;
         done = doing => done,
-        // Check for a signal before the children are checked. A service manager may send the signal
-        // to all processes, so the children end, too. The error must name the signal, and not the
+        // Check for a signal before checking the children. A service manager may send the signal to
+        // all processes, so the children end too. The error must then name the signal, and not the
         // end of a child.
         signal = &mut stopped => Err(stopped_by(signal, "before the job ended")),
         failure = children.keep_running(EACH, &tasks_done) => Err(failure),

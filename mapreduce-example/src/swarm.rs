@@ -43,10 +43,9 @@ const ANSWERED_WITHIN: Duration = MS.saturating_mul(5_000);
 /// [`ANSWERED_WITHIN`], so that the answer arrives in time.
 const WAIT: Duration = MS.saturating_mul(4_000);
 
-/// The time limit for a job after all faults have ended. It is long, because leases must expire
-/// first and paused workers must continue. Some simulated clusters also end client sessions after a
-/// fraction of a second. The commands of a worker then fail until the worker sends them without a
-/// session.
+/// The time limit for a job after all faults have ended. It is long for three reasons. Leases must
+/// expire first. Paused workers must resume. And some simulated clusters end client sessions after
+/// a fraction of a second, so that a worker's commands fail until it sends them without a session.
 const ENDS_WITHIN: Duration = MS.saturating_mul(90_000);
 
 const WORKERS: u64 = 3;
@@ -70,7 +69,7 @@ const TAKES: std::ops::Range<Duration> = MS.saturating_mul(10)..MS.saturating_mu
 /// lease, and some are longer.
 const HANGS: std::ops::Range<Duration> = MS.saturating_mul(500)..MS.saturating_mul(10_000);
 
-/// The time without a sign of life after which a worker reports an attempt as hung.
+/// A worker reports an attempt as hung after this time without progress.
 const HANG_MAX: Duration = MS.saturating_mul(8_000);
 
 /// How often a task may fail before its job fails. High enough that random faults alone cannot fail

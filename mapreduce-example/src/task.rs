@@ -30,8 +30,7 @@ pub struct JobSpec {
     /// The job fails when one of its tasks has failed this many times. At least 1.
     pub failures_max: u32,
     /// A random number that the submitter chooses. It distinguishes the files of this job from
-    /// those of all other jobs, also when another coordinator runs a job with the same output
-    /// folder.
+    /// those of all other jobs, even if another coordinator runs a job with the same output folder.
     pub token: u128,
 }
 
@@ -104,8 +103,8 @@ impl Split {
     }
 }
 
-/// Follows the URL of each whole file. In a URL, this character begins the fragment, which the URL
-/// of a file does not have.
+/// The character that follows the URL of each whole file in a split. It cannot occur inside such a
+/// URL, because it would begin a fragment, and the URL of a file has none.
 const WHOLE: char = '#';
 
 /// The ID of a job: the log index at which the job was submitted. A later job has a higher ID.
@@ -145,7 +144,7 @@ pub struct Work {
     pub id: AttemptId,
     /// The specification of the job.
     pub spec: Arc<JobSpec>,
-    /// The attempts that produced the data that this task reads, one for each earlier task and in
+    /// The attempts whose outputs this task reads, one for each task of the previous phase and in
     /// the order of these tasks. A reduce task reads the output of all map tasks, and the publish
     /// task reads the output of all reduce tasks. For a map task, the list is empty.
     pub inputs: Arc<[Attempt]>,

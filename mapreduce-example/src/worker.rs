@@ -13,15 +13,16 @@
 //!
 //! The worker sends a command when an attempt has ended, when the coordinator has new work, and
 //! often enough to renew its leases. While the worker cannot reach the coordinator, it keeps trying
-//! and continues its attempts. The results of these attempts may still count. If the coordinator
-//! has no leader, its time stands still, so no lease expires. And even after the lease has expired,
-//! an attempt that succeeds finishes the task, unless another attempt was faster. When the
+//! and continues its attempts. The results of these attempts may still count. While the coordinator
+//! has no leader, its log time stands still, so no lease expires. And even after the lease has
+//! expired, an attempt that succeeds finishes the task, unless another attempt was faster. When the
 //! coordinator answers again, it tells the worker to stop the attempts that other workers have
 //! taken over.
 //!
-//! An attempt gives a sign of life whenever it asks whether it must stop. If an attempt gives no
-//! sign of life for a long time, the worker reports the attempt as hung. Only the end of the
-//! process can stop such an attempt, so the worker gives back its other attempts and ends.
+//! A running attempt frequently asks whether it must stop. The worker treats each of these calls as
+//! a sign of life. If the calls cease for a long time, the worker reports the attempt as hung. Only
+//! the end of the process can stop such an attempt, so the worker gives back its other attempts and
+//! ends.
 //!
 //! The [`Executor`] reads and writes the data.
 
@@ -56,12 +57,12 @@ const IDLE_WAIT: Duration = Duration::from_secs(5);
 /// The pause after the client has retried a request and still got no answer.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The time limit for each step of a worker's end: telling the coordinator, waiting for the
+/// The time limit for each step of a worker's shutdown: telling the coordinator, waiting for the
 /// attempts to stop, and closing the session. If the coordinator does not answer, the leases and
 /// the session expire.
 const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 
-/// The default time without a sign of life after which an attempt counts as hung. Hadoop uses the
+/// The default time after which an attempt that reports no progress counts as hung. Hadoop uses the
 /// same value. It is much longer than any access to a store takes, including all retries.
 pub const HANG_MAX: Duration = Duration::from_secs(600);
 
@@ -70,14 +71,14 @@ pub const HANG_MAX: Duration = Duration::from_secs(600);
 pub struct WorkerOptions {
     /// The number of attempts that run at the same time: at least 1, at most [`SLOTS_MAX`].
     pub slots: u32,
-    /// Where the attempts run.
+    /// Whether the attempts run on threads or as async tasks.
     pub ground: Ground,
-    /// The time without a sign of life ([`Stop`](crate::task::Stop)) after which an attempt counts
-    /// as hung. Must not be zero. The usual value is [`HANG_MAX`].
+    /// An attempt counts as hung if it reports no progress for this time (see
+    /// [`Stop`](crate::task::Stop)). Must not be zero. The usual value is [`HANG_MAX`].
     pub hang_max: Duration,
 }
 
-/// Where a worker runs its attempts.
+/// The execution mode of a worker: whether its attempts run on threads or as async tasks.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Ground {
     /// Each attempt runs on its own thread ([`Runtime::spawn_blocking`]). This is for executors
@@ -106,8 +107,8 @@ pub struct Worker {
     client: Client<Coordinator>,
     session: Session<Coordinator>,
     /// Whether commands are sent through the session. After each failed command, the worker
-    /// switches between sending with and without the session, since the coordinator may have no
-    /// room for one.
+    /// switches between sending with and without the session, because the coordinator's session
+    /// table may be full.
     is_in_session: bool,
     attempts: Attempts,
     slots: usize,
@@ -115,8 +116,8 @@ pub struct Worker {
     running: BTreeMap<AttemptId, Arc<Flag>>,
     /// Results that the coordinator has not received yet.
     reports: Vec<Report>,
-    /// When the worker sent its latest answered command, by the clock of this process, and the
-    /// duration of its leases.
+    /// The time at which the worker sent the latest command that was answered, and the duration of
+    /// the leases in that answer. The time is by the clock of this process.
     lease: Option<(Duration, Duration)>,
     /// Whether the coordinator may have assigned attempts that this worker has not started.
     is_unsettled: bool,
@@ -132,12 +133,12 @@ pub struct WorkerHandle {
     events: mpsc::UnboundedSender<Event>,
 }
 
-/// An event inside the worker's process. Each attempt and each request to stop sends one event, so
-/// the queue stays short although it has no limit.
+/// An event inside the worker's process. The queue of events needs no limit, because each attempt
+/// and each request to stop sends only one event.
 #[derive(Debug)]
 enum Event {
     Ended(Report),
-    /// The attempt hangs. The report says that it failed.
+    /// The attempt hangs. The report describes it to the coordinator as failed.
     Hung(Report),
     Stop,
 }

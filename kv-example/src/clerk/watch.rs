@@ -10,9 +10,11 @@ use super::wrong_kind;
 use crate::store::{Answer, Changes, Cursor, Event, Query, RECOVERY_SKIPS, Revision, Store};
 
 /// How long a node waits for an event before it answers that there is none. The first wait after an
-/// event is `WAIT_MIN`. Each answer without an event doubles the next wait, up to `WAIT_MAX`. After
-/// each answer, the client sends a new request, so it notices when the node is unreachable or has
-/// fallen behind. If an answer with an event is lost, the event is delayed by up to this time.
+/// event is `WAIT_MIN`. Each answer without an event doubles the next wait, up to `WAIT_MAX`.
+///
+/// The client sends a new request after each answer. A short wait therefore lets it notice soon
+/// that the node is unreachable or lags behind, or that an answer was lost. A long wait saves
+/// requests.
 ///
 /// When events are frequent, answers come before the wait ends, so a short wait causes no extra
 /// requests. When events are rare, a lost answer seldom contains one, so a long wait does little
@@ -20,10 +22,12 @@ use crate::store::{Answer, Changes, Cursor, Event, Query, RECOVERY_SKIPS, Revisi
 const WAIT_MIN: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// If one node has forgotten the events, the watch asks every node for them. If no node has them,
-/// but some nodes are unreachable or lag behind, the watch asks all nodes again later, because
-/// those nodes may still have the events. They may also be gone for good, so the watch reports
-/// [`WatchError::Compacted`] after it has asked again this many times.
+/// The maximum number of times that a watch repeats its search for events that a node has
+/// discarded.
+///
+/// The watch searches by asking every node. If the search fails while some nodes are unreachable or
+/// lag behind, these nodes may still have the events, so the watch repeats the search later. But
+/// the nodes may never return. At this limit, the watch reports [`WatchError::Compacted`].
 const UNHEARD_MAX: u32 = 5;
 
 /// The pause before the watch asks all nodes again.
@@ -39,12 +43,13 @@ pub struct Watch {
     told: VecDeque<Event>,
     /// The position after the received events, where the next request continues.
     next: Cursor,
-    /// How long a node waits for an event before it answers the next request.
+    /// How long the next request lets the node wait for an event.
     wait: Duration,
-    /// How many times in a row the watch has asked all nodes without finding the events, while an
-    /// unreachable or lagging node might still have them. The limit is `UNHEARD_MAX`.
+    /// The number of failed searches in a row in which a node was unreachable or lagged behind. The
+    /// limit is `UNHEARD_MAX`.
     unheard: u32,
-    /// The nodes that had forgotten the events when the watch last asked all nodes.
+    /// The nodes that answered [`Changes::Compacted`] in the latest search: they have discarded the
+    /// events that the watch needs.
     forgot: Vec<NodeId>,
 }
 
@@ -52,12 +57,12 @@ pub struct Watch {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
-    /// No node that answered remembers the next events of the watch. Nodes that were unreachable
-    /// for several seconds may remember them. To continue, read the keys, and start a new watch at
-    /// the revision after that of the read.
+    /// The nodes that answered have discarded the next events of the watch. A node that was
+    /// unreachable for several seconds may still have them. To continue, read the keys, and start a
+    /// new watch at the next revision after that read.
     ///
-    /// A position from before a restore or a recovery always gives this error, because changes that
-    /// the watch has returned may be undone.
+    /// A watch from before a restore or a recovery of the cluster always gets this error, because
+    /// the changes that it has returned may have been undone.
     #[error("the history before revision {oldest} is forgotten")]
     Compacted {
         /// At least one node remembers all events from this revision on.
@@ -108,15 +113,15 @@ impl Watch {
         Ok(self.told.drain(..).collect())
     }
 
-    /// Returns the position after all received events, at which another watch can continue. The
-    /// received events include events that the caller has not taken yet. The other watch does not
-    /// return them.
+    /// Returns the position at which another watch can continue. This position is after all
+    /// received events. So the other watch also skips the events that the caller has not yet taken
+    /// from this watch.
     #[must_use]
     pub fn cursor(&self) -> Cursor {
         self.next
     }
 
-    /// Returns the nodes that had forgotten the events when the watch last asked all nodes.
+    /// Returns the nodes that answered [`Changes::Compacted`] in the latest search.
     #[cfg(feature = "swarm")]
     pub(crate) fn forgot(&self) -> &[NodeId] {
         &self.forgot
@@ -130,7 +135,8 @@ impl Watch {
                 Changes::Events { events, next } => break (events, next),
                 Changes::Compacted { oldest } => oldest,
             };
-            // No node has events from before a recovery, so the watch does not wait for lost nodes.
+            // After a recovery of the cluster, no node has the earlier events. So the watch does
+            // not wait for unreachable nodes.
             if oldest.0.saturating_sub(self.next.revision.0) >= RECOVERY_SKIPS {
                 return Err(WatchError::Compacted { oldest });
             }
@@ -149,8 +155,8 @@ impl Watch {
         Ok(())
     }
 
-    /// Asks every node for the events, since a node that has restored a snapshot has forgotten
-    /// events that others may remember. Returns `None` if an unreachable or lagging node may still
+    /// Asks every node for the events. A node loses its events when it restores a snapshot, but
+    /// other nodes may still have them. Returns `None` if only an unreachable or lagging node could
     /// have them.
     async fn ask_the_others(
         &mut self,
@@ -181,8 +187,8 @@ impl Watch {
         Ok(None)
     }
 
-    /// Pauses by asking a node to wait for an event that never comes, because a client has no timer
-    /// of its own.
+    /// Waits for [`PAUSE`]. A client has no timer of its own, so it asks a node to wait for an
+    /// event that never comes.
     async fn pause(&self) -> Result<(), ClientError> {
         let never = Cursor::from(Revision(u64::MAX));
         let query = Query::Changes { prefix: self.prefix.clone(), from: never };

@@ -54,7 +54,7 @@ pub(super) struct BackupArgs {
 pub(super) async fn backup(args: &BackupArgs) -> Result<(), Failure> {
     let BackupArgs { data, to, .. } = args;
     let bucket = bucket_at(to)?;
-    // The nodes are asked first, so that writes during the copy cause no warning.
+    // Ask the nodes before the copy begins. Otherwise writes during the copy would cause a warning.
     let statuses = ask_the_cluster(args).await?;
     let dir = bucket.as_ref().map_or(&**to, |(_, staged)| staged.path());
     let mut copy = Inspection::back_up(data, dir).map_err(Failure::caused)?;
@@ -74,8 +74,8 @@ pub(super) async fn backup(args: &BackupArgs) -> Result<(), Failure> {
     print_line(&summary.to_string())
 }
 
-/// If `place` is a URL, returns its object store, and a private directory through which the backup
-/// passes.
+/// If `place` is a URL, returns its object store and a private temporary directory. The backup is
+/// stored in that directory during the transfer.
 pub(super) fn bucket_at(place: &Path) -> Result<Option<(Bucket, TempDir)>, Failure> {
     let Some(url) = place.to_str().filter(|place| place.contains("://")) else { return Ok(None) };
     let mut builder = tempfile::Builder::new();
@@ -93,7 +93,8 @@ async fn ask_the_cluster(args: &BackupArgs) -> Result<Vec<Status>, Failure> {
         return Ok(Vec::new());
     };
     let answers = ask_all(&connect(&cluster, patient(args.timeout))?).await;
-    // Incarnations are random, so another cluster at these addresses has none of them.
+    // Another cluster may listen at these addresses. Incarnations are random, so such a cluster
+    // shares none with the data directory.
     let is_related = |status: &Status| {
         let theirs = status.configuration.members();
         let is_shared = |own: &&Member| {
@@ -124,7 +125,8 @@ fn warnings(copy: &Inspection, statuses: &[Status]) -> Vec<String> {
             "node {node} is not a member: it was removed, or is not added yet; back up the leader instead"
         ));
     }
-    // A longer log of an older term may end with entries that a later leader has replaced.
+    // Compare the terms too. Even a long log is outdated if its last term is old, because a later
+    // leader may have replaced its last entries.
     let is_ahead = |other: &&Status| other.commit > last.index || other.last.term > last.term;
     if let Some(ahead) =
         statuses.iter().filter(is_ahead).max_by_key(|s| (s.commit, s.role == Role::Leader))

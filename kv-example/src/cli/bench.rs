@@ -59,8 +59,8 @@ pub(super) struct BenchArgs {
     json: bool,
 }
 
-/// Parses the length of the values. Each node has its own limit on values, which is always lower
-/// than the maximum here.
+/// Parses the length of the values. The maximum that this function accepts is above the limit of
+/// any node.
 fn value_bytes(text: &str) -> Result<usize, String> {
     const VALUE_BYTES_MAX: usize = 64 << 20;
     match text.parse::<usize>() {

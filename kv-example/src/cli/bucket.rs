@@ -15,10 +15,12 @@ use crate::failure::Failure;
 use crate::output;
 use crate::stdio::tell;
 
-/// This file is uploaded last, so an interrupted upload is no backup.
+/// This file is uploaded last, so that an interrupted upload cannot be mistaken for a complete
+/// backup.
 const IDENTITY: &str = "identity";
 const FOLDERS: [&str; 3] = ["log", "snapshots", ""];
-/// The size of one request. S3 allows 10,000 of them for an object, so a snapshot can have 320 GB.
+/// The size of one part of an upload. S3 allows 10,000 parts for an object, so a snapshot can be as
+/// large as 320 GB.
 const PART_BYTES: usize = 32 * 1024 * 1024;
 
 /// The place of a backup in an object store.
@@ -31,7 +33,8 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    /// The address of the server and the credentials come from the environment.
+    /// Opens the object store at `url`. The address of the server and the credentials come from
+    /// environment variables.
     pub(super) fn open(url: &str) -> Result<Bucket, Failure> {
         let settings = std::env::vars_os()
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
@@ -60,7 +63,7 @@ impl Bucket {
     async fn upload_files(&self, dir: &Path) -> Result<(), Box<dyn Error>> {
         let mut objects = self.store.list(Some(&self.prefix));
         while let Some(object) = objects.try_next().await? {
-            // Some stores have an empty object for each folder.
+            // Skip empty objects: some stores represent each folder by one.
             if object.size > 0 {
                 return Err(
                     format!("it holds {} already; choose a new place", object.location).into()
@@ -68,7 +71,8 @@ impl Bucket {
             }
         }
         if let Some(local) = &self.local {
-            // The store creates files that all users can read. `dir` is private.
+            // The object store creates files that all users can read. So give the directory the
+            // private permissions of `dir`.
             fs::create_dir_all(local).await?;
             fs::set_permissions(local, fs::metadata(dir).await?.permissions()).await?;
         }

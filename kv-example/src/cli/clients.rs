@@ -120,8 +120,8 @@ pub(super) async fn delete(args: DeleteArgs) -> Result<(), Failure> {
     let DeleteArgs { cluster, key, version } = args;
     let clerk = match version {
         Some(_) => clerk(&cluster)?,
-        // Without an expected version, only a session prevents a resent deletion from taking effect
-        // twice.
+        // The deletion expects no version, so it needs a session. Otherwise a resent deletion could
+        // take effect twice.
         None => Clerk::in_session(connect(&cluster.cluster, for_command(cluster.timeout))?),
     };
     let deleted = delete_with(&clerk, &key, version).await;

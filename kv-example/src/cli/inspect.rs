@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::output::{self, print_line};
 use crate::report::log_end_json;
 
-/// Entries are read in pieces of this many bytes.
+/// The maximum size of the entries in one read from the log, in bytes.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// The text output shows this many bytes of each command.

@@ -179,7 +179,8 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
         (NodeId(id), connect(&cluster, for_command(timeout))?, Instant::now() + timeout);
     let member = match who_listens(&client, &cluster, id, &address, ends_at).await? {
         Some(identity) => Member::of_incarnation(id, identity.incarnation, &*address),
-        // The node creates its data once the configuration has its id and its address.
+        // The node runs with `--auto` and has no data yet. It creates its data directory once the
+        // configuration contains its id and its address.
         None => Member::new(id, &*address),
     };
     client.connector().learn(&[(id, address.clone())]);
@@ -203,7 +204,6 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
     tell(&done, &configuration, json)
 }
 
-/// Returns the time until `ends_at`.
 fn left(ends_at: Instant) -> Duration {
     ends_at.saturating_duration_since(Instant::now())
 }
@@ -223,7 +223,8 @@ async fn who_listens(
     let patience = || left(ends_at).min(ASKED_FOR);
     let identity = match connector.identify(address, patience()).await {
         Ok(identity) => identity,
-        // Such a node refuses the handshake, and only the text of its refusal says why.
+        // A node without data refuses the handshake. Only the text of the refusal distinguishes
+        // this case from other errors.
         Err(error) if error.reason.contains(&format!("connection: node {id} has no data yet")) => {
             return Ok(None);
         }
@@ -240,8 +241,8 @@ async fn who_listens(
         )));
     }
     // The node must belong to the same cluster as the other nodes in `--cluster`. If `--cluster`
-    // names only this node, the check asks the address given there, which may be the old address of
-    // the node. If no node answers there, this check is skipped.
+    // lists only this node, ask the listed address for the cluster id. That address may be an old
+    // one of the node, so skip the check if nothing answers there.
     let joined = match connector.cluster_id() {
         Some(pinned) => Ok(pinned),
         None => cluster_to_join(connector.as_ref(), cluster, id, patience()).await,

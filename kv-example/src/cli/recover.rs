@@ -48,7 +48,7 @@ pub(super) struct RecoverArgs {
     /// learner: start it with --join, then add it
     #[arg(long, value_name = "CLUSTER")]
     members: Cluster,
-    /// Accept a damaged directory, and delete all entries from the first damage on, even
+    /// Accept a damaged directory, and delete all entries from the first damaged one on, even
     /// acknowledged ones. Copy the directory first
     #[arg(long)]
     accept_loss: bool,
@@ -152,7 +152,7 @@ async fn open(data: &Path, accept_loss: bool) -> Result<Recovery, Failure> {
     }
 }
 
-/// Whether the error is damage that `--accept-loss` can remove.
+/// Returns whether the error reports damage that `--accept-loss` can remove.
 fn is_in_the_data(error: &StorageError) -> bool {
     matches!(error, StorageError::Damaged { path, .. } if !path.ends_with("identity"))
 }
@@ -204,7 +204,6 @@ fn print(recovered: &Recovered, json: bool) -> Result<(), Failure> {
     print_line(&recovered.to_string())
 }
 
-/// Asks for confirmation at the terminal.
 fn confirm() -> Result<(), Failure> {
     let not_confirmed = |problem| Failure::environment(format!("nothing was changed: {problem}"));
     if !io::stdin().is_terminal() {

@@ -1,4 +1,4 @@
-//! The command `node`: its options.
+//! The options of the command `node`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -83,21 +83,21 @@ pub(super) struct NodeArgs {
         value_parser = clap::value_parser!(u64).range(1..))]
     snapshot_log_bytes: u64,
     /// Remember each `Idempotency-Key` of an HTTP request for this many seconds. A write that is
-    /// repeated later is made again. Use the same value on all nodes, because that of the leader
-    /// counts
+    /// repeated later is made again. Use the same value on all nodes, because the value of the
+    /// current leader applies
     #[arg(long, value_name = "SECONDS", default_value = "600", value_parser = seconds)]
     idempotency_key_age: Duration,
-    /// Remember at most this many idempotency keys, and refuse writes with further ones. This and
-    /// --idempotency-key-age limit the rate of such writes: 1000000 keys in 600 s are 1666 a
-    /// second. Each key takes about 250 bytes of memory on every node. Use the same value on all
-    /// nodes
+    /// Remember at most this many idempotency keys, and refuse writes with further ones. This
+    /// option and --idempotency-key-age together limit the rate of such writes: 1000000 keys in 600
+    /// s allow 1666 writes a second. Each key takes about 250 bytes of memory on every node. Use
+    /// the same value on all nodes
     #[arg(long, value_name = "N", default_value_t = node::IDEMPOTENCY_KEYS_MAX,
         value_parser = clap::value_parser!(u64).range(1..))]
     idempotency_keys_max: u64,
-    /// Offer the cluster at most this version of the store, and so keep the way back to an older
-    /// program open after an upgrade: see docs/upgrades.md. 0 allows release 0.1.0 of the
-    /// program. The version in force, which `status --json` shows, cannot be taken back [default:
-    /// the newest version]
+    /// Offer the cluster at most this version of the store, so that the nodes can return to an
+    /// older program after an upgrade: see docs/upgrades.md. With 0, they can return to release
+    /// 0.1.0. The active version, which `status --json` shows, never decreases [default: the newest
+    /// version]
     #[arg(long, value_name = "N")]
     version_max: Option<u32>,
     /// Let the leader answer reads with `--consistency lease` without asking other nodes. This
@@ -220,8 +220,8 @@ pub(super) fn node_options(args: NodeArgs) -> Result<(node::Options, Tuning), Fa
     Ok((options, tuning))
 }
 
-/// Parses a number of connections. It is limited because each connection takes buffers and a file
-/// descriptor.
+/// Parses a limit on connections. The limit has a maximum, because each connection takes buffers
+/// and a file descriptor.
 fn connections(text: &str) -> Result<usize, String> {
     const CONNECTIONS_POSSIBLE: usize = 65_536;
     match text.parse::<usize>() {

@@ -70,7 +70,8 @@ fn rows<'a>(cluster: &'a Cluster, survey: &'a Survey) -> Vec<Row<'a>> {
     let members = freshest(&survey.statuses).map(|status| &status.configuration);
     let row = |(id, status): (&NodeId, &'a Result<Status, ClientError>)| {
         let member = || Some(&*members?.member(*id)?.address);
-        // If another node has the listed address, the status comes from the member's address.
+        // Show the address from `--cluster`, unless a different node answers there. In that case
+        // the status came from the member's address in the configuration.
         let listed = cluster.address(*id).filter(|_| status.is_err() || !survey.is_displaced(*id));
         let address = listed.or_else(member).unwrap_or("-");
         Row { id: *id, address, cluster: survey.cluster_of(*id), status }

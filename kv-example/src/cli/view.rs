@@ -20,8 +20,8 @@ pub(crate) type Statuses = BTreeMap<NodeId, Result<Status, ClientError>>;
 
 /// The state of a cluster.
 pub(super) struct View {
-    /// The configuration that the leader reports. If no leader answered, it is that of the most
-    /// up-to-date node.
+    /// The configuration that the leader reports. If no leader answered, this is the configuration
+    /// of the most up-to-date node.
     pub(super) configuration: Configuration,
     /// The leader of the newest term, or `None` if it did not answer.
     pub(super) leader: Option<NodeId>,
@@ -46,8 +46,8 @@ pub(super) struct MemberRow<'v> {
 pub(super) enum Reachable {
     Yes,
     No,
-    /// A node answers, but it has another incarnation (the id of its data directory) than in the
-    /// configuration. The node has lost its disk, so its state does not count.
+    /// A node answers, but its incarnation (the id of its data directory) differs from the one in
+    /// the configuration. The node has lost its disk, so its state is ignored.
     OtherIncarnation,
 }
 
@@ -160,8 +160,11 @@ pub(super) async fn ask_all(client: &Client<Store>) -> Statuses {
 }
 
 /// Returns the status of the leader of the newest term. If no such leader answered, returns the
-/// status of the most up-to-date node. Terms of different [`foundings`] cannot be compared, so only
-/// one founding counts: preferably one with a leader, and then the one with the most nodes.
+/// status of the most up-to-date node.
+///
+/// The nodes may belong to separately bootstrapped clusters ([`foundings`]), whose terms cannot be
+/// compared. So this function uses only one of these groups. It prefers a group with a leader, and
+/// then the largest group.
 pub(super) fn freshest(statuses: &Statuses) -> Option<&Status> {
     let freshness = |status: &&Status| (status.term, status.role == Role::Leader, status.last);
     let has_leader = |group: &[&Status]| group.iter().any(|status| status.role == Role::Leader);
@@ -172,9 +175,9 @@ pub(super) fn freshest(statuses: &Statuses) -> Option<&Status> {
     known.into_iter().max_by_key(freshness)
 }
 
-/// Groups the nodes by the first start of a cluster from which they descend. Two such starts can
-/// have the same cluster id, but they share no incarnation, because incarnations are random. A node
-/// whose configuration names no incarnation is in no group.
+/// Groups the nodes by the bootstrap (the first start of a cluster) that they descend from. Two
+/// bootstraps can produce the same cluster id, but they share no incarnation, because incarnations
+/// are random. A node whose configuration names no incarnation is in no group.
 fn foundings(statuses: &Statuses) -> Vec<Vec<&Status>> {
     let mut groups: Vec<(BTreeSet<Incarnation>, Vec<&Status>)> = Vec::new();
     for status in statuses.values().flatten() {
@@ -197,9 +200,9 @@ fn foundings(statuses: &Statuses) -> Vec<Vec<&Status>> {
     groups.into_iter().map(|(_, nodes)| nodes).collect()
 }
 
-/// Returns why a node gave no status. The whole message of `Unavailable` says that no node could
-/// carry out the operation. That would be wrong in a text about one node, so only the reason is
-/// returned.
+/// Returns why a node gave no status. For `Unavailable`, returns only the inner reason: the full
+/// message says that no node could carry out the operation, which is misleading in a row about one
+/// node.
 pub(super) fn reason(error: &ClientError) -> String {
     if let ClientError::Unavailable { reason } = error {
         return reason.clone();

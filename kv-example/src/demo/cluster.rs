@@ -38,7 +38,7 @@ struct DemoNode {
     _ground: Ground,
 }
 
-/// A tokio runtime that ends without waiting for its tasks when it is dropped.
+/// A tokio runtime that does not wait for its tasks when it is dropped.
 struct Ground(Option<tokio::runtime::Runtime>);
 
 impl Drop for Ground {
@@ -55,8 +55,8 @@ impl DemoCluster {
         let mut starts = 0;
         loop {
             starts += 1;
-            // Each attempt has its own directory, because it uses new ports, and the data of a
-            // failed attempt contains the old ones.
+            // Each attempt uses new ports. The data of a failed attempt contains the old ports, so
+            // each attempt needs its own directory.
             let disks = if starts == 1 { disks.to_owned() } else { disks.join(starts.to_string()) };
             match DemoCluster::start_on(&disks, free_ports(NODES)?).await {
                 Err(failure) if starts == STARTS_MAX => return Err(failure),
@@ -117,7 +117,8 @@ impl DemoCluster {
     pub(super) async fn restart(&mut self, id: NodeId, patience: Duration) -> Result<(), Failure> {
         let deadline = Instant::now() + patience;
         loop {
-            // A write that was in progress during the kill may still lock the directory.
+            // A write that was in progress during the kill may still hold the lock on the
+            // directory.
             match self.start_node(id, false).await {
                 Err(failure) if Instant::now() >= deadline => return Err(failure),
                 Err(_) => tokio::time::sleep(POLL).await,
@@ -152,7 +153,7 @@ impl DemoCluster {
     }
 }
 
-/// Checks `condition` repeatedly until it returns a value, or until the time `patience` has passed.
+/// Checks `condition` repeatedly until it returns a value, for at most `patience`.
 async fn until<T>(
     patience: Duration,
     problem: &str,
@@ -172,8 +173,8 @@ async fn until<T>(
 }
 
 fn lock(store: &Mutex<Store>) -> MutexGuard<'_, Store> {
-    // Only a panic in the store itself could leave the store incomplete, so a poisoned lock is
-    // ignored.
+    // Ignore a poisoned lock: the store is inconsistent only if the panic happened inside the store
+    // itself.
     store.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

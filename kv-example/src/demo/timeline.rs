@@ -61,14 +61,14 @@ impl Timeline {
         state.done
     }
 
-    /// Returns the longest time between two consecutive answers. Only pairs whose second answer
-    /// came after the interruption count.
+    /// Returns the longest time between two consecutive answers, among the gaps that ended after
+    /// the interruption.
     pub(super) fn outage(&self) -> Duration {
         self.state().outage
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // The state is complete whenever the lock is free, even after a panic in another thread.
+        // Ignore a poisoned lock: the state is consistent whenever the lock is free.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

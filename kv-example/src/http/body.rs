@@ -17,8 +17,8 @@ pub(super) struct Read {
     _room: Room,
 }
 
-/// Reads a body of at most `bytes_max`. Memory is reserved as the body arrives, not by its declared
-/// length.
+/// Reads a body of at most `bytes_max`. This function reserves memory for the bytes that have
+/// arrived, and not for the declared length.
 ///
 /// # Errors
 /// The body is too large, too slow or incomplete, or there is not enough memory.
@@ -86,8 +86,8 @@ async fn collect(
     }
 }
 
-/// Returns the time at which a body counts as too slow if no more of it arrives. `bytes` is the
-/// number of bytes that have arrived so far.
+/// Returns the deadline for the next part of a body. `bytes` is the number of bytes that have
+/// arrived so far.
 fn give_up_at(begun: Instant, bytes: usize) -> Instant {
     let pause_ends = Instant::now() + BODY_PAUSE_MAX;
     pause_ends.min(begun + BODY_PAUSE_MAX + paid_for(bytes))

@@ -8,7 +8,7 @@ use super::error::HttpError;
 use crate::store::{Revision, Version};
 
 impl Node {
-    /// Returns the condition of a write in the form of the store.
+    /// Converts the conditional headers of a write into the version that the store must check.
     ///
     /// # Errors
     /// The condition has a form that the store does not support.
@@ -27,9 +27,9 @@ impl Node {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Condition {
     Absent,
-    /// The tag is `"3"`.
+    /// The key must have this version. The entity tag has the form `"3"`.
     Version(Version),
-    /// The tag is `"3-17"`.
+    /// The key must have been written last at this revision. The entity tag has the form `"3-17"`.
     WrittenAt(Revision),
 }
 

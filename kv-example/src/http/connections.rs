@@ -24,17 +24,18 @@ use super::held::holding;
 use super::lingering::{Arrival, linger};
 use super::{FAREWELL, HEAD_BYTES_MAX, HEAD_TIMEOUT, HEADERS_MAX};
 
-/// The pause after a failed accept. If the process has no free file descriptor, a retry without a
-/// pause would fail again.
+/// The pause after a failed accept. If the process has run out of file descriptors, an immediate
+/// retry would fail again.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
-/// The maximum number of refused connections that stay open until their clients have read the error
-/// response. Further ones are closed at once, and their clients may see a reset instead.
+/// A refused connection stays open until its client has read the error response. This is the
+/// maximum number of such connections. Further ones are closed at once, and their clients may see a
+/// reset instead of the response.
 const REFUSED_OPEN_MAX: usize = 256;
 
-/// The limits of the HTTP parser are higher than those of this server. A head (request line and
-/// headers) between the two limits gets an error response in the common JSON form. A head above the
-/// parser's limits gets the parser's own response, without a body.
+/// The limits of the HTTP parser are higher than those of this server, so that the server can
+/// refuse a large head (request line and headers) with its usual JSON error. A head above the
+/// parser's limits gets the parser's own response, which has no body.
 const PARSER_BYTES_MAX: usize = 2 * HEAD_BYTES_MAX;
 const PARSER_HEADERS_MAX: usize = 2 * HEADERS_MAX;
 
@@ -46,7 +47,7 @@ pub(super) struct Connections {
     /// A logical clock, which counts the connections and requests so far.
     clock: AtomicU64,
     refused: AtomicU64,
-    /// The permits for refused connections. Each one that is still open holds one.
+    /// Limits the refused connections that are still open. Each of them holds one permit.
     refused_open: Arc<Semaphore>,
 }
 
@@ -117,7 +118,8 @@ impl Connections {
     fn enter(&self) -> Option<Arc<Connection>> {
         let mut open = self.lock();
         if open.len() >= self.open_max {
-            // Once most connections have sent no request, they displace only each other.
+            // If most connections have never sent a request, close only one of those. So a flood of
+            // unused connections cannot displace the connections of real clients.
             let is_flood = open.values().filter(|other| other.is_unused()).count() * 2 > open.len();
             let quiet =
                 open.values().filter(|other| other.is_quiet() && (other.is_unused() || !is_flood));
@@ -172,7 +174,8 @@ impl Connection {
     }
 }
 
-/// An open connection that is counted. Dropping this removes it from the open connections.
+/// An open connection that counts towards the limit. Dropping this value removes the connection
+/// from [`Connections`].
 struct CountedConnection {
     connections: Arc<Connections>,
     connection: Arc<Connection>,
@@ -190,7 +193,7 @@ impl CountedConnection {
         let Ok(Some((mut stream, visitor))) = greeted else { return };
         let is_read = self.answer(&mut stream, &visitor, router, &mut stopping).await;
         if !is_read {
-            // This connection is idle now, so it may have to make room for another one.
+            // This connection is idle now, so the server may close it to make room for another one.
             tokio::select! {
                 () = linger(&mut stream) => {}
                 () = self.connection.to_be_closed.notified() => {}
@@ -211,8 +214,8 @@ impl CountedConnection {
         let service = service_fn(|request: Request<Incoming>| {
             let under_way = UnderWay::new(self);
             // A request with `Transfer-Encoding` may also have had a `Content-Length`, which hyper
-            // removes. RFC 9112, section 6.1, requires to close the connection after such a
-            // request, because a proxy may disagree about the end of its body.
+            // removes. RFC 9112, section 6.1, requires the server to close the connection after
+            // such a request, because a proxy may disagree about the end of its body.
             let is_last = request.headers().contains_key(TRANSFER_ENCODING);
             let (mut request, arrival) = Arrival::of(request);
             request.extensions_mut().insert(Arc::clone(visitor));
@@ -266,7 +269,7 @@ impl CountedConnection {
                 }
             }
         };
-        // After an error of the parser, an unknown part of the request is still to come.
+        // After a parse error, the client may still be sending the rest of the request.
         is_read.load(Ordering::Relaxed) && !ended.is_err_and(|error| error.is_parse())
     }
 }

@@ -1,4 +1,4 @@
-//! The live page of the cluster, and the status of the node as JSON or as the stream of that page.
+//! Serves the live page of the cluster, and the status of the node.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ pub(super) async fn page(State(node): State<Arc<Node>>) -> Response {
     node.page.html()
 }
 
-/// Returns the stream if its type is the first one in `Accept`, and otherwise JSON.
+/// Returns the status as the event stream of the live page if `Accept` lists that media type first.
+/// Otherwise returns the status as JSON.
 pub(super) async fn status(
     node: State<Arc<Node>>,
     parameters: Parameters<NoParameters>,

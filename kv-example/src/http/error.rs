@@ -19,7 +19,7 @@ pub(super) struct HttpError {
     code: &'static str,
     message: String,
     may_take_effect: bool,
-    /// After this time, the same request may succeed.
+    /// The value of `Retry-After`: the same request may succeed after this many seconds.
     retry_after_seconds: Option<u64>,
     etag: Option<Box<HeaderValue>>,
     more: Map<String, Value>,
@@ -50,8 +50,8 @@ impl HttpError {
         HttpError { retry_after_seconds: Some(1), ..HttpError::new(status, code, message) }
     }
 
-    /// Returns the error for a write whose `Idempotency-Key` cannot be remembered, because the
-    /// store remembers too many others.
+    /// Returns the error for a write with a new `Idempotency-Key` when the table of idempotency
+    /// keys is full.
     fn idempotency_full(remembered: &Remembered) -> HttpError {
         let ends_in = remembered.oldest_name_ends_in.unwrap_or_default();
         // The time is rounded up, because an earlier retry would fail.
@@ -125,7 +125,8 @@ impl HttpError {
             ProposeError::DiskFull => HttpError::new(StatusCode::INSUFFICIENT_STORAGE, "disk-full", message),
             ProposeError::Superseded => HttpError::unavailable("superseded", message),
             ProposeError::Stopped => HttpError::unavailable("stopped", message),
-            // HTTP requests use no sessions, so the table of idempotency keys is full.
+            // HTTP requests use no sessions, so this error can only mean that the table of
+            // idempotency keys is full.
             ProposeError::SessionsFull => {
                 node.metrics.idempotency_key_refused();
                 HttpError::idempotency_full(&node.raft.status().remembered)

@@ -1,5 +1,5 @@
-//! The check behind the target `http` in the workspace's folder `fuzz`. The module exists only in
-//! tests and under `cargo fuzz`.
+//! The body of the fuzz target `http` in the workspace's folder `fuzz`. This module is compiled
+//! only for tests and for `cargo fuzz`.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -10,9 +10,9 @@ use super::{condition, head, key, tags, transactions, watches, write};
 
 const HEADERS: [&str; 5] = ["host", "origin", "if-match", "if-none-match", "idempotency-key"];
 
-/// Passes the input to each parser of this server: as a key, as a position of a watch, as a body, and
-/// line by line as the values of headers. No parser may panic, and keys and positions must survive a
-/// round trip. hyper parses the request itself.
+/// Passes the input to each parser of this server: as a key, as a position of a watch, as a body,
+/// and line by line as header values. No parser may panic, and keys and positions must survive a
+/// round trip. This function does not test the parsing of the request itself, which hyper does.
 pub fn http(input: &[u8]) {
     if let Ok(text) = std::str::from_utf8(input) {
         if let Ok(key) = key::decode(text) {

@@ -22,7 +22,8 @@ use super::tokens::{Tokens, hash};
 
 /// These paths need no role, and also work without TLS.
 pub(super) const PROBES: [&str; 2] = ["/healthz", "/readyz"];
-/// The page of the node contains no data. It asks its user for a token.
+/// This path needs no role, because the live page itself contains no data. The page asks its user
+/// for a token.
 const PAGE: &str = "/";
 /// An `EventSource` cannot send headers, so this path also takes a token in its query.
 const WATCH: &str = "/v1/watch";
@@ -31,8 +32,8 @@ const WATCH: &str = "/v1/watch";
 const TLS_HANDSHAKE: u8 = 22;
 /// The interval at which an open connection checks that its certificate and token are still valid.
 const REVIEW_EACH: Duration = Duration::from_secs(3);
-/// Within this time, the log gets each text of a refusal once, and at most [`WARNINGS_MAX`] texts with
-/// the same code.
+/// Limits warnings about refused requests. Within this time, the log gets each message only once,
+/// and at most [`WARNINGS_MAX`] messages with the same error code.
 const WARN_AGAIN: Duration = Duration::from_secs(10);
 const WARNINGS_MAX: usize = 8;
 
@@ -44,11 +45,11 @@ pub(crate) struct Guard {
     refused: Mutex<BTreeMap<&'static str, Refusals>>,
 }
 
-/// The refusals with one code.
+/// The refusals that have the same error code.
 #[derive(Debug, Default)]
 struct Refusals {
     count: u64,
-    /// The recent texts, and when they were logged.
+    /// The recently logged messages, each with the time at which it was logged.
     warned: BTreeMap<String, Instant>,
 }
 
@@ -58,7 +59,8 @@ pub(super) struct Visitor {
     from: Option<SocketAddr>,
     pub(super) is_tls: bool,
     chain: Vec<CertificateDer<'static>>,
-    /// The owner of the certificate, or why it has no role. `None` without a certificate.
+    /// The owner of the client's certificate, or the reason why the certificate gives no role.
+    /// `None` if the client has no certificate.
     owner: Option<Result<Principal, String>>,
     /// The hash of the latest valid token on this connection.
     token: Mutex<Option<String>>,
@@ -108,7 +110,8 @@ impl Guard {
         ))
     }
 
-    /// Checks that the client may send the request. `accepts_plain` is the mode of the node's TLS.
+    /// Checks that the client may send the request. `accepts_plain` says whether the node also
+    /// serves requests without TLS.
     pub(super) fn check(
         &self,
         visitor: &Visitor,
@@ -142,7 +145,8 @@ impl Guard {
             .map_err(|message| refusal(StatusCode::FORBIDDEN, "forbidden", &message))
     }
 
-    /// A token takes precedence over a certificate, which may be that of a proxy.
+    /// Identifies the client. A token takes precedence over a certificate, because the certificate
+    /// may belong to a proxy.
     fn authenticate(&self, visitor: &Visitor, request: &Request) -> Result<Principal, String> {
         let Some(hash) = token_of(request).map(hash) else {
             let missing =
@@ -193,7 +197,7 @@ impl Guard {
     }
 }
 
-/// A malformed header counts as an unknown token.
+/// Returns the bearer token of a request. A malformed header counts as an unknown token.
 fn token_of(request: &Request) -> Option<&str> {
     if let Some(header) = request.headers().get(AUTHORIZATION) {
         let parts = header.to_str().ok().and_then(|header| header.split_once(' '));

@@ -10,7 +10,7 @@ use super::error::HttpError;
 use super::{HEAD_BYTES_MAX, HEADERS_MAX};
 
 /// # Errors
-/// The head is too large, or a server must refuse it.
+/// The head is too large, or HTTP requires a server to refuse it.
 pub(super) fn check(request: &Request) -> Result<(), HttpError> {
     let headers = request.headers();
     let line_bytes = request.uri().path_and_query().map_or(0, |line| line.as_str().len());
@@ -38,7 +38,7 @@ pub(super) fn check(request: &Request) -> Result<(), HttpError> {
     Ok(())
 }
 
-/// Returns whether the value of `Host` is a host with an optional port. It may be empty.
+/// Returns whether the value of `Host` is a host with an optional port. An empty value is valid.
 fn is_host(host: &[u8]) -> bool {
     host.is_empty() || Authority::try_from(host).is_ok_and(|host| !host.as_str().contains('@'))
 }

@@ -8,15 +8,15 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-/// The maximum size of one slice. A body of known length is handed to hyper in slices, because
-/// hyper asks for the next slice only when the socket has taken most of the earlier ones. If hyper
-/// got the whole body at once, [`holding`] would release its resource while the body is still in
+/// The maximum size of one slice of a body. hyper asks for the next slice only when the socket has
+/// taken most of the earlier ones, so slices show how much of the body has been sent. If hyper got
+/// the whole body at once, [`holding`] would release its resource while the body is still in
 /// memory.
 const SLICE_BYTES_MAX: usize = 32 * 1024;
 
-/// Returns the same response, which now owns `what`. It drops `what` when hyper has taken the last
-/// slice of the body, or when the response itself is dropped. Up to two slices can still be unsent
-/// at that time.
+/// Attaches `what` to the response. The response drops `what` when hyper has taken the last slice
+/// of the body, or when the response itself is dropped. Up to two slices can still be unsent at
+/// that time.
 pub(super) fn holding<T: Send + Unpin + 'static>(response: Response, what: T) -> Response {
     response.map(|body| Body::new(Held { body, rest: Bytes::new(), _what: what }))
 }

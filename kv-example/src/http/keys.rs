@@ -80,8 +80,9 @@ pub(super) async fn put(
     let read = body::read(&node, &headers, body, node.limits.value_bytes_max).await?;
     let (value, lease) = (read.bytes.clone(), lease.map(LeaseId));
     let command = Command::Set { key: key.clone(), value, version, lease };
-    // A repeated request writes nothing. A value from before this request may then be that of another
-    // client, which has created the key again.
+    // This request may be a duplicate, which writes nothing. The current value may then belong to
+    // another client that has created the key again. So note the revision of the current value, to
+    // tell later whether this request has replaced it.
     let before = match headers.contains_key(IDEMPOTENCY_KEY) {
         true => node.value_with_long_tag(&key).await.map(|value| value.modified),
         false => None,

@@ -11,7 +11,7 @@ use super::Node;
 use super::error::HttpError;
 use crate::store::{Answer, Query, Store};
 
-/// How long the node waits before it again asks a leader that reported no HTTP address.
+/// If the leader has reported no HTTP address, the node waits this long before it asks again.
 const ASKED_AGAIN: Duration = Duration::from_secs(1);
 
 /// A cache of the leader's HTTP address.
@@ -50,7 +50,7 @@ impl Leader {
         {
             return known.http.clone();
         }
-        // The live page shares the client, and needs the addresses of all members.
+        // The live page uses this client too, so the client needs the addresses of all members.
         let members = status.configuration.members().into_iter();
         let addresses: Vec<_> = members.map(|member| (member.id, member.address.clone())).collect();
         self.client.connector().learn(&addresses);
@@ -67,8 +67,8 @@ impl Leader {
 }
 
 impl Node {
-    /// Returns the error for a request that only the leader can carry out. The error names the
-    /// leader, if it is known.
+    /// Returns the error with which a follower refuses a request that needs the leader. The error
+    /// names the leader, if it is known.
     pub(super) async fn not_leader(&self, leader: Option<NodeId>) -> HttpError {
         let Some(id) = leader else {
             let message = "no leader is known; try again";

@@ -39,11 +39,12 @@ pub(super) async fn linger<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) {
     let _ = timeout(LINGER_MAX, discard).await;
 }
 
-/// Tells whether the body of a request has arrived completely.
+/// A flag that is set when the body of a request has arrived completely.
 pub(super) struct Arrival(Arc<AtomicBool>);
 
 impl Arrival {
-    /// Returns the same request, and the arrival of its body.
+    /// Wraps the body of a request. Returns the request, and the flag that the end of its body
+    /// sets.
     pub(super) fn of(request: Request<Incoming>) -> (Request<Observed>, Arrival) {
         let is_complete = Arc::new(AtomicBool::new(request.body().is_end_stream()));
         let arrival = Arrival(Arc::clone(&is_complete));
@@ -55,7 +56,7 @@ impl Arrival {
     }
 }
 
-/// The body of a request, which records its end for [`Arrival`].
+/// The body of a request, which sets its [`Arrival`] flag when it ends.
 pub(super) struct Observed {
     body: Incoming,
     is_complete: Arc<AtomicBool>,

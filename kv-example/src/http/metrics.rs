@@ -15,12 +15,11 @@ use super::{Node, WATCHES_MAX};
 use crate::connect::Consistency;
 use crate::store::{Answer, Holds, Query};
 
-/// How long to wait for the metrics of the state machine. If the state machine is busy for longer,
-/// the response contains only the other metrics, because operators need a response most while a
-/// node is overloaded.
+/// How long to wait for the metrics of the state machine. After this time, the response contains
+/// only the other metrics, because operators need them most while a node is overloaded.
 const ASKED_FOR: Duration = Duration::from_millis(200);
 
-/// Counts requests.
+/// The request metrics of the HTTP server.
 #[derive(Default)]
 pub(super) struct Metrics {
     answered: Mutex<Answered>,

@@ -1,11 +1,12 @@
 //! Decides which web pages may use the node.
 //!
-//! A browser lets every page send some requests to every server, such as the `POST` of a form. It
-//! names the origin of the page in the header `Origin`. The node refuses requests from pages of
-//! unknown origins. For the others, CORS headers let the page read the responses.
+//! A browser lets any page send certain requests to any server, such as the `POST` of a form. The
+//! header `Origin` then names the origin of the page. The node refuses requests from unknown
+//! origins. For allowed origins, it adds CORS headers, which let the page read the responses.
 //!
-//! The owner of a host name can make it point to the node (DNS rebinding). The browser then takes the
-//! node for the origin of that owner's pages, so the node also checks the header `Host`.
+//! In a DNS rebinding attack, the attacker points their own host name at the node. The browser then
+//! believes that the node and the attacker's pages have the same origin. To prevent this, the node
+//! also checks the header `Host`.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -60,7 +61,7 @@ pub(crate) struct Origins {
     pub(crate) allowed: Vec<Origin>,
     /// The host names of the node, besides `localhost` and IP addresses.
     pub(crate) hosts: Vec<String>,
-    /// Whether other programs than browsers must use these names too.
+    /// Whether the node checks `Host` for all clients, and not only for browsers.
     pub(crate) checks_all_clients: bool,
 }
 
@@ -71,7 +72,7 @@ impl Origins {
         let headers = request.headers();
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let (host, is_browser) = (text(HOST).unwrap_or_default(), is_browser(headers));
-        // Over TLS, the browser has checked that the node's certificate has the name.
+        // With TLS, the browser has already checked the host name against the node's certificate.
         let needs_name = self.checks_all_clients || (is_browser && !is_tls);
         if needs_name && !PROBES.contains(&request.uri().path()) && !self.knows(host_of(host)) {
             let message = format!(
@@ -89,7 +90,8 @@ impl Origins {
             );
             return Err(HttpError::new(StatusCode::FORBIDDEN, "unknown-origin", message));
         }
-        // A browser asks the node before it sends this type, or a PUT or DELETE, to another origin.
+        // Require JSON for a POST. A browser sends a JSON body to another origin only after a
+        // preflight request, as it does for PUT and DELETE.
         let media_type = text(CONTENT_TYPE).and_then(|value| value.split(';').next());
         let is_json =
             media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"));
@@ -140,14 +142,18 @@ impl Origins {
 const EXPOSED: [HeaderName; 6] =
     [ETAG, LOCATION, RETRY_AFTER, KV_CREATED_REVISION, KV_MODIFIED_REVISION, KV_LEASE];
 
-/// Only browsers send these headers, and they add `Origin` to every `POST`.
+/// Returns whether the request has a header that only browsers send. A browser adds `Origin` to
+/// every `POST`, so this recognizes every `POST` of a page.
 fn is_from_page(headers: &HeaderMap) -> bool {
     headers.contains_key(ORIGIN) || headers.contains_key("sec-fetch-site")
 }
 
-/// Returns whether a browser may have sent the request. Over plain HTTP, a page can avoid all of these signs
-/// except `Accept-Language`, which it can change but not remove. Node.js sends that header too. Unlike a
-/// browser, it sends `Sec-Fetch-Mode` without `Sec-Fetch-Site`, and a page can set neither.
+/// Returns whether a browser may have sent the request.
+///
+/// Over plain HTTP, a page can hide every sign of a browser except the header `Accept-Language`.
+/// But Node.js sends that header too. Node.js is recognized by `Sec-Fetch-Mode` without
+/// `Sec-Fetch-Site`. A browser never sends this combination, and a page cannot set these two
+/// headers.
 pub(super) fn is_browser(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default();
     is_from_page(headers)
@@ -155,7 +161,8 @@ pub(super) fn is_browser(headers: &HeaderMap) -> bool {
         || (headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key("sec-fetch-mode"))
 }
 
-/// Keeps other pages from loading a value as a script or an image. Such requests have no `Origin`.
+/// Prevents other pages from loading a value as a script or an image. Such requests have no
+/// `Origin`, so the check of origins does not stop them.
 pub(super) fn forbid_embedding(headers: &mut HeaderMap) {
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert("cross-origin-resource-policy", HeaderValue::from_static("same-origin"));
@@ -212,7 +219,7 @@ mod tests {
             ("http://app.example", "10.0.0.1:8101"),
             ("https://app.example.evil.example", "10.0.0.1:8101"),
             ("http://10.0.0.1:8102", "10.0.0.1:8101"),
-            // The owner of this name has made it point to the address of the node.
+            // DNS rebinding: the attacker has pointed this name at the node.
             ("http://evil.example:8101", "evil.example:8101"),
         ] {
             assert!(!admits(Some(origin), host), "{origin}");

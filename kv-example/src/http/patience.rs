@@ -13,9 +13,10 @@ use super::{WRITE_TIMEOUT, paid_for};
 
 pub(super) struct Patient<S = TcpStream> {
     stream: S,
-    /// The total time that completed writes have waited for the client since its last request.
+    /// The total time that completed writes have waited for the client to read. Each new request
+    /// resets it.
     waited: Duration,
-    /// The number of bytes that the client has taken since the last request.
+    /// The number of bytes that the socket has accepted since the client's last request.
     taken_bytes: usize,
     /// The write that is waiting, if any.
     waiting: Option<Waiting>,
@@ -64,8 +65,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Patient<S> {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if buffer.filled().len() > before {
-            // These bytes belong to the client's next request. Its response gets the full time
-            // again.
+            // The client has begun its next request, so reset the time limit for the response.
             (self.waited, self.taken_bytes) = (Duration::ZERO, 0);
         }
         read

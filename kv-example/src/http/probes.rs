@@ -59,8 +59,8 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
     let Some(leader) = status.leader else {
         return Err(HttpError::unavailable("no-leader", "no leader is known"));
     };
-    // The state machine answers after it has applied the entries that were queued before the query.
-    // So a late answer means that the state machine does not keep up.
+    // The state machine answers a query only after it has applied all entries that were queued
+    // before. So a late answer means that the state machine lags behind.
     let applies = node.raft.query_with(Query::About, Consistency::Stale);
     match tokio::time::timeout(READY_WITHIN, applies).await {
         Ok(Ok(_)) => {

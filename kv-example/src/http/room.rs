@@ -1,5 +1,5 @@
-//! Memory budgets for request bodies and responses. They are separate, so that clients that read
-//! slowly do not keep others from writing.
+//! Memory budgets for request bodies and for responses. The two budgets are separate, so that
+//! clients that read slowly cannot block the writes of other clients.
 
 use std::sync::Arc;
 
@@ -41,8 +41,7 @@ impl Budget {
         room.map(Room).map_err(|_| HttpError::no_memory())
     }
 
-    /// Returns the number of permits for this many bytes, one for each byte. If the budget is
-    /// smaller, returns all its permits.
+    /// Returns the number of permits for `bytes`: one for each byte, but at most the whole budget.
     fn permits(&self, bytes: usize) -> u32 {
         u32::try_from(bytes).unwrap_or(u32::MAX).min(self.bytes_max)
     }
@@ -53,7 +52,7 @@ impl Room {
         self.0.num_permits()
     }
 
-    /// Adds `more`, which must be from the same budget.
+    /// Merges `more` into this reservation. Both must be from the same budget.
     pub(super) fn grow(&mut self, more: Room) {
         self.0.merge(more.0);
     }

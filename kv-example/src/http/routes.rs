@@ -48,7 +48,7 @@ async fn no_route(request: Request) -> HttpError {
     HttpError::new(StatusCode::NOT_FOUND, "no-route", message)
 }
 
-/// Handles the methods that a route does not have. The router adds the header `Allow`.
+/// Refuses a method that the route does not support. The router adds the header `Allow`.
 async fn no_method(method: Method, request: Request) -> Result<StatusCode, HttpError> {
     if method == Method::OPTIONS {
         return Ok(StatusCode::NO_CONTENT);
@@ -57,7 +57,8 @@ async fn no_method(method: Method, request: Request) -> Result<StatusCode, HttpE
     Err(HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "no-method", message))
 }
 
-/// Applies to every request: checks its head, its origin and its role, counts it, and forbids caching.
+/// The middleware for every request: checks its head, its origin and its role, counts the request,
+/// and forbids caching of the response.
 async fn around(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
     let route = request.extensions().get::<MatchedPath>().cloned();
     let method = request.method().clone();

@@ -1,6 +1,7 @@
-//! The entity tag of a key: its version, as in `"3"`. If the key had this version before with another
-//! value, the tag also has the revision of the last write, as in `"3-17"`. So a tag identifies one
-//! value of the key for all time.
+//! Entity tags, each of which identifies one value of a key forever.
+//!
+//! The tag is normally the version of the key, as in `"3"`. If an earlier value of the key had the
+//! same version, the tag also contains the revision of the last write, as in `"3-17"`.
 
 use std::sync::PoisonError;
 
@@ -17,9 +18,11 @@ impl Node {
         tag_of(value.version, (!is_unique).then_some(value.modified))
     }
 
-    /// Returns the tag for the response to a write, which names only the version. If the current
-    /// value of the key has another version, or `is_meant` rejects it, the tag is the version alone.
-    /// Such a tag matches no other value.
+    /// Returns the entity tag for the response to a write.
+    ///
+    /// The store's response contains only `version`, so this function takes the revision from the
+    /// current value of the key. If that value has another version, or `is_meant` rejects it, the
+    /// tag is the version alone. Such a tag matches no other value.
     pub(super) async fn tag_after_write(
         &self,
         key: String,
@@ -34,7 +37,8 @@ impl Node {
         Some(meant.map_or_else(|| tag_of(version, None), |now| self.tag(&key, &now)))
     }
 
-    /// Returns the current value of a key, if its tag may need a revision.
+    /// Returns the current value of a key if its entity tag may need a revision. Returns `None` if
+    /// the key has never reused a version.
     pub(super) async fn value_with_long_tag(&self, key: &str) -> Option<Versioned> {
         if self.versions(|repeats| repeats.has_only_unique(key)) {
             return None;
@@ -44,7 +48,8 @@ impl Node {
         if let Ok(Answer::Value(now)) = now { now } else { None }
     }
 
-    /// Returns whether versions `are_unique`.
+    /// Calls `are_unique` with the store's record of reused versions. Returns true if the server
+    /// has no access to that record.
     fn versions(&self, are_unique: impl FnOnce(&Repeats) -> bool) -> bool {
         let repeats = self.repeats.as_ref();
         let repeats = repeats.map(|repeats| repeats.read().unwrap_or_else(PoisonError::into_inner));
@@ -64,7 +69,7 @@ fn tag_of(version: Version, modified: Option<Revision>) -> HeaderValue {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Precondition {
     Holds,
-    /// `If-Match` does not have the tag of the value.
+    /// `If-Match` does not list the tag of the value.
     Failed,
     /// The client has this value already, according to `If-None-Match`.
     NotModified,
@@ -80,7 +85,7 @@ pub(super) fn precondition(headers: &HeaderMap, tag: &HeaderValue) -> Preconditi
             other == b"*" || other.strip_prefix(weak).unwrap_or(other) == tag.as_bytes()
         }))
     };
-    // RFC 9110, section 13.1: a weak tag (`W/`) never fulfils `If-Match`.
+    // RFC 9110, section 13.1: a weak tag (`W/`) never satisfies `If-Match`.
     if has(&IF_MATCH, b"") == Some(false) {
         return Precondition::Failed;
     }

@@ -17,8 +17,8 @@ use ring::rand::{SystemRandom, generate};
 
 /// The maximum size of the file. It suffices for about 10,000 tokens.
 const FILE_BYTES_MAX: usize = 1 << 20;
-/// The interval at which the file is read. A change counts when two reads in a row agree, so that a
-/// half-written file is not used.
+/// The interval at which the file is read. A change takes effect only when two reads in a row
+/// return the same content, so that a half-written file is never used.
 const READ_EACH: Duration = Duration::from_millis(250);
 
 /// The owners of the tokens, by hash.
@@ -28,7 +28,8 @@ type Owners = BTreeMap<String, Principal>;
 pub(super) struct Tokens(Arc<RwLock<Owners>>);
 
 impl Tokens {
-    /// Reads the file. A thread follows its changes until this value is dropped.
+    /// Reads the file, and starts a thread that reloads it after each change. The thread ends when
+    /// this value is dropped.
     pub(super) fn open(path: PathBuf) -> Result<Tokens, String> {
         let owners = Arc::new(RwLock::new(read_valid(&path)?));
         let followed = Arc::downgrade(&owners);
@@ -66,7 +67,8 @@ fn hex(bytes: &[u8]) -> String {
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
-/// Only the valid lines of a changed file count, so that a mistake cannot keep a revoked token alive.
+/// Reloads the file after each change. If the changed file has invalid lines, its valid lines still
+/// take effect. Otherwise a typing error would keep a revoked token valid.
 fn follow(path: &Path, owners: &Weak<RwLock<Owners>>) {
     let (mut previous, mut is_used) = (read(path), false);
     loop {
@@ -105,8 +107,8 @@ fn read(path: &Path) -> Result<String, String> {
     }
 }
 
-/// Returns the valid lines, and an error for the first invalid one. The error does not quote the line,
-/// which might contain a token.
+/// Returns the tokens of the valid lines, and an error for the first invalid line. The error does
+/// not quote the line, which might contain a token.
 fn parse(path: &Path, text: &str) -> (Owners, Option<String>) {
     let (mut owners, mut error) = (Owners::new(), None);
     for (number, line) in (1..).zip(text.lines()) {

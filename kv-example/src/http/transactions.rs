@@ -57,7 +57,7 @@ struct AskedDelete {
     key: String,
 }
 
-/// Makes all writes if all conditions hold, else none.
+/// Applies all writes if all conditions hold. Otherwise applies none.
 pub(super) async fn post(
     State(node): State<Arc<Node>>,
     _: Parameters<NoParameters>,
@@ -97,9 +97,9 @@ pub(super) async fn post(
 }
 
 impl Node {
-    /// Returns the maximum size of the request body. All values together may have the maximum
-    /// length of one value, and base64 makes them a third longer. Each key may have its maximum
-    /// length.
+    /// Returns the maximum size of the request body. The values of a transaction together may be as
+    /// long as one value of the maximum length, and base64 makes them a third longer. In addition,
+    /// each key may have the maximum length.
     fn transaction_bytes_max(&self) -> usize {
         2 * self.limits.value_bytes_max + TRANSACTION_PARTS_MAX * (self.limits.key_bytes_max + 128)
     }

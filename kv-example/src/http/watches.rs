@@ -4,9 +4,9 @@
 //! the events of watched keys in this revision, up to and including this event. A client that
 //! continues from the last id that it has seen, at any node, misses no event and gets none twice.
 //!
-//! An `EventSource` in a browser connects again when a stream ends, but never after a status other
-//! than 200. So it gets temporary errors as a stream that ends at once, and the loss of history as an
-//! event.
+//! An `EventSource` in a browser reconnects when a stream ends, but gives up after any status other
+//! than 200. So the node reports a temporary error to an `EventSource` by a stream that ends at
+//! once, and reports discarded history by an event.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -33,19 +33,19 @@ use crate::store::{Answer, Change, Changes, Cursor, Event, Query, Revision};
 
 pub(super) const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// How often the node sends a comment, which clients ignore, while there are no events. The
-/// comments show that the node is running and not cut off from the other nodes.
+/// The interval at which the node sends a comment line while there are no events. Clients ignore
+/// its content. The comment shows that the node is running and can reach the other nodes.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// How long an `EventSource` waits before it connects again to a node that could not serve it.
+/// How long an `EventSource` waits before it reconnects after a temporary error.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// The only media type that an `EventSource` accepts.
 const EVENT_STREAM: &str = "text/event-stream";
 
-/// The text of an event takes at most this many times the memory of its key and value. It contains
-/// the value as base64, and again as text with escaped characters. Only one event at a time is
-/// converted to text.
+/// As text, an event takes at most this many times the size of its key and value, because the text
+/// contains the value twice: as base64, and as escaped text. Only one event at a time is converted
+/// to text.
 const TEXT_FACTOR: usize = 4;
 
 /// The memory that an event takes besides its key and value, in bytes.
@@ -57,7 +57,7 @@ pub(super) struct WatchParameters {
     #[serde(default)]
     prefix: String,
     from: Option<String>,
-    /// The guard has checked the token.
+    /// Unused here, because the guard has already checked the token.
     #[serde(rename = "access_token")]
     _token: Option<String>,
 }
@@ -147,7 +147,7 @@ impl Told {
             Told::Event(event, place) => event_sse(&event, place),
             Told::Nothing(None) => Sse::default().comment(""),
             Told::Nothing(Some(place)) => Sse::default().comment("").id(id(place)),
-            // With this id, an `EventSource` continues from the first event that is available.
+            // The id makes an `EventSource` continue at the oldest available event.
             Told::Compacted(oldest) => {
                 sse("compacted", &json!({ "oldest": oldest.0 })).id(id(Cursor::from(oldest)))
             }
@@ -160,11 +160,11 @@ impl Told {
 struct Watch {
     node: Arc<Node>,
     prefix: String,
-    /// The position from which the next query to the store starts. In the answers of the store, it
-    /// counts the events of all keys.
+    /// The position at which the next query to the store starts. If the position comes from an
+    /// answer of the store, its `skip` counts the events of all keys.
     next: Cursor,
-    /// The position after the last event that the client has received. Like the id of an event, it
-    /// counts only the events of watched keys.
+    /// The position after the last event that the client has received. As in the id of an event,
+    /// its `skip` counts only the events of watched keys.
     told: Cursor,
     /// The memory that is reserved for the latest events until the client has read all of them.
     room: Option<Room>,
@@ -216,8 +216,8 @@ impl Watch {
                 return Ok(changes);
             }
             drop(changes);
-            // Other responses use the memory. If their clients do not read, they are disconnected
-            // within this time, which releases the memory.
+            // Other responses use the memory. The node disconnects clients that do not read within
+            // this time, which releases their memory.
             let room = tokio::time::timeout(WRITE_TIMEOUT, self.node.responses.wait_for(bytes));
             self.room = Some(room.await.map_err(|_| HttpError::no_memory())??);
         }
@@ -246,9 +246,9 @@ impl Watch {
             told.push(Told::Event(event, self.told));
         }
         if told.is_empty() {
-            // `next.skip` counts the events of all keys, but the id of an event counts only those
-            // of watched keys. The two counts agree only at the start of a revision, so only such a
-            // position is sent.
+            // `next.skip` counts the events of all keys, but the id of an event counts only the
+            // events of watched keys. The two counts agree only at the start of a revision, where
+            // both are 0. So send the position only in that case.
             told.push(Told::Nothing(Some(next).filter(|next| next.skip == 0)));
         }
         told

@@ -27,8 +27,9 @@ pub(super) async fn carry_out(
     };
     let plain = command.with_plain_version();
     let mut proposed = propose(command).await;
-    // Before version 2 of the store is in force, nodes know only plain versions. A request that was
-    // first sent at that time and is repeated now must also have its first form.
+    // Retry with a plain version as the condition. Until version 2 of the store is active, the
+    // nodes refuse any other condition. And if a request was first sent during that time, its
+    // duplicate must have the same form to match the idempotency key.
     if let Err(ProposeError::NotAdmitted { .. } | ProposeError::NameTaken) = proposed
         && let Some(plain) = plain
     {

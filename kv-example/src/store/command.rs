@@ -17,10 +17,12 @@ impl Version {
     /// The version to expect if a key must not exist.
     pub const ABSENT: Version = Version(0);
 
-    /// A number with this bit names a revision instead of a version. No key has so many writes.
+    /// If this bit is set, the other bits hold a revision instead of a version. No real version is
+    /// so high.
     const REVISION: u64 = 1 << 63;
 
-    /// With this bit, the version must also be unique.
+    /// If this bit is set, the condition also requires that no earlier value of the key had this
+    /// version.
     const UNIQUE: u64 = 1 << 62;
 
     /// Returns the version after the next write.
@@ -29,8 +31,8 @@ impl Version {
         Version(self.0.saturating_add(1))
     }
 
-    /// Returns a condition that holds if the key was last written at `revision`. Versions of a key
-    /// start again at 1 after a deletion, but this condition then never holds again. It needs
+    /// Returns a condition that holds if the key was last written at `revision`. Unlike a version,
+    /// which starts again at 1 after a deletion, a revision never repeats. This condition needs
     /// version 2 of the store.
     #[must_use]
     pub fn written_at(revision: Revision) -> Version {
@@ -38,12 +40,12 @@ impl Version {
     }
 
     /// Returns a condition that holds if the key has this version, and no earlier value of the key
-    /// had it. It needs version 2 of the store.
+    /// had the same version. This condition needs version 2 of the store.
     pub(crate) fn unique(self) -> Version {
         Version(self.0 | Version::UNIQUE)
     }
 
-    /// Returns the meaning of a version in a condition.
+    /// Decodes the condition that this number stands for.
     pub(super) fn expected(self) -> Expected {
         match self.0 {
             number if number & Version::REVISION != 0 => {
@@ -190,8 +192,8 @@ pub struct Transaction {
 pub struct Condition {
     /// The key.
     pub key: String,
-    /// The version that the key must have. [`Version::ABSENT`] means that it must not exist, and
-    /// [`Version::written_at`] names the last write instead.
+    /// The version that the key must have. [`Version::ABSENT`] means that the key must not exist.
+    /// [`Version::written_at`] requires a revision instead of a version.
     pub version: Version,
 }
 
@@ -338,7 +340,7 @@ pub enum Query {
     About,
 }
 
-/// A position between two events. A watch that continues at the position after the last answer
+/// A position between two events. A watch that continues at the position from its last answer
 /// misses no event and gets none twice, whichever node answers.
 #[derive(
     Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -347,17 +349,18 @@ pub struct Cursor {
     /// The revision in which the position lies. All events of earlier revisions come before the
     /// position.
     pub revision: Revision,
-    /// The number of events of this revision that come before the position, whatever their keys
-    /// are.
+    /// The number of events of this revision that come before the position. Events of all keys
+    /// count, whether they are watched or not.
     pub skip: u32,
 }
 
 impl Cursor {
-    /// With this bit, `skip` counts only events of watched keys. No revision has so many events.
+    /// If this bit is set in `skip`, the other bits count only events of watched keys. No real
+    /// count is so high.
     const OF_WATCHED_KEYS: u32 = 1 << 31;
 
-    /// Returns the position after the first `skip` events of `revision` whose keys are watched. Only
-    /// nodes of this program version know such a position, so it is for queries to the own node.
+    /// Returns the position after the first `skip` events of watched keys in `revision`. Older
+    /// programs do not understand such a position, so use it only in queries to the local node.
     pub(crate) fn after_watched(revision: Revision, skip: u32) -> Cursor {
         Cursor { revision, skip: if skip > 0 { skip | Cursor::OF_WATCHED_KEYS } else { 0 } }
     }
@@ -424,7 +427,7 @@ pub struct About {
     pub holds: Holds,
 }
 
-/// The amount of data on a node.
+/// Usage statistics: the amount of data on a node.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holds {
     /// The number of keys.

@@ -1,14 +1,14 @@
-//! The recent changes to keys, which watches read.
+//! The history of recent changes to keys, which watches read.
 //!
-//! The history is not part of the replicated state. A node remembers the events since its start or
-//! since it restored a snapshot, up to a size limit. Nodes may therefore remember different events,
-//! but an event is the same on every node that remembers it.
+//! The history is not part of the replicated state. A node keeps the events since its start or
+//! since it last restored a snapshot, up to a size limit. So two nodes may have different ranges of
+//! events, but they agree on each event that both have.
 //!
-//! From before the snapshot, a node remembers only which keys changed. That is enough for a watch
-//! whose keys did not change: it continues, although its position is older than the snapshot.
+//! For the time before the snapshot, a node knows only which keys changed. So a watch whose
+//! position is older than the snapshot can continue if none of its keys changed.
 //!
-//! A recovery or a restore may have undone changes that a watch has seen, and no event tells of this.
-//! So the history begins anew there.
+//! A recovery of the cluster, or a restore from a backup, may undo changes that a watch has seen.
+//! No event reports this, so the history starts again at that point.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use std::time::Duration;
 use super::command::{Change, Changes, Cursor, Event, Revision, Version, Versioned};
 use super::recent::RECENT_BYTES_MAX;
 
-/// The maximum size of the events in one answer, in bytes. It makes the answer fit into a message.
-/// An answer has at least one event, even if this event is larger.
+/// The maximum size of the events in one answer, in bytes. This limit ensures that the answer fits
+/// into a message. An answer has at least one event, even if that event exceeds the limit.
 const ANSWER_BYTES_MAX: usize = 1024 * 1024;
 
 /// The fixed part of the size of an event, in bytes. The lengths of its key and its value are added
@@ -30,19 +30,19 @@ pub(super) const EVENT_OVERHEAD_BYTES: usize = 128;
 pub(super) struct History {
     events: VecDeque<Remembered>,
     bytes: usize,
-    /// The size of all events so far, including the forgotten ones.
+    /// The total size of all events so far, including the discarded ones, in bytes.
     bytes_ever: u64,
-    /// The first revision from which on the keys of all events are remembered.
+    /// From this revision on, the history has at least the key of every event.
     oldest: Revision,
-    /// The first revision after the restored snapshot. Of earlier events, only the keys are
-    /// remembered.
+    /// The first revision after the restored snapshot. For earlier events, the history has only the
+    /// keys.
     complete_from: Revision,
     /// The last revision that the node has applied.
     last: Revision,
 }
 
-/// A remembered event. While the store contains the same key and value, the event shares their
-/// memory.
+/// An event in the history. It shares the memory of its key and value with the store, as long as
+/// the store still has them.
 #[derive(Clone, Debug)]
 struct Remembered {
     revision: Revision,
@@ -50,7 +50,7 @@ struct Remembered {
     time: Duration,
     key: Arc<str>,
     happened: Happened,
-    /// The size of this event and all events before it, including the forgotten ones.
+    /// The total size of this event and all earlier ones, including the discarded ones, in bytes.
     bytes_ever: u64,
 }
 
@@ -66,7 +66,7 @@ pub(super) struct At {
 pub(super) enum Happened {
     Put(Arc<Versioned>),
     Deleted(Version),
-    /// The key was written or deleted before the restored snapshot.
+    /// The key changed before the restored snapshot, so the kind of change is unknown.
     Forgotten,
 }
 
@@ -77,13 +77,14 @@ impl History {
         History { oldest: next, complete_from: next, last: revision, ..History::default() }
     }
 
-    /// Creates the history of a node that has restored the state of `revision`. `recent` has the keys
-    /// of all earlier changes from `oldest` on.
+    /// Creates the history of a node that has restored the state of `revision`. `recent` lists the
+    /// keys that changed between `oldest` and `revision`.
     pub(super) fn after_restore(
         revision: Revision,
         (oldest, recent): (Revision, Vec<(Revision, Arc<str>)>),
     ) -> History {
-        // After a recovery, the history begins later than the last change.
+        // After a recovery, `oldest` is later than the last change, and the history must start
+        // there.
         let revision = revision.max(Revision(oldest.0.saturating_sub(1)));
         let mut history = History { oldest, ..History::since(revision) };
         for (revision, key) in recent {
@@ -92,7 +93,8 @@ impl History {
         history
     }
 
-    /// Returns the revision after which a watch can begin, even if no key has changed since.
+    /// Returns the last revision before the start of the history. A watch can start at the next
+    /// revision, even if no key has changed since.
     pub(super) fn begins_after(&self) -> Revision {
         Revision(self.oldest.0.saturating_sub(1))
     }
@@ -106,8 +108,8 @@ impl History {
         let revision = at.revision;
         self.passed(revision);
         self.remember(at, key, happened);
-        // The events of the latest revision stay, whatever their size. Otherwise no watch could
-        // ever read them.
+        // Keep the events of the latest revision even if they exceed the limit. Otherwise no watch
+        // could ever read them.
         while self.bytes > bytes_max
             && self.events.front().is_some_and(|oldest| oldest.revision < revision)
             && let Some(forgotten) = self.events.pop_front()
@@ -115,8 +117,8 @@ impl History {
             self.bytes -= forgotten.cost();
             self.oldest = forgotten.revision.next();
         }
-        // A revision is remembered completely or not at all. If one of its events was removed, the
-        // rest are removed too.
+        // The history keeps a revision completely or not at all. If one event of a revision was
+        // removed, remove its other events too.
         let oldest = self.oldest;
         while let Some(event) = self.events.front()
             && event.revision < oldest
@@ -169,13 +171,14 @@ impl History {
         Changes::Events { events, next }
     }
 
-    /// Returns whether a waiting watch should be answered. An earlier call has already checked the
-    /// events up to `since`.
+    /// Returns whether a waiting watch should get its answer now. An earlier call has already
+    /// checked the events up to `since`.
     ///
-    /// The watch is also answered when the events since its position fill half of the history, even
-    /// if none of them belongs to its keys. The watch then continues from a later position.
-    /// Otherwise the history could forget the events at the old position, and the watch would fail
-    /// although it missed nothing. The same applies to the keys that a snapshot contains.
+    /// A watch gets an answer when one of its keys has changed. It also gets an answer when the
+    /// events of other keys since its position fill half of the history. That answer moves the
+    /// watch to a later position. Otherwise the history could discard the old position, and the
+    /// watch would fail although it missed nothing. The same rule applies to the list of recently
+    /// changed keys in a snapshot.
     pub(super) fn is_ready(
         &self,
         prefix: &str,
@@ -198,7 +201,7 @@ impl History {
         self.bytes
     }
 
-    /// Returns the first and the last revision whose events are all remembered.
+    /// Returns the first and the last revision for which the history has all events.
     pub(super) fn span(&self) -> (Revision, Revision) {
         (self.complete_from(), self.last)
     }
@@ -208,7 +211,7 @@ impl History {
         self.events.get(self.first(self.complete_from())).map(|event| event.time)
     }
 
-    /// Returns the first revision from which on all events are remembered.
+    /// Returns the revision from which on the history has every event in full.
     fn complete_from(&self) -> Revision {
         self.complete_from.max(self.oldest)
     }
@@ -230,7 +233,8 @@ impl History {
         let first = self.first(from.revision);
         let (mut skip, only_watched) = from.skips();
         if !only_watched && from.revision < self.complete_from {
-            // The order of these events is forgotten, so each of them may come after the position.
+            // The order of the events in this revision is unknown, so any of them may come after
+            // the position. Skip none.
             skip = 0;
         }
         let here = self.events.range(first..).take_while(|event| event.revision == from.revision);
@@ -246,7 +250,7 @@ impl Remembered {
         cost(&self.key, &self.happened)
     }
 
-    /// Returns `None` if only the key of the event is remembered.
+    /// Returns the complete event, or `None` if the history has only its key.
     fn to_event(&self) -> Option<Event> {
         let change = match &self.happened {
             Happened::Put(versioned) => Change::Put((**versioned).clone()),

@@ -11,11 +11,11 @@
 //! change = revision:u64 key_bytes:u32 key
 //! ```
 //!
-//! `repeats` and `hidden` belong to format 3. The image has format 2, which lacks them, until version
-//! 2 of the state machine is in force.
+//! Only format 3 has `repeats` and `hidden`. The store writes format 2 until version 2 of the state
+//! machine is active.
 //!
-//! Entries are written and read one at a time, so memory holds only one entry beside the map. The
-//! storage layer verifies checksums. This module only checks that the image is consistent.
+//! Entries are written and read one at a time, so memory holds only one entry in addition to the
+//! map. The storage layer verifies checksums. This module only checks that the image is consistent.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -216,7 +216,7 @@ fn bytes(image: &mut impl Read, len: u32) -> io::Result<Vec<u8>> {
     if bytes.len() as u64 != u64::from(len) {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    // A value can stay in memory for long, so it must not keep the spare capacity of the buffer.
+    // A value can stay in memory for a long time, so release the spare capacity of the buffer.
     bytes.shrink_to_fit();
     Ok(bytes)
 }

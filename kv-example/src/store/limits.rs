@@ -16,8 +16,9 @@ pub const VALUE_BYTES_POSSIBLE: usize = 8 * 1024 * 1024;
 /// the header of the message and the cluster's configuration.
 pub const COMMAND_BYTES_POSSIBLE: usize = 15 * 1024 * 1024;
 
-/// The size of a command without its keys and values, in bytes: its kind, its log time, its
-/// idempotency key of up to 255 bytes, and the limits for remembered idempotency keys.
+/// The size of a command without its keys and values, in bytes. It covers the kind of the command,
+/// its log time, an idempotency key of up to 255 bytes, and the limits of the table of idempotency
+/// keys.
 const COMMAND_OVERHEAD_BYTES: usize = 512;
 
 /// The size of each condition or write in a transaction without its key and value, in bytes:
@@ -26,9 +27,9 @@ const PART_OVERHEAD_BYTES: usize = 32;
 
 /// The limits on the size of keys and values.
 ///
-/// The node that receives a command checks them before the command enters the log. They are not
-/// checked again: every node applies every command in the log, so nodes with different limits do
-/// not diverge.
+/// The node that receives a command checks the limits before the command enters the log. Once a
+/// command is in the log, every node applies it without another check. So nodes with different
+/// limits do not diverge.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The maximum length of a key, in bytes.
@@ -95,8 +96,8 @@ pub enum ImpossibleLimits {
         "the limits on keys and values are too high together: a transaction could have {0} bytes, but a message has room for {COMMAND_BYTES_POSSIBLE}"
     )]
     Transaction(usize),
-    /// The limit on the history is too low. One or two writes could remove changes that a watch has
-    /// not read yet, even if the watch keeps up with the writes.
+    /// The limit on the history is too low. With this limit, one or two writes could push unread
+    /// changes out of the history, even for a watch that keeps up with the writes.
     #[error(
         "the limit on the history is {bytes} bytes, but must be at least {bytes_min}, twice the limit on values"
     )]
@@ -231,11 +232,11 @@ mod tests {
         assert_eq!(limits.check(&delete), Err(LimitError::Key { bytes: 4, bytes_max: 3 }));
     }
 
-    /// The maximum size of the data before a command in the log: its kind and log time, an
-    /// idempotency key with its length, and the three limits for remembered idempotency keys.
+    /// The maximum size of the header of a command in the log: its kind and log time, an
+    /// idempotency key with its length, and the three limits of the table of idempotency keys.
     const BEFORE_COMMAND_BYTES: usize = 9 + 256 + 24;
 
-    /// Returns the largest possible commands. Their numbers have the longest encoding.
+    /// Returns the largest possible commands. They use the numbers with the longest encoding.
     fn largest(limits: &Limits) -> [Command; 3] {
         let key = || "k".repeat(limits.key_bytes_max);
         let value = || Bytes::from(vec![7; limits.value_bytes_max]);

@@ -1,4 +1,5 @@
-//! The keys of recent changes. A node knows them also after it has restored a snapshot.
+//! Tracks which keys have changed recently, so that a node still knows them after it has restored a
+//! snapshot.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -10,19 +11,19 @@ use super::Map;
 use super::command::Revision;
 use super::history::EVENT_OVERHEAD_BYTES;
 
-/// The maximum size of the keys, in bytes. Each key counts like an event of the history, so that a
-/// watch that keeps up with the history also keeps up with these keys.
+/// The maximum size of the recent keys, in bytes. Each key is counted like an event of the history.
+/// So a watch that is fast enough for the history is also fast enough for this list.
 pub(super) const RECENT_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The recent changes that the map does not show. It shows the last write of each key, but neither
-/// deletions nor values that another write of the same revision replaced.
+/// The recent changes that the map does not show: deletions, and writes that another write of the
+/// same revision has replaced. The map shows only the last write of each key.
 ///
-/// This list is part of the replicated state. The value is cheap to clone.
+/// This list is part of the replicated state. It is cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct HiddenChanges {
-    /// The first revision from which on the list is complete.
+    /// The list is complete from this revision on.
     pub(super) oldest: Revision,
-    /// In the order of revisions.
+    /// The revision and the key of each change, oldest first.
     pub(super) changes: Vector<(Revision, Arc<str>)>,
     bytes: usize,
 }
@@ -36,7 +37,7 @@ impl HiddenChanges {
     pub(super) fn push(&mut self, at: Revision, key: Arc<str>) {
         self.bytes += cost(&key);
         self.changes.push_back((at, key));
-        // Like the history, this keeps the latest revision, and forgets only whole revisions.
+        // As in the history, keep the latest revision, and discard only whole revisions.
         while let Some((revision, key)) = self.changes.front()
             && (*revision < self.oldest || (self.bytes > RECENT_BYTES_MAX && *revision < at))
         {
@@ -47,7 +48,7 @@ impl HiddenChanges {
     }
 }
 
-/// Returns the keys of all changes from a revision on, in the order of revisions, and this revision.
+/// Returns a revision, and the keys of all changes from that revision on, oldest first.
 pub(super) fn recent_keys(
     map: &Map,
     hidden: &HiddenChanges,

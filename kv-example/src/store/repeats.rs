@@ -1,11 +1,11 @@
-//! Knows which versions of keys may have been given out twice.
+//! Records which keys may have reused a version.
 //!
-//! An entity tag in HTTP must identify one value of a key for all time. The version alone does not do
-//! that in two cases:
+//! An entity tag in HTTP must identify one value of a key forever. The version alone is not enough
+//! in two cases:
 //!
 //! - A deleted key is created again. Its versions start again at 1.
-//! - The cluster was recovered after the loss of a majority. Writes that were lost had versions that
-//!   later writes get again.
+//! - The cluster was recovered after the loss of a majority. Later writes reuse the versions of the
+//!   lost writes.
 
 use imbl::OrdMap;
 
@@ -17,26 +17,26 @@ pub(crate) const RECOVERY_SKIPS: u64 = 1 << 32;
 /// The number of deleted keys that the store remembers. All nodes must have the same limit.
 const DELETIONS_MAX: usize = 1_000_000;
 
-/// The reasons for which versions may repeat. The value is cheap to clone.
+/// The deletions and the recovery after which keys may reuse versions. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Repeats {
-    /// The revision of the first deletion of each key, by the hash of its name.
+    /// For the hash of each deleted key, the revision of the key's first deletion.
     pub(super) deletions: OrdMap<u64, Revision>,
-    /// The revision of the first deletion that did not fit into `deletions`, or 0. Each key that was
-    /// created since then may have existed before.
+    /// The revision of the first deletion that did not fit into `deletions`, or 0 if all fit. Any
+    /// key that was created after this revision may have existed before.
     pub(super) overflowed: Revision,
     /// The revision of the first change after a recovery, or 0.
     pub(super) recovered: Revision,
 }
 
 impl Repeats {
-    /// Returns whether no other value of `key` ever had the version of this one.
+    /// Returns whether `value` is the only value of `key` that ever had its version.
     pub(crate) fn is_unique(&self, key: &str, value: &Versioned) -> bool {
         self.first_deletion(key).is_none_or(|deletion| value.created < deletion)
             && (self.recovered == Revision(0) || value.modified < self.recovered)
     }
 
-    /// Returns whether all versions of `key` so far are unique.
+    /// Returns whether `key` has never reused a version.
     pub(crate) fn has_only_unique(&self, key: &str) -> bool {
         self.recovered == Revision(0) && self.first_deletion(key).is_none()
     }
@@ -47,8 +47,8 @@ impl Repeats {
         self.deletions.get(&hash(key)).copied().or(overflowed)
     }
 
-    /// Records a change at revision `at`, after a change at revision `before`. Returns whether that
-    /// makes a difference.
+    /// Checks whether a recovery lies between two consecutive changes, at the revisions `before`
+    /// and `at`. Returns true if this call has recorded the first recovery.
     pub(super) fn changed(&mut self, before: Revision, at: Revision) -> bool {
         let is_first = self.recovered == Revision(0) && at.0 - before.0.min(at.0) >= RECOVERY_SKIPS;
         if is_first {
@@ -57,7 +57,7 @@ impl Repeats {
         is_first
     }
 
-    /// Records the deletion of a key. Returns whether that makes a difference.
+    /// Records the deletion of a key. Returns whether the record has changed.
     pub(super) fn deleted(&mut self, key: &str, at: Revision) -> bool {
         let is_first = self.first_deletion(key).is_none();
         if is_first && self.deletions.len() < DELETIONS_MAX {
@@ -69,7 +69,8 @@ impl Repeats {
     }
 }
 
-/// Returns the FNV-1a hash. All nodes must have the same hashes for ever.
+/// Returns the FNV-1a hash of a key. The hashes are part of the replicated state, so this function
+/// must never change.
 fn hash(key: &str) -> u64 {
     key.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)

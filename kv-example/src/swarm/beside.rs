@@ -31,7 +31,7 @@ const DRIFT: f64 = 0.1;
 /// The prefixes that clients watch.
 const PREFIXES: [&str; 6] = ["", "kept/", "deleted/", "together/", "lease/", "kept/1"];
 
-/// How often an operation asks a watch for the next events again after an error.
+/// The maximum number of times that an operation repeats a request for events after an error.
 const ASKED_MAX: usize = 4;
 
 /// The number of requests in a row without progress after which a watch counts as stuck. This limit
@@ -46,8 +46,8 @@ impl<M> Clerks<M> {
         self.kept().count(what);
     }
 
-    /// Makes one step with a lease: grants it, keeps it alive, ties a key to it, reads the keys of
-    /// leases, revokes it, or lets it expire.
+    /// Performs one step with a lease: grants it, keeps it alive, ties a key to it, reads the keys
+    /// of leases, revokes it, or lets it expire.
     pub(super) async fn lease<W: StoreWorkload>(
         &self,
         session: &mut Session<W>,
@@ -88,7 +88,7 @@ impl<M> Clerks<M> {
         let clerk = if in_session { &member.in_session } else { &member.brief };
         let lease = match clerk.grant(ttl).await {
             Ok(lease) => lease,
-            // The nodes may have no room for a session, so this failure is allowed.
+            // The session table may be full, so this failure is allowed.
             Err(_) if in_session => return DONE,
             Err(error) => return done(Err(error)),
         };
@@ -233,17 +233,17 @@ impl<M> Clerks<M> {
         session.record(Request::Beside("the end of a watch"), call).await;
     }
 
-    /// Called when a watch has failed because the nodes have forgotten its next events. Checks that
-    /// each node that reported this has really forgotten them.
+    /// Checks a watch that has failed with `Compacted`: each node that reported the next events as
+    /// discarded must really have discarded them.
     async fn came_too_late(&self, member: &Member, watch: &Watch, oldest: Revision) {
         self.count("watches that came too late");
         let from = watch.cursor();
         if from.revision >= oldest {
             self.wrong(format!("a watch was told that the events since {from:?} are forgotten, but those since revision {oldest} are remembered"));
         }
-        // Every node made its report at revision `now` or earlier. If the history of a node ends
-        // before `now`, the node may have restarted after its report. While it applies the log
-        // again, it remembers events that it had forgotten before. So this check skips the node.
+        // Every node made its report at revision `now` or earlier. The check skips a node whose
+        // history ends before `now`, because that node may have restarted since its report. A
+        // restarted node applies the log again, and so regains events that it had discarded.
         let Ok(now) = member.brief.revision().await else { return };
         for node in watch.forgot() {
             let about = member.brief.client().query_at(*node, &Query::About).await;
@@ -267,9 +267,9 @@ impl<M> Clerks<M> {
     }
 }
 
-/// Returns the next events of a watch. Asks again after a [`WatchError::Client`]. The watch returns
-/// this error even if some nodes answer that they have forgotten the events, as long as an
-/// unreachable node may still remember them.
+/// Returns the next events of a watch, and retries after a [`WatchError::Client`]. The watch also
+/// returns that error if some nodes have discarded the events while an unreachable node may still
+/// have them.
 async fn batch(watch: &mut Watch) -> Result<Vec<Event>, WatchError> {
     for _ in 0..ASKED_MAX {
         match watch.next_batch().await {

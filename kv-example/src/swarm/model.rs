@@ -183,9 +183,9 @@ impl raft_sim::model::Model for Model {
         }
     }
 
-    /// Returns the version of a single key, to which `changes_only_at` refers. The result for the
-    /// keys that transactions use does not matter, because `changes_only_at` returns `None` for
-    /// them.
+    /// Returns the version of a single key. The checker compares it with the result of
+    /// `changes_only_at`. For the keys that transactions use, `changes_only_at` returns `None`, so
+    /// this result is not used.
     fn mark(&self, state: &Keys) -> u64 {
         state.values().next().map_or(0, |(version, _)| *version)
     }

@@ -1,4 +1,4 @@
-//! The simulation must pass with the real store, and must find planted faults: clients that assume
+//! The simulation must pass with the real store, and must find injected bugs: clients that assume
 //! too much, and state machines that break the rules of the store.
 
 mod clients;
@@ -10,10 +10,10 @@ use raft_sim::{Failure, Simulation, Violated};
 
 use super::*;
 
-/// The number of seeds within which each fault must be found.
+/// The simulation must find each bug within this number of seeds.
 const SEEDS: u64 = 200;
 
-/// Returns the bounds of short runs, in which planted faults occur often.
+/// Returns the bounds of short runs, which trigger the injected bugs often.
 fn bounds() -> Bounds {
     Bounds { duration: Duration::from_secs(20), operations: Some(250), ..Bounds::default() }
 }

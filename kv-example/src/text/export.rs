@@ -8,8 +8,8 @@ use super::{MANIFEST_KEY, Manifest, line_key, line_number};
 use crate::clerk::Clerk;
 use crate::store::{Store, Version, Versioned};
 
-/// The number of keys on one page. The store also limits a page in bytes, so this only limits the
-/// work of a node for one answer.
+/// The number of keys on one page. The store already limits the size of a page in bytes, so this
+/// number only limits the work that a node does for one answer.
 const PAGE_KEYS: u32 = 4096;
 
 /// Why an export failed. A part of the text may have been written.

@@ -13,15 +13,15 @@ use super::{Lines, LinesError, MANIFEST_KEY, Manifest, Survey, line_key};
 use crate::clerk::{Clerk, DeleteError, PutError};
 use crate::store::{Version, Versioned};
 
-/// The maximum number of attempts to write or delete one key. The first write of a key fails if the
-/// key exists. Each later write fails only if the key has changed since the import read it.
+/// The maximum number of attempts to write or delete one key. The first attempt to write fails if
+/// the key exists. A later attempt fails only if the key has changed since the import read it.
 const TRIES_MAX: usize = 8;
 
 /// The settings of an import.
 pub struct Import<'a> {
     /// The client that writes the lines.
     pub clerk: &'a Clerk,
-    /// The result of a first reading of the text: its size, and whether it ends with a line feed.
+    /// The result of a first pass over the text: its size, and whether it ends with a line feed.
     pub survey: Survey,
     /// The number of requests in flight.
     pub window: NonZeroUsize,
@@ -48,7 +48,7 @@ pub enum ImportError {
     /// The text could not be read.
     #[error(transparent)]
     Lines(#[from] LinesError),
-    /// The text has changed since its first reading, the survey.
+    /// The text has changed since the first pass over it ([`Import::survey`]).
     #[error("the text changed while it was read: it had {expected} lines, and now has {found}")]
     Changed {
         /// The number of lines that the survey counted.
@@ -189,8 +189,8 @@ impl Import<'_> {
         Ok(imported)
     }
 
-    /// Writes `line` to its key. If the key holds another value, the import replaces that value
-    /// only if `replaceable` is true, which means that an earlier import may have written it.
+    /// Writes `line` to its key. `replaceable` says whether an earlier import may have written the
+    /// key. Only in that case does this function replace a different value.
     async fn write_line(
         &self,
         number: u64,
@@ -217,8 +217,8 @@ impl Import<'_> {
         Err(ImportError::Contended { key })
     }
 
-    /// Deletes the lines after `lines` up to `lines_max`, which an earlier import wrote. Returns
-    /// how many of them existed.
+    /// Deletes the leftover lines of an earlier import: those with numbers above `lines`, up to
+    /// `lines_max`. Returns how many of them existed.
     async fn delete_lines(&self, lines: u64, lines_max: u64) -> Result<u64, ImportError> {
         let mut outcomes = stream::iter(lines + 1..=lines_max)
             .map(|number| self.delete_line(number))

@@ -11,7 +11,7 @@ pub const LINE_BYTES_MAX: usize = crate::limits::VALUE_BYTES_POSSIBLE;
 /// The maximum number of lines. The key of a line has ten digits.
 const LINES_MAX: u64 = 9_999_999_999;
 
-/// The size of a text, and whether it ends with a line feed.
+/// The statistics of a text: its size, and whether it ends with a line feed.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Survey {
     /// The number of lines. If the text does not end with a line feed, the bytes after the last one

@@ -24,7 +24,8 @@ fn founding_waits_for_all_nodes_and_names_the_missing() {
     let mut nodes = Nodes::new(3);
     nodes.start(1);
     nodes.assert_waits_for(1, &["node 2 does not answer", "node 3 does not answer"]);
-    // A majority is too few, because the third node could have the data of a cluster.
+    // Two of three nodes must not bootstrap a cluster, because the third node could have the data
+    // of an existing one.
     nodes.start(2);
     nodes.assert_waits_for(2, &["(node 3 does not answer"]);
     nodes.assert_waits_for(1, &["(node 3 does not answer"]);
@@ -59,7 +60,8 @@ fn removed_node_stays_out_after_a_wipe() {
 fn wiped_majority_founds_no_second_cluster() {
     let mut nodes = Nodes::founded(3);
     [1, 2].into_iter().for_each(|id| nodes.wipe(id));
-    // Without the survivor, the wiped nodes see no sign of the cluster.
+    // While the node that kept its data is down, the wiped nodes see no sign of the existing
+    // cluster.
     nodes.kill(3);
     [1, 2].into_iter().for_each(|id| nodes.start(id));
     nodes.assert_waits_for(1, &["(node 3 does not answer"]);
@@ -112,7 +114,7 @@ fn wiped_node_ignores_foreign_cluster_at_listed_address() {
 fn new_nodes_wait_until_they_are_added() {
     let mut nodes = Nodes::founded(3);
     let cluster = nodes.cluster_id(1).unwrap();
-    // The first three nodes keep the old list.
+    // The first three nodes keep running with the old `--cluster` list.
     nodes.members = format!("{},4={},5={}", nodes.members, free_address(), free_address());
     [4, 5].into_iter().for_each(|id| nodes.start(id));
     for id in [4, 5] {

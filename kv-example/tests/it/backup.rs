@@ -70,7 +70,7 @@ fn restore_refuses_backup_whose_end_is_missing() {
     let restore = |to| {
         run(&["restore", "--from", &backup, "--data", &path(to), "--members", "1=localhost:1"])
     };
-    // Object stores keep no empty directories.
+    // Simulate a backup from an object store, which keeps no empty directories.
     fs::remove_dir(path("backup/snapshots")).unwrap();
     restore("whole").ok();
     let log = path("backup/log/00000000000000000001.log");
@@ -79,7 +79,7 @@ fn restore_refuses_backup_whose_end_is_missing() {
     restore("cut").fails(2, &[&log, "damaged"]);
 }
 
-/// `BACKUP_URL` can name an empty place in a real object store.
+/// To test a real object store, set `BACKUP_URL` to an empty location in it.
 #[test]
 fn backup_to_url_is_restored_or_names_the_feature() {
     let mut cluster = Cluster::start(1, &[]);

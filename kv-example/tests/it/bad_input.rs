@@ -175,8 +175,8 @@ fn damaged_file_is_reported_with_position() {
     let cluster = stopped();
     let log = cluster.data(1).join("log");
     let (path, mut content) = files(&log).into_iter().max_by_key(|(_, c)| c.len()).unwrap();
-    // The first value is far from the end of the file, so the damage cannot be taken for an
-    // incomplete last write.
+    // Damage the first value. It is far from the end of the file, so the node cannot mistake the
+    // damage for an incomplete last write.
     let at = content.windows(10).position(|window| window == b"valuevalue").unwrap();
     content[at] ^= 1;
     fs::write(&path, content).unwrap();

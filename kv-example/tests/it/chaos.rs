@@ -22,8 +22,8 @@ use crate::process::Cluster;
 
 /// The number of clients that read and write a few keys. Their history is checked.
 const READERS_AND_WRITERS: u32 = 14;
-/// The number of clients that write each of their keys once, without a condition on its version. If
-/// such a write took effect twice, its key would have version 2.
+/// The number of clients that write each of their keys once, without an expected version. If such a
+/// write took effect twice, its key would have version 2.
 const ONCE: u32 = 6;
 /// The number of keys for readers and writers. It is small, so that clients use the same keys.
 const KEYS: u32 = 8;
@@ -174,7 +174,7 @@ fn versions(cluster: &Cluster) -> BTreeMap<String, u64> {
     entries.collect()
 }
 
-/// Reads the documented history format of `bench` for the checker.
+/// Parses the history file of `bench` into the form that the checker needs.
 fn read(text: &str) -> Told {
     let mut told = Told::new();
     let mut open: BTreeMap<(u32, u64), (OperationId, bool)> = BTreeMap::new();

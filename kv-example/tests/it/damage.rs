@@ -47,7 +47,8 @@ fn damaged_last_record_loses_no_acknowledged_write() {
     let ran = failed_start(&cluster, damaged);
     assert!(ran.stderr.contains("no voter that answers has entry"), "{ran:?}");
 
-    // Two nodes suffice for the repair, and afterwards the repaired node has the only copy.
+    // Two nodes are enough for the repair. The test then kills the intact node, so that the
+    // repaired node has the only copy.
     cluster.kill(3);
     cluster.restart(intact);
     cluster.restart(damaged);
@@ -65,7 +66,8 @@ fn running_cluster_replaces_damaged_log_and_snapshot() {
         cluster.run(&["put", folder, &value]).ok();
         wait_until_all_have_applied(&cluster);
         if folder == "snapshots" {
-            // The log keeps the latest entries, so it needs many before it depends on the snapshot.
+            // Compaction keeps the latest entries. Write so many entries that the node needs its
+            // snapshot to start.
             let text = cluster.dir().join("text");
             fs::write(&text, "line\n".repeat(6000)).unwrap();
             cluster.run(&["import", text.to_str().unwrap()]).ok();
@@ -108,8 +110,8 @@ fn single_damaged_node_starts_only_after_accepted_loss() {
 fn node_on_old_copy_is_reported_and_readmitted() {
     let mut cluster = Cluster::start(3, &[]);
     let copy = cluster.dir().join("copy");
-    // Only the leader that got the acknowledgement can report the node. So the attempt is repeated
-    // if a slow machine causes an election.
+    // Only the leader that received the node's acknowledgement can detect that the node has lost
+    // entries. So repeat the attempt if a slow machine causes an election.
     let (leader, old) = eventually("both nodes report the old copy", || {
         cluster.run(&["put", "key", "before"]).ok();
         wait_until_all_have_applied(&cluster);

@@ -1,5 +1,5 @@
-//! Nodes run on small, read-only and deficient file systems. A machine that does not allow `mount`
-//! or has no `strace` skips these tests, and says so.
+//! Tests of nodes on file systems that are small, read-only, or lack locks or syncs. If the machine
+//! does not allow `mount` or has no `strace`, the tests print a note and are skipped.
 
 use std::fs;
 use std::io::{self, Write};
@@ -12,7 +12,8 @@ use crate::process::{Cluster, PROGRAM, Ran, eventually};
 fn works(command: &mut Command) -> bool {
     let works = command.output().is_ok_and(|output| output.status.success());
     if !works {
-        // This bypasses the test harness, which would hide the output of a test that passes.
+        // Write to stderr directly. The test harness would hide the output of `eprintln!` in a test
+        // that passes.
         let _ = writeln!(io::stderr(), "skipped, this command fails: {command:?}");
     }
     works
@@ -97,7 +98,7 @@ fn cluster_serves_what_it_can_while_disks_fill_up() {
     disks[first - 1].fill();
     let second =
         eventually("a node with room leads", || Some(cluster.leader()).filter(|id| *id != first));
-    // These writes use up the reserve of the first leader.
+    // These writes use up the disk space that the first leader has reserved.
     let value = "x".repeat(100_000);
     (0..20).for_each(|key| drop(cluster.run(&["put", &key.to_string(), &value]).ok()));
     assert!(cluster.run(&["status"]).stderr.contains(&format!("the disk of node {first} is full")));
@@ -146,7 +147,8 @@ fn file_system_without_locks_or_syncs_is_refused() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.kill(1);
     let before = files(&cluster.data(1));
-    // The node syncs directories with `fsync`, and files with `fdatasync`.
+    // The node syncs directories with `fsync` and files with `fdatasync`, so a failing `fsync`
+    // affects only directories.
     for (fault, action) in
         [("flock:error=ENOLCK", "cannot lock"), ("fsync:error=EINVAL", "cannot sync")]
     {

@@ -35,8 +35,8 @@ impl Connector for Lossy {
         request: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
-        // The client also asks for the members. The test neither counts these calls nor loses their
-        // answers.
+        // The client also asks for the members of the cluster. These calls are not counted, and
+        // their answers are never lost.
         let is_of_the_test = read_request(&request) != Some(Request::Status);
         let answer = self.inner.call(to, request, deadline).await?;
         if !is_of_the_test {
@@ -110,7 +110,8 @@ fn conflict_with_lost_answer_returns_maybe() {
 }
 
 /// A repeated deletion could delete a key that another client has created in the meantime. So the
-/// clerk repeats a deletion without a version only in a session, which prevents this.
+/// clerk repeats a deletion without a version only in a session, where the nodes recognize the
+/// duplicate.
 #[test]
 fn delete_without_version_is_made_only_once() {
     with_lossy_clerk(|clerk, lossy| async move {

@@ -1,5 +1,5 @@
-//! Tests of membership changes: nodes are added, removed, moved, and lose their disks, and
-//! leadership is transferred.
+//! Tests of membership changes: adding, removing and moving nodes, replacing lost disks, and
+//! transferring leadership.
 
 use std::fs;
 
@@ -33,8 +33,8 @@ fn machines_are_replaced_under_load() {
         };
         let shrink = |cluster: &mut Cluster, id: usize| {
             cluster.run(&["remove", "--id", &id.to_string()]).ok();
-            // A client may know only the removed node, which tells it the addresses of the others.
-            // The node is therefore killed only after the clients have made more writes.
+            // A client may know only the removed node, and learns the addresses of the others from
+            // it. So kill that node only after the clients have made more writes.
             goes_on(&load);
             cluster.kill(id);
             goes_on(&load);
@@ -131,7 +131,7 @@ fn join_succeeds_after_crash_during_first_start() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.leader();
     for (id, flag) in [(2, "--join"), (3, "--rejoin")] {
-        // A crash during the first start can leave the files that are created here. The log is then
+        // Create the files that a crash during the first start can leave behind. The log is
         // incomplete, and the directory does not name its node yet.
         let data = cluster.data(id);
         fs::create_dir_all(data.join("log")).unwrap();
@@ -183,8 +183,8 @@ fn init_refuses_intact_directory() {
     cluster.restart(2);
 }
 
-/// The restarted node has lost its votes with its disk, and does not know that it ever voted. The
-/// case is from TigerBeetle's recovery notes.
+/// The restarted node has lost its disk, and so does not know that it ever voted. This case comes
+/// from TigerBeetle's notes on recovery.
 #[test]
 fn node_initialized_after_disk_loss_does_not_count() {
     let mut cluster = Cluster::start(3, &[]);
@@ -198,8 +198,7 @@ fn node_initialized_after_disk_loss_does_not_count() {
     let mut command = cluster.command(2, true);
     command.extend(["--snapshot-log-bytes".to_owned(), "1000000".to_owned()]);
     let log = cluster.dir().join("again.log");
-    // The other nodes could tell the new node that node 2 has run before. They are paused, so that
-    // they do not answer.
+    // Pause the other nodes. Otherwise they would tell the new node that node 2 has run before.
     [1, 3].iter().for_each(|id| cluster.node(*id).signal("STOP"));
     let _again = NodeProcess::start(&command, &log)
         .expect("its empty disk does not show that it ran before");
@@ -259,8 +258,8 @@ fn moved_member_is_found_and_its_address_updated() {
 #[test]
 fn node_waits_for_election_timeout_before_first_election() {
     let cluster = Cluster::start(2, &["--election-timeout-ms", "3600000"]);
-    // On a busy machine, the last answer before the timeout can be late. The error then gives this
-    // reason instead.
+    // Repeat the command: on a busy machine, the last answer may miss the timeout, and the error
+    // then reports the timeout instead.
     eventually("a node says that there is no leader", || {
         let ran = cluster.run(&["get", "k", "--timeout", "2"]);
         ran.fails(2, &["no node could carry out"]);

@@ -1,7 +1,7 @@
-//! Host names as an operator may find them: name servers that do not answer, names with several
-//! addresses, and a name that means the loopback interface.
+//! Tests of difficult host names: name servers that do not answer, names with several addresses,
+//! and a name that resolves to the loopback interface.
 //!
-//! Each test runs itself again in a network and a file system of its own, where it sets up the names
+//! Each test runs itself again in its own network and mount namespaces, where it sets up the names
 //! and addresses. No packet leaves the machine.
 
 use std::io::Write;
@@ -18,10 +18,11 @@ const SETUP: &str = "ip link set lo up && ip address add 10.0.0.2/32 dev lo \
     && ip address add 2001:db8::2/128 dev lo && ip route add 2001:db8::/32 dev lo \
     && mount --bind $DIR/hosts /etc/hosts && mount --bind $DIR/resolv.conf /etc/resolv.conf";
 
-/// Two name servers. Only the second one answers, if there is one at all.
+/// Two name servers. The first one never answers. The second one answers only in tests that start
+/// it.
 const NAME_SERVERS: &str = "nameserver 127.0.0.2\nnameserver 127.0.0.1\noptions timeout:2\n";
 
-/// Runs this test again in its own network, with these files as `/etc/hosts` and
+/// Runs this test again in its own network namespace, with these files as `/etc/hosts` and
 /// `/etc/resolv.conf`. Returns whether this is already the second run.
 fn is_in_own_network(test: &str, hosts: &str, resolv_conf: &str) -> bool {
     if std::env::var_os("OWN_NETWORK").is_some() {
@@ -38,7 +39,8 @@ fn is_in_own_network(test: &str, hosts: &str, resolv_conf: &str) -> bool {
     };
     let is_possible = in_network("true").output().is_ok_and(|probe| probe.status.success());
     if !is_possible {
-        // This bypasses the test harness, which would hide the output of a test that passes.
+        // Write to stderr directly. The test harness would hide the output of `eprintln!` in a test
+        // that passes.
         let _ = writeln!(std::io::stderr(), "skipped, this user cannot set up a network");
         return false;
     }
@@ -107,7 +109,7 @@ fn leader_is_elected_with_dead_first_name_server() {
 
 #[test]
 fn command_ends_in_time_without_name_server() {
-    // A look-up takes longer than the test waits for the command.
+    // With these options, a DNS lookup takes longer than the test waits for the command.
     let dead = "nameserver 127.0.0.2\noptions timeout:30 attempts:5\n";
     if is_in_own_network("command_ends_in_time_without_name_server", "", dead) {
         let _dead = UdpSocket::bind("127.0.0.2:53").unwrap();
@@ -127,7 +129,7 @@ fn node_is_reached_despite_silent_address_of_its_name() {
 
 #[test]
 fn node_with_loopback_name_listens_for_other_machines() {
-    // The first line is the habit of Debian.
+    // Debian maps the machine's own name to 127.0.1.1, as in the first line.
     let hosts = "127.0.1.1 alpha\n10.0.0.3 beta\n";
     if is_in_own_network("node_with_loopback_name_listens_for_other_machines", hosts, "") {
         let _node = start("1=alpha:7101,2=beta:7101", &[1], &["--http", "alpha:8101"]);
@@ -147,7 +149,7 @@ fn automatic_node_waits_until_its_own_name_is_known() {
     let args = ["node", "--auto", "--id", "1", "--cluster", members, "--http", "127.0.0.1:8101"];
     let args = [&args[..], &["--data", data.to_str().unwrap()]].concat();
     let args: Vec<_> = args.into_iter().map(str::to_owned).collect();
-    // The node waits at its first start, and also when it has data.
+    // Start twice: the node must wait both at its first start and when it already has data.
     for _ in 0..2 {
         std::fs::write(hosts_file(), "").unwrap();
         let mut node = NodeProcess::spawn(PROGRAM, &args, &dir.path().join("log"));

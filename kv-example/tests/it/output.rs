@@ -58,7 +58,7 @@ impl Drop for Nodes {
     }
 }
 
-/// Returns a pipe that is full, and whose reader does not read.
+/// Returns a full pipe whose reader never reads.
 fn full_pipe() -> (PipeReader, impl Fn() -> Stdio) {
     let (reader, writer) = pipe().unwrap();
     let mut filling = writer.try_clone().unwrap();

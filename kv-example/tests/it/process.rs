@@ -15,13 +15,13 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(10);
 
-/// How often to try to start a cluster. A start can fail because another process has taken a port
-/// that was free a moment ago.
+/// The maximum number of attempts to start a cluster. A start can fail because another process has
+/// taken a port that was free a moment ago.
 const STARTS_MAX: usize = 5;
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_kv-example");
 
-/// Runs the program with these arguments to its end.
+/// Runs the program with these arguments, and waits until it exits.
 pub(crate) fn run(args: &[&str]) -> Ran {
     Ran::of(Command::new(PROGRAM).args(args))
 }
@@ -129,7 +129,7 @@ impl Cluster {
         Cluster::start_as(PROGRAM, count, options)
     }
 
-    /// Starts a cluster of another program, which has the same command line.
+    /// Starts a cluster whose nodes run `program`, which must accept the same command line.
     pub(crate) fn start_as(program: &str, count: usize, options: &[&str]) -> Cluster {
         for _ in 0..STARTS_MAX {
             let mut cluster = Cluster {
@@ -181,7 +181,6 @@ impl Cluster {
         args
     }
 
-    /// Restarts a node.
     #[track_caller]
     pub(crate) fn restart(&mut self, id: usize) {
         self.restart_with(id, &[]);
@@ -289,7 +288,6 @@ impl Cluster {
         self.nodes.get(&id)?.http.clone()
     }
 
-    /// Returns the HTTP address of a node.
     #[track_caller]
     pub(crate) fn http(&self, id: usize) -> &str {
         self.nodes[&id].http.as_deref().expect("the node serves HTTP")
@@ -297,7 +295,7 @@ impl Cluster {
 
     /// Runs a client command. `args` begins with the name of the command.
     pub(crate) fn run(&self, args: &[&str]) -> Ran {
-        // The commands about leases have two words.
+        // The lease commands have a subcommand, so their names are two words.
         let (command, rest) = args.split_at(if args[0] == "lease" { 2 } else { 1 });
         let mut all = command.to_vec();
         all.extend(["--cluster", &self.members]);
@@ -401,7 +399,6 @@ impl NodeProcess {
             .code()
     }
 
-    /// Returns whether the node still runs.
     pub(crate) fn runs(&mut self) -> bool {
         self.child.try_wait().expect("the node is a child process").is_none()
     }
@@ -414,8 +411,8 @@ impl Drop for NodeProcess {
     }
 }
 
-/// Binds a port below the range from which the system chooses. So no other socket takes the port while
-/// its node is down.
+/// Binds a port below the system's range of ephemeral ports. So the system cannot give the port to
+/// another socket while its node is down.
 fn reserve_port() -> TcpListener {
     static TAKEN: AtomicU64 = AtomicU64::new(0);
     let next =

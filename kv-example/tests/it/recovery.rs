@@ -13,8 +13,8 @@ fn survivor_starts_new_cluster_that_grows_to_three() {
         cluster.run(&["put", &format!("k{number:02}"), &number.to_string()]).ok();
     }
     let before = cluster.run(&["scan"]).ok();
-    // Acknowledged writes are on the disks of a majority. The leader is one of these nodes, so the
-    // test chooses it as the survivor.
+    // An acknowledged write is only certain to be on a majority of the nodes. The leader has all
+    // such writes, so the test chooses it as the survivor.
     let survivor = cluster.leader();
     let lost: Vec<usize> = (1..=3).filter(|id| *id != survivor).collect();
     lost.iter().for_each(|id| cluster.kill(*id));

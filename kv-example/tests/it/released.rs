@@ -1,4 +1,4 @@
-//! Nodes and clients of each release take part in a cluster that is upgraded. `.ci/released` builds
+//! Tests of rolling upgrades, with nodes and clients of each earlier release. `.ci/released` builds
 //! the programs of the releases, and runs these tests.
 
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::process::{Cluster, PROGRAM, Ran, eventually};
 /// The nodes take many snapshots, so that each program also reads the snapshots of the other.
 const OPTIONS: [&str; 2] = ["--snapshot-log-bytes", "20000"];
 
-/// A cluster that began with the program of a release, and its clients.
+/// A cluster that was created by the program of a release, and its clients.
 struct Upgrade {
     old: String,
     cluster: Cluster,
@@ -64,7 +64,7 @@ impl Upgrade {
         }
     }
 
-    /// Waits until all nodes have at least this version of the store in force.
+    /// Waits until at least this version of the store is active on all nodes.
     fn wait_for_version(&self, version: u64) {
         eventually("the version is in force", || {
             let status = self.cluster.status();
@@ -85,14 +85,15 @@ impl Upgrade {
     }
 }
 
-/// `version` is the version of the store in the release.
+/// Upgrades a cluster from a release, and downgrades it again. `version` is the version of the
+/// store in that release.
 fn upgrade_and_return(release: &str, version: &str) {
     let mut upgrade = Upgrade::start(release);
     let old = upgrade.old.clone();
-    // The way back is open while one node has the old program.
+    // A downgrade is possible as long as one node still runs the old program.
     upgrade.replace(&[1, 2], PROGRAM, &[]);
     upgrade.replace(&[1, 2], &old, &[]);
-    // The option keeps the way back open after the last node.
+    // With `--version-max`, a downgrade is possible even after the last node is upgraded.
     upgrade.replace(&[3, 2, 1], PROGRAM, &["--auto", "--version-max", version]);
     // The old program must also open a directory that an automatic start has created.
     upgrade.cluster.lose(2);

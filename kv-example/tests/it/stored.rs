@@ -1,5 +1,5 @@
-//! A node opens the data of each earlier release. `make.sh`, run with the program of the release,
-//! wrote these folders.
+//! Tests that a node opens the data of each earlier release. `make.sh` wrote the folders in
+//! `stored/`, each with the program of its release.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -71,7 +71,7 @@ fn without_data() -> Cluster {
 fn assert_opens(cluster: &mut Cluster, release: &Path, options: &[&str]) {
     cluster.restart_with(1, options);
     assert_is_complete(cluster, release);
-    // The node has stored the data in its own formats now.
+    // The node has now rewritten the data in its current formats.
     cluster.run(&["snapshot"]).ok();
     cluster.kill(1);
     cluster.restart_with(1, options);

@@ -1,4 +1,4 @@
-//! The list of a client names an address at which another node than the expected one listens.
+//! Tests of clients whose `--cluster` list has an address at which an unexpected node listens.
 
 use serde_json::Value;
 
@@ -30,7 +30,7 @@ fn commands_keep_two_clusters_apart() {
     let get = |list: &str, more: &[&str]| run(&[&["get", "k", "--cluster", list], more].concat());
     assert_eq!(get(&list, &[]).ok().text(), "ours\n");
     assert_eq!(get(&list, &["--cluster-id", other_id]).ok().text(), "other\n");
-    // The status of node 1 comes from the address that the members know.
+    // The command gets the status of node 1 from its address in the configuration.
     let rows = status(&list);
     assert!(rows.iter().all(|row| row["cluster"] == id), "{rows:?}");
     assert!(rows[0]["address"] == *own[0] && warns(&rows[0], other_id), "{rows:?}");
@@ -63,8 +63,8 @@ fn status_warns_of_two_clusters_with_one_id() {
     let address = first.join(4, "--join");
     first.add(4, &address);
     first.run(&["remove", "--id", "2"]).ok();
-    // The nodes 1 and 2 start a second cluster with the list of the first one, and so with its id.
-    // They must not reach node 3 meanwhile.
+    // Nodes 1 and 2 bootstrap a second cluster from the same list, so it gets the same cluster id.
+    // Node 3 must be down meanwhile, so that they cannot reach it.
     first.kill(3);
     first.lose(1);
     first.lose(2);

@@ -14,8 +14,8 @@ fn swarm_exits_0_without_violation() {
     assert!(told.starts_with("3 seeds") && told.ends_with("no violation\n"), "{told}");
 }
 
-/// In this run, all nodes except a lagging one have forgotten the events of a watch. The watch
-/// advances slowly, with the lagging node, and must not count as stuck.
+/// In this run, only a lagging node still has the events of a watch. The watch advances as slowly
+/// as that node, and must not be reported as stuck.
 #[test]
 fn swarm_accepts_watch_that_follows_lagging_node() {
     let output = swarm(&["--seed", "1798076268"]);

@@ -1,10 +1,10 @@
-//! Compares what nodes send with what their disks have confirmed, by the system calls of real
-//! processes.
+//! Checks that a node confirms data only after it has synced the data, by tracing the system calls
+//! of real processes.
 //!
-//! One `strace` traces all nodes, so all their system calls are in one order. It records the start
-//! of a call before the call is carried out, and the end of the call before the calling thread
-//! continues. So if a node waits for a sync and then sends a message, the message stands after the
-//! end of the sync in the trace. This holds on slow machines too.
+//! One `strace` traces all nodes, so all their system calls appear in one sequence. It records the
+//! start of a call before the call is carried out, and the end of the call before the calling
+//! thread continues. So if a node waits for a sync and then sends a message, the message comes
+//! after the end of the sync in the trace. This holds on slow machines too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -23,7 +23,7 @@ const QUORUM: usize = NODES / 2 + 1;
 const PUTS: u8 = 20;
 
 /// The options of `strace`. Each sync is delayed by 5,000 microseconds before it is carried out. A
-/// message that does not wait for the sync then stands clearly before the sync's end in the trace.
+/// message that does not wait for the sync then comes clearly before the sync's end in the trace.
 const TRACE: [&str; 9] = [
     "-f",
     "-y",
@@ -40,7 +40,8 @@ const TRACE: [&str; 9] = [
 fn nodes_send_promises_only_after_their_sync() {
     let dir = tempfile::tempdir().unwrap();
     if let Err(why) = tracing_is_possible(&dir.path().join("probe")) {
-        // This bypasses the test harness, which would hide the output of a test that passes.
+        // Write to stderr directly. The test harness would hide the output of `eprintln!` in a test
+        // that passes.
         let _ = writeln!(std::io::stderr(), "skipped, system calls cannot be traced: {why}");
         return;
     }
@@ -106,7 +107,7 @@ struct Log {
 #[derive(Debug, Default)]
 struct Node {
     written: Log,
-    /// The value of `written` when the running sync started.
+    /// The value of `written` at the start of the sync that is in progress.
     syncing: Log,
     /// The value of `written` when the last successful sync started.
     durable: Log,
@@ -117,8 +118,8 @@ struct Node {
 #[derive(Debug, Default)]
 struct Observer {
     nodes: BTreeMap<u64, Node>,
-    /// The running syncs of log files: the thread that syncs, and the node to which the log
-    /// belongs.
+    /// The syncs of log files that are in progress: for each syncing thread, the node that owns the
+    /// log.
     syncs: BTreeMap<String, u64>,
     acknowledgements: usize,
     granted: usize,
@@ -225,15 +226,15 @@ impl Observer {
     }
 
     fn response(&mut self, line: &str, body: &[u8]) {
-        // After the id of the request, a successful response has one byte for each of these fields:
-        // an answer is present, the protocol version, no failure. Once version 2 of the store is in
-        // force, the last of them is 3, and this version follows in four bytes.
+        // In a successful response, the request id is followed by three bytes: 1 for "has an
+        // answer", the protocol version, and 1 for "no failure". Once version 2 of the store is
+        // active, the third byte is 3, and four more bytes hold the version of the store.
         let ([1, 1, 1, outcome @ ..] | [1, 1, 3, _, _, _, _, outcome @ ..]) = &body[8..] else {
             return;
         };
         // The outcome of a put: "written", and the new version of the key.
         let &[0, put] = outcome else { return };
-        // No write creates version 0. In the response to a read, this means that the key does not
+        // No write creates version 0. So this is the response to a read of a key that does not
         // exist.
         if put == 0 {
             return;
@@ -286,14 +287,14 @@ fn u64_at(bytes: &[u8], offset: usize) -> u64 {
     u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap())
 }
 
-/// Returns the node to whose log a file belongs.
+/// Returns the node whose log contains the file at `path`.
 fn node_of_log(path: &str) -> Option<u64> {
     let (dir, _file) = path.rsplit_once("/log/")?;
     dir.rsplit_once("/node")?.1.parse().ok()
 }
 
-/// Returns the data that a call writes, up to the size limit of the trace. The data stands in
-/// quotation marks.
+/// Returns the data that a call writes, up to the size limit of the trace. The trace shows the data
+/// in quotation marks.
 fn data(arguments: &str) -> Vec<u8> {
     arguments.split('"').skip(1).step_by(2).flat_map(bytes).collect()
 }

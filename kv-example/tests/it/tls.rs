@@ -61,7 +61,8 @@ impl Certs {
         cluster.run(&[args, &["--tls", &self.path(folder)]].concat())
     }
 
-    /// Sends a request over HTTPS. `proof` is a token, the folder of a certificate, or empty.
+    /// Sends a request over HTTPS. `proof` authenticates the client: it is a token, the folder of a
+    /// certificate, or empty.
     fn send(&self, node: &str, proof: &str, method: &str, path: &str) -> Https {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.path("ca.crt")).unwrap()).unwrap();
@@ -314,7 +315,8 @@ fn node_in_transition_serves_both_and_says_so() {
     cluster.restart_with(1, &["--tls", &certs.path("node1"), "--tls-accept-plain"]);
     certs.run(&cluster, "read", &["get", "k"]).ok();
     client::get(cluster.http(1), "/v1/kv/k").is(200);
-    // The node may still count the connection on which the client has asked for its cluster.
+    // The client first opens a connection to ask for the cluster id. The node may still count that
+    // connection.
     let status = eventually("one plain connection", || {
         Some(cluster.run(&["status"]).ok()).filter(|status| status.stderr.contains("and has 1 now"))
     });

@@ -26,8 +26,8 @@ impl Nodes {
         let mut starts = 0;
         loop {
             starts += 1;
-            // Each attempt has its own directory, because it uses new ports, and the data of a
-            // failed attempt contains the old ones.
+            // Each attempt uses new ports. The data of a failed attempt contains the old ports, so
+            // each attempt needs its own directory.
             match Nodes::start_on(&disks.join(starts.to_string()), free_ports(NODES)?).await {
                 Err(failure) if starts == STARTS_MAX => return Err(failure),
                 Err(_) => {}
@@ -48,7 +48,6 @@ impl Nodes {
         Ok(Nodes { cluster, rafts })
     }
 
-    /// Returns the members and their addresses.
     pub(super) fn cluster(&self) -> &Cluster {
         &self.cluster
     }

@@ -20,17 +20,17 @@ use crate::time::within;
 /// another one before the lease expires.
 const KEPT_ALIVE_TIMES: u32 = 3;
 
-/// The holder stops relying on its lease before the lease ends in the store. The difference is the
-/// lease time divided by this number. The holder therefore notices the loss in time, even if its
-/// clock is up to 1 % slower than the clock of the store.
+/// The safety margin for clock drift is the lease time divided by this number. The holder stops
+/// relying on its lease by this margin before the lease ends in the store. So the holder notices
+/// the loss in time, even if its clock is up to 1 % slower than the clock of the store.
 const CLOCK_DRIFT_PART: u32 = 100;
 
 /// After a failed renewal or revocation, the keeper waits before it tries again. The wait is the
 /// lease time divided by this number.
 const PAUSE_PART: u32 = 20;
 
-/// How often the keeper looks at the clock. The timers of a runtime may stand still while the machine
-/// is suspended, and the clock does not.
+/// The interval at which the keeper reads the clock. The keeper cannot rely on one long timer:
+/// while the machine is suspended, timers may stand still, but the clock keeps running.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
 
 /// The maximum wait after a failed revocation.
@@ -63,7 +63,8 @@ impl Life {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the remaining time, or `None` if the lease is over. A lease that is over stays over.
+    /// Returns the remaining time, or `None` if the lease is over. Once this function has returned
+    /// `None`, it always does.
     fn left(&self, now: Duration) -> Option<Duration> {
         let mut state = self.lock();
         let left =
@@ -160,7 +161,8 @@ impl std::fmt::Debug for KeptLease {
     }
 }
 
-/// Keeps a lease alive until it is told to stop or the lease is lost. Then it revokes the lease.
+/// The background task that keeps a lease alive until the holder ends it or the lease is lost. The
+/// task then revokes the lease.
 struct Keeper {
     id: LeaseId,
     ttl: Duration,
@@ -173,7 +175,7 @@ struct Keeper {
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum Over {
     Told,
-    /// The lease has expired by the clock of this process. It may still live in the store.
+    /// The lease has expired by the clock of this process. The store may still consider it valid.
     TimeIsUp,
     /// The store has ended the lease.
     Ended,
@@ -200,8 +202,8 @@ impl Keeper {
             // The receiver may be gone, so an error is ignored.
             Over::Ended => drop(ending.send(Ok(()))),
             Over::Told | Over::TimeIsUp => {
-                // The store ends the lease by itself after at most `ttl`, so the attempts to revoke
-                // it stop then.
+                // The lease expires in the store after at most `ttl`, so further attempts to revoke
+                // it would be useless.
                 let _ = within(&*self.runtime, self.ttl, self.revoke(ending)).await;
             }
         }
@@ -235,7 +237,7 @@ impl Keeper {
     }
 
     /// Waits until the next renewal is due, and renews the lease. Returns why the keeper has to
-    /// stop, or `None` while the lease lives.
+    /// stop, or `None` if the lease is still valid.
     async fn keep_once(&self, stopped: &mut oneshot::Receiver<Infallible>) -> Option<Over> {
         let Some(left) = self.life.left(self.runtime.now()) else {
             return Some(self.end_of_time());
@@ -272,7 +274,8 @@ impl Keeper {
         }
     }
 
-    /// Returns why the lease has ended in this process: its holder gave it up, or its time is over.
+    /// Returns why the lease has ended in this process: its holder has released it, or it has
+    /// expired.
     fn end_of_time(&self) -> Over {
         match self.life.lock().stop {
             Some(_) => Over::TimeIsUp,
@@ -281,9 +284,9 @@ impl Keeper {
     }
 }
 
-/// Returns how long the holder relies on a lease of `ttl`. The caller adds this time to the moment
-/// *before* the request for the lease or its renewal was sent, because the store may start to count
-/// at any time after that.
+/// Returns how long the holder may rely on a lease of `ttl`. The caller must count this time from
+/// *before* it sent the request to grant or renew the lease, because the store may start its own
+/// count at any later moment.
 fn counted(ttl: Duration) -> Duration {
     ttl - ttl / CLOCK_DRIFT_PART
 }

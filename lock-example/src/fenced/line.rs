@@ -28,8 +28,9 @@ pub(super) struct Line {
     prefix: String,
     /// Whether this client has seen another client ahead of it since it joined the queue.
     has_seen_others: AtomicBool,
-    /// A lease, and the key up to which its client must read the queue: the greatest one among its
-    /// own key and the earlier entries. A lease enters the queue only once, so no earlier entry is added.
+    /// A lease, and the last key that its client has to read: the greatest of its own key and the
+    /// keys of the entries ahead of it. This bound stays valid, because a lease joins the queue
+    /// only once, and no entry can be added ahead of it.
     bound: Mutex<Option<(LeaseId, String)>>,
 }
 
@@ -48,8 +49,8 @@ pub(super) enum View {
     /// The lease is first in the queue, so it holds the lock. Its key was created at revision
     /// `created`.
     First { created: Revision },
-    /// Other clients are ahead, and `key` is the key of the client directly ahead. The view
-    /// includes only changes before revision `from`, so a watch of `key` has to start at `from`.
+    /// Other clients are ahead, and `key` is the key of the client directly ahead. This result
+    /// reflects only changes before revision `from`, so a watch of `key` has to start at `from`.
     Behind { key: String, from: Revision },
 }
 
@@ -74,10 +75,10 @@ impl Line {
         let conditions = vec![Condition { key: key.clone(), version: Version::ABSENT }];
         let writes = vec![Write::Put { key, value: bytes::Bytes::new(), lease: Some(lease) }];
         match self.clerk.transact(Transaction { conditions, writes }).await {
-            // After these errors, the client may be in the queue. Only this client puts this key.
-            // If the key exists, an earlier attempt of the same request has put it. If the key does
-            // not exist, the lease has expired, and a delayed attempt can no longer succeed. `look`
-            // finds out whether the key exists.
+            // After these errors, the client may be in the queue, and `look` finds out whether it
+            // is. Only this client puts this key. So if the key exists, an earlier copy of this
+            // request has put it. If the key does not exist, the lease has expired, and a delayed
+            // copy can no longer succeed.
             Ok(_) | Err(TransactError::Maybe | TransactError::ConditionFailed { .. }) => {
                 Ok(Entered::InLine)
             }
@@ -105,7 +106,7 @@ impl Line {
         Ok(self.read(None).await?.0.len())
     }
 
-    /// Waits until `key` is deleted, or until the store has forgotten the changes since `from`.
+    /// Waits until `key` is deleted, or until the store has discarded the changes since `from`.
     pub(super) async fn wait_until_gone(
         &self,
         key: &str,
@@ -118,8 +119,8 @@ impl Line {
                     Change::Deleted { .. } => return Ok(()),
                     Change::Put(_) => {}
                 },
-                // This event belongs to a key of another lock. The watch also reports keys that
-                // only begin with `key`.
+                // The watch also reports longer keys that begin with `key`. Such a key belongs to
+                // another lock.
                 Ok(_) => {}
                 Err(WatchError::Compacted { .. }) => return Ok(()),
                 Err(WatchError::Client(error)) => return Err(error),
@@ -132,8 +133,9 @@ impl Line {
         format!("{}{:0width$x}", self.prefix, lease.0, width = LEASE_DIGITS)
     }
 
-    /// Returns all keys of the lock with the revisions at which they were created, and the first
-    /// revision whose changes may be missing in this list. Keys after `last` may be left out.
+    /// Returns the keys of the lock, each with the revision at which it was created. Keys after
+    /// `last` may be left out. Also returns the first revision whose changes the list may not
+    /// reflect.
     async fn read(
         &self,
         last: Option<String>,
@@ -167,8 +169,9 @@ fn is_place(prefix: &str, key: &str) -> bool {
     })
 }
 
-/// Returns the greatest key among `own` and those ahead of it. Returns `None` if `own` was created
-/// during the read, which may then have missed a key ahead of it.
+/// Returns the greatest of the key `own` and the keys that are ahead of it in the queue. Returns
+/// `None` if `own` was created during the read, because the read may then have missed a key ahead
+/// of it.
 fn last_that_matters<'k>(
     own: &str,
     keys: &'k [(String, Revision)],

@@ -34,7 +34,7 @@ const CANNOT_START: u8 = 126;
 /// The exit code if the command does not exist, as in shells.
 const NOT_FOUND: u8 = 127;
 
-/// If a signal has ended a process, the exit code is the number of the signal plus this number, as
+/// If a signal has ended a process, its exit code is this number plus the number of the signal, as
 /// in shells.
 const SIGNALLED: u8 = 128;
 

@@ -43,7 +43,7 @@ pub enum Answer {
     Written {
         /// Whether the fence admitted the write.
         accepted: bool,
-        /// Whether the writer counted itself as the holder at that moment.
+        /// Whether the writer believed at that moment that it held the lock.
         held: bool,
     },
     /// The release was answered. The client no longer holds the lock.
@@ -67,7 +67,7 @@ pub struct State {
 /// - [`Answer::NotNow`] is always allowed for a fenced lock, because the history does not contain
 ///   all clients in the queue.
 /// - The fence admits a write if and only if it has not admitted a greater token. If it refuses a
-///   client that still counts itself as the holder, two clients held the lock at the same time,
+///   client that still believes that it holds the lock, two clients held the lock at the same time,
 ///   which is a violation.
 /// - The versioned lock is acquired only while it is free. A release does not affect other holders.
 #[derive(Copy, Clone, Debug, Default)]

@@ -164,8 +164,8 @@ fn child_processes_are_killed_on_lost_lease() {
     }
 }
 
-/// A shell that waits for a child process. The shell ends at once when it receives SIGTERM. The
-/// child process then waits for the file "go", creates the file "done", and ends.
+/// A script whose shell waits for a child process. At SIGTERM, the shell ends at once. The child
+/// process then waits for the file "go", creates the file "done", and ends.
 const SLOW: &str = "echo $$ > shell; (trap 'until [ -e go ]; do sleep 0.05; done; echo > done; exit 0' TERM; \
                     echo > started; while :; do sleep 0.05; done) > /dev/null 2>&1 & wait";
 
@@ -243,7 +243,8 @@ fn run_does_not_repeat_signals_of_terminal() {
     }
 }
 
-/// `nohup` ignores SIGHUP, and a script ignores SIGINT and SIGQUIT for its background processes.
+/// `nohup` starts a process with SIGHUP ignored. A script starts its background processes with
+/// SIGINT and SIGQUIT ignored.
 #[test]
 fn run_passes_no_signal_on_that_its_caller_ignores() {
     for signal in ["HUP", "INT", "QUIT"] {
@@ -259,7 +260,7 @@ fn run_passes_no_signal_on_that_its_caller_ignores() {
 #[test]
 fn user_signals_reach_only_the_command_itself() {
     let nodes = Nodes::start();
-    // SIGUSR1 would end the subshell.
+    // The signals must reach only the shell itself: SIGUSR1 would end the subshell.
     let script = "trap 'echo 1 >> heard' USR1; trap 'echo 2 >> heard' USR2; \
                   (until [ -e go ]; do sleep 0.02; done; exit 7) & echo > started; \
                   until wait $!; [ -e go ]; do :; done; wait $!";
@@ -273,7 +274,7 @@ fn user_signals_reach_only_the_command_itself() {
     assert_eq!(running.ended().code, Some(7));
 }
 
-/// The first process of a container is the parent of all processes that others leave behind.
+/// The first process of a container becomes the parent of all orphaned processes.
 #[test]
 fn first_process_of_container_reaps_and_ends_with_command() {
     let nodes = Nodes::start();
@@ -283,7 +284,7 @@ fn first_process_of_container_reaps_and_ends_with_command() {
         eprintln!("not tested: this system does not allow `unshare` to start a container");
         return;
     }
-    // The subshells leave processes behind that end at once, and two that run on.
+    // The script leaves processes behind: three that end at once, and two that keep running.
     let script = "for i in 1 2 3; do (true &); done; (sleep 1000 &); sleep 1000 & \
                   until ! grep -q '^State:.Z' /proc/[0-9]*/status; do sleep 0.02; done; \
                   echo > started; wait";
@@ -336,7 +337,7 @@ fn run_ends_soon_when_store_is_gone() {
 fn run_leaves_queue_on_sigterm() {
     let nodes = Nodes::start();
     let holder = nodes.hold("3s");
-    // The lease is so long that the next client gets the lock in time only if this client leaves
+    // The lease lasts an hour. So the next client gets the lock in time only if this client leaves
     // the queue.
     let waiting = nodes.begin(&["--ttl", "1h"], "touch started");
     eventually("the client waits", || (nodes.in_line() == 2).then_some(()));

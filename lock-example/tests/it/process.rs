@@ -30,7 +30,7 @@ const STARTS_MAX: usize = 5;
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_lock-example");
 
-/// Runs the program with these arguments to its end.
+/// Runs the program with these arguments, and waits until it exits.
 pub(crate) fn run(args: &[&str]) -> Ran {
     Ran::of(command(PROGRAM).args(args))
 }
@@ -38,8 +38,8 @@ pub(crate) fn run(args: &[&str]) -> Ran {
 fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    // If the tests run at a terminal, `run` must not take the signals of a test for the keys of that
-    // terminal.
+    // Use a separate process group. Otherwise, if the tests run at a terminal, `run` would mistake
+    // the signals of a test for keys such as Ctrl-C.
     command.process_group(0);
     command
 }
@@ -137,12 +137,12 @@ pub(crate) fn is_ignored(signal: u32) -> bool {
         .is_some_and(|mask| u64::from_str_radix(mask.trim(), 16).unwrap() >> (signal - 1) & 1 == 1)
 }
 
-/// Opens a terminal. Returns its end for the stdin of a command, and the other end, which the test
-/// has to keep open as long as the command runs.
+/// Opens a pseudo-terminal. Returns the end that serves as the stdin of a command, and the other
+/// end. The test has to keep the other end open as long as the command runs.
 pub(crate) fn terminal() -> (Stdio, OwnedFd) {
     use rustix::fs::{Mode, OFlags, open};
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-    // No process has this as its controlling terminal, so the terminal sends no signals.
+    // This is not the controlling terminal of any process, so it sends no signals.
     let end = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
     grantpt(&end).unwrap();
     unlockpt(&end).unwrap();
@@ -221,7 +221,8 @@ impl Nodes {
     /// Like `begin`, with this stdin.
     pub(crate) fn begin_at(&self, stdin: Stdio, options: &[&str], script: &str) -> Running {
         let mut program = command(PROGRAM);
-        // The process stays in the group of the tests, which the keys of their terminal reach.
+        // The process stays in the process group of the tests. If they run at a terminal, its keys
+        // reach that group.
         program.stdin(stdin).process_group(rustix::process::getpgrp().as_raw_pid());
         self.begin_as(program, options, script)
     }
@@ -232,7 +233,7 @@ impl Nodes {
         self.begin_in(&["sh", "-c", &ignores], &[], script)
     }
 
-    /// Like `begin`, but another program starts the process.
+    /// Like `begin`, but the command in `by` starts the process.
     pub(crate) fn begin_in(&self, by: &[&str], options: &[&str], script: &str) -> Running {
         let mut starter = command(by[0]);
         starter.args(&by[1..]).arg(PROGRAM);

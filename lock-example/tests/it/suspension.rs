@@ -10,7 +10,8 @@ use raft_rsm::runtime::TokioRuntime;
 
 use crate::process::{Nodes, PATIENCE};
 
-/// A runtime of a machine that can be suspended: its clock runs on, and its timers stand still.
+/// The runtime of a machine that can be suspended. During a suspension, its clock keeps running,
+/// but its timers stand still.
 struct Suspended {
     runtime: TokioRuntime,
     seconds: AtomicU64,
@@ -45,7 +46,8 @@ fn holder_notices_loss_soon_after_machine_suspension() {
         let runtime = TokioRuntime::current().unwrap();
         let runtime = Arc::new(Suspended { runtime, seconds: AtomicU64::new(0) });
         let locks = lock_example::fenced::FencedLock::new(clerk, runtime.clone());
-        // The lease is renewed every eight hours. A timer would notice the loss only then.
+        // The lease is renewed every eight hours. If the keeper relied on a timer, it would notice
+        // the loss only at the next renewal.
         let day = Duration::from_secs(24 * 3600);
         let guard = locks.acquire("l", day, PATIENCE).await.unwrap();
         runtime.seconds.store(day.as_secs(), Ordering::Relaxed);

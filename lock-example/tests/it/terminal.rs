@@ -11,7 +11,7 @@ use crate::process::{Nodes, PROGRAM, eventually, is_ignored};
 const CTRL_C: &str = "\x03";
 const CTRL_Z: &str = "\x1a";
 
-/// An interactive shell at a terminal of its own. Its directory is that of the test.
+/// An interactive shell with its own pseudo-terminal. It runs in the directory of the test.
 struct Terminal {
     keyboard: Arc<Pty>,
     screen: Arc<Mutex<String>>,
@@ -35,7 +35,7 @@ impl Terminal {
         Terminal { keyboard, screen, shell }
     }
 
-    /// Returns all that was shown so far.
+    /// Returns everything that the terminal has shown so far.
     fn screen(&self) -> String {
         self.screen.lock().unwrap().clone()
     }
@@ -87,7 +87,7 @@ fn keys_reach_command_once_at_terminal() {
     }
     let nodes = Nodes::start();
     let terminal = Terminal::open(&nodes);
-    // The shell only waits, so each key runs the trap at once.
+    // The script blocks in `wait`, so each Ctrl-C runs the trap at once.
     let counts = "trap 'echo x >> keys' INT; sleep 1000 & echo > started; \
                   until [ -e go ]; do wait; done; kill $!; exit 7";
     terminal.enter_run(&nodes, "", "{run} < /dev/null; echo $? > code", counts);
@@ -136,7 +136,7 @@ fn suspended_command_resumes_while_lease_lives() {
     }
 }
 
-/// Shells stop themselves with `suspend`, and `ssh` with the keys `~^Z`.
+/// Some programs stop themselves: a shell with `suspend`, and `ssh` at the keys `~^Z`.
 #[test]
 fn shell_notices_command_that_stops_itself() {
     let nodes = Nodes::start();
@@ -172,7 +172,7 @@ fn suspended_command_never_works_beside_next_holder() {
     }
 }
 
-/// A shell starts a background process so that it ignores Ctrl-C. Only the shell ends.
+/// The background processes of a script ignore Ctrl-C, so only the script's shell ends.
 #[test]
 fn lock_is_kept_after_ctrl_c_until_background_work_ends() {
     let nodes = Nodes::start();

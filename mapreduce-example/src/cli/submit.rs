@@ -56,8 +56,8 @@ fn prepare_here(args: JobArgs, registry: &Registry) -> Result<Prepared, Failure>
         token: token(),
     };
     registry.prepare(&mut spec, &stores).map_err(Failure::environment)?;
-    // Refuse an invalid job now, before the old results are deleted. The coordinator makes the same
-    // check, but for the command `run` only after the deletion.
+    // Refuse an invalid job before the old results are deleted. The coordinator makes the same
+    // check, but the command `run` reaches the coordinator only after the deletion.
     limits::check(&spec).map_err(Failure::refused)?;
     let is_to_be_cleared = !data::is_empty(&stores, output.url()).map_err(Failure::environment)?;
     if is_to_be_cleared {
@@ -96,9 +96,9 @@ fn input_within(
         }
         last = file;
         let input = stores.locate(file).map_err(Failure::environment)?;
-        // Also check all parent folders of the input. An input such as `out/link/file` can lead
-        // through a symbolic link in the output folder `out` to a file elsewhere. The file would
-        // stay, but the link would be deleted, and the input could no longer be found.
+        // Also check the parent folders of the input. In `out/link/file`, `link` may be a symbolic
+        // link from the output folder `out` to another folder. Clearing `out` would keep the file
+        // but delete the link, so the job could no longer find its input.
         let is_there = input.local_path().is_some_and(|path| path.ancestors().any(leads_there));
         if is_there || input.url().starts_with(&folder) {
             return Ok(Some(input.name()));

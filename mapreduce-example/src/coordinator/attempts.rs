@@ -28,7 +28,6 @@ pub(super) struct Running {
     pub(super) ends_at: Duration,
 }
 
-/// The greatest possible `AttemptId`.
 const LAST: AttemptId =
     AttemptId { job: JobId(u64::MAX), task: TaskId::Publish, attempt: Attempt(u32::MAX) };
 
@@ -82,7 +81,7 @@ impl Attempts {
         })
     }
 
-    /// When the first of all leases expires.
+    /// The earliest time at which a lease expires.
     pub(super) fn next_end(&self) -> Option<Duration> {
         self.by_end.get_min().map(|(end, _)| *end)
     }

@@ -7,8 +7,9 @@ use raft_rsm::{Client, ClientError};
 use super::{Answer, Command, Coordinator, JobState, JobSummary, JobView, Query, Response};
 use crate::task::{JobId, JobSpec};
 
-/// Submits jobs and asks for their state. Every command may safely be repeated, so the clerk
-/// repeats a command until it gets an answer or the client's time limit has passed.
+/// A client of the coordinator, which submits jobs and asks for their state. Every command may
+/// safely be repeated, so the clerk repeats a command until it gets an answer or the client's time
+/// limit has passed.
 #[derive(Clone, Debug)]
 pub struct Clerk {
     client: Client<Coordinator>,

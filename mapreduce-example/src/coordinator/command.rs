@@ -27,10 +27,11 @@ pub enum Command {
         /// The job.
         job: JobId,
     },
-    /// Reports what a worker does, and asks for more tasks. If the coordinator has given the worker
-    /// an attempt that is neither in `running` nor in `reports`, the answer that assigned this
-    /// attempt has not reached the worker. The coordinator then takes the attempt back and hands
-    /// out its task again.
+    /// Reports what a worker does, and asks for more tasks.
+    ///
+    /// If an attempt of this worker is neither in `running` nor in `reports`, the worker has not
+    /// received the response that assigned the attempt. The coordinator then takes the attempt back
+    /// and hands out its task again.
     Work {
         /// The worker.
         worker: WorkerId,
@@ -111,7 +112,7 @@ pub enum Response {
     Opened,
 }
 
-/// The orders for a worker.
+/// The instructions for a worker: which attempts to start and to stop, and whether to exit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Orders {
     /// The attempts that the worker has to start.
@@ -134,7 +135,7 @@ pub enum Query {
     Job(JobId),
     /// Asks for the specification of a job.
     Spec(JobId),
-    /// Asks which attempts produced the inputs of this attempt.
+    /// Asks for the attempts whose outputs this attempt has to read.
     Inputs(AttemptId),
     /// Waits until [`Command::Work`] would return new orders for the worker.
     WorkFor {
@@ -160,9 +161,8 @@ pub enum Answer {
     Job(Option<Box<JobView>>),
     /// The specification of the job, or `None` if the job has ended or does not exist.
     Spec(Option<Arc<JobSpec>>),
-    /// The attempts that produced the inputs of the attempt in the query, in the order of their
-    /// tasks. `None` if the attempt in the query does not run any more, or if one of its inputs is
-    /// missing.
+    /// The attempts whose outputs the queried attempt has to read, in the order of their tasks.
+    /// `None` if the queried attempt no longer runs, or if one of its inputs is missing.
     Inputs(Option<Vec<Attempt>>),
     /// Whether there are new orders for the worker.
     WorkFor(bool),

@@ -5,9 +5,9 @@
 //! record = length:u32 bytes                                       (little-endian; the bytes are postcard's)
 //! ```
 //!
-//! The image holds only what cannot be derived: queues, sums and medians are rebuilt from it. Jobs
-//! are written and read one at a time, so memory holds only one encoded job in addition to the
-//! state. The storage verifies checksums. This file checks that the content is consistent.
+//! A snapshot omits derived data: a restore rebuilds the queues, sums and medians. Jobs are written
+//! and read one at a time, so memory holds only one encoded job in addition to the state. The
+//! storage verifies checksums. This file checks that the content is consistent.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;

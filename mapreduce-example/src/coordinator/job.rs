@@ -27,13 +27,13 @@ pub(super) struct Job {
     pub(super) publish: Tasks,
     /// The number of running attempts.
     pub(super) running: u32,
-    /// The index of the latest log entry that handed out a task of this job. Before the first such
-    /// entry, the index of the entry that submitted the job.
+    /// The index of the latest log entry that handed out a task of this job. Until the first task
+    /// is handed out, this is the index of the entry that submitted the job.
     pub(super) served: u64,
-    /// A report that the output of a map task is lost: the worker that sent it, and the time. This
-    /// worker may itself be broken, so the loss is confirmed only when another worker reports a
-    /// loss, too. The field is cleared when a reduce attempt that started after the report has read
-    /// all map outputs.
+    /// An unconfirmed report that the output of a map task is lost: the worker that sent it, and
+    /// the time. That worker may itself be broken, so the loss is confirmed only when another
+    /// worker reports a loss too. The field is cleared when a reduce attempt that started after the
+    /// report has read all map outputs.
     pub(super) doubted: Option<Failed>,
     /// The latest failures, oldest first.
     pub(super) failures: Vector<Failure>,
@@ -52,9 +52,8 @@ pub(super) struct End {
     pub(super) at: Duration,
 }
 
-/// The position of a job in a queue. The job with the fewest running attempts comes first. Among
-/// jobs with equally many attempts, the job that has waited longest for a worker to take one of its
-/// tasks comes first.
+/// The position of a job in a queue. The job with the fewest running attempts comes first. A tie
+/// goes to the job whose last task was handed out longest ago.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Turn {
     running: u32,
@@ -71,8 +70,8 @@ pub(super) struct QueueEntries {
     /// The position of the job in the queue `State::fresh`. `None` if the job has no pending task,
     /// or only tasks that have failed recently.
     pub(super) fresh: Option<Turn>,
-    /// The next time at which a failed task of this job becomes available to more workers. A failed
-    /// task is at first withheld from the worker that failed.
+    /// The next time at which the backoff of a failed task ends. During its backoff, a task is
+    /// withheld from the worker that failed at it.
     pub(super) rest: Option<Duration>,
     /// The first time at which a task with a single attempt becomes a straggler, so that it may get
     /// a second attempt.
@@ -147,8 +146,8 @@ impl Job {
         self.of_phase_mut(phase).get_mut(number)
     }
 
-    /// The first pending task of the current phase that this worker may get. `is_alone` says that
-    /// no other worker runs an attempt, apart from workers that may be broken.
+    /// The first pending task of the current phase that this worker may get. `is_alone` is true if
+    /// every other worker is idle or a suspect.
     pub(super) fn next_pending(&self, worker: WorkerId, is_alone: bool) -> Option<TaskId> {
         let phase = self.phase();
         let first = self.of_phase(phase).pending().first_for(worker, is_alone);
@@ -187,8 +186,8 @@ impl Job {
         }
     }
 
-    /// Makes each failed task available to more workers if the pause after its failure is over.
-    /// Until then, the task is withheld from the worker that failed.
+    /// Ends the backoffs that are over at `now`. During its backoff, a failed task is withheld from
+    /// the worker that failed at it.
     pub(super) fn end_rests(&mut self, now: Duration) {
         PHASES.iter().for_each(|phase| self.of_phase_mut(*phase).end_rests(now));
     }

@@ -1,4 +1,4 @@
-//! Limits and timeouts of the coordinator. They bound its memory, whatever is submitted.
+//! Limits and timeouts of the coordinator. They bound its memory for any submitted jobs.
 
 use std::time::Duration;
 
@@ -10,26 +10,27 @@ use crate::task::{Counts, JobSpec};
 /// value.
 pub const LEASE: Duration = Duration::from_secs(5);
 
-/// How long a failed task is withheld from the worker that failed, even if no other worker is
-/// available. Without this pause, a task whose attempts fail immediately would use up all of its
-/// tries within moments. All replicas must use the same value.
+/// The short backoff: how long a failed task is withheld from the worker that failed at it, even if
+/// no other worker is available. Without this pause, a task whose attempts fail immediately would
+/// use up its allowed failures within moments. All replicas must use the same value.
 pub const FAILED_REST: Duration = Duration::from_secs(1);
 
-/// How long a failed task is withheld from the worker that failed, while other workers are busy. If
-/// no other worker is busy, [`FAILED_REST`] applies instead. The time is limited for two reasons.
-/// The other workers may stay busy forever. And while the failed task waits, no slow task of the
-/// job gets a second, concurrent attempt. The value is many leases long, so that each live worker
-/// has asked for tasks in this time. All replicas must use the same value.
+/// The long backoff: how long a failed task is withheld from the worker that failed at it, while
+/// other workers are busy. If no other worker is busy, [`FAILED_REST`] applies instead. All
+/// replicas must use the same value.
+///
+/// The backoff lasts many leases, so that each live worker asks for tasks during it. But it must
+/// end, for two reasons. The other workers may stay busy forever. And while the failed task waits,
+/// no slow task of the job gets a second, concurrent attempt.
 pub const FAILED_REST_MAX: Duration = Duration::from_secs(10 * LEASE.as_secs());
 
-/// How long a worker remains a suspect (it may be broken) after its last failure, unless it
-/// finishes a task. The value is much longer than [`FAILED_REST_MAX`], so that the worker is still
-/// a suspect if its next attempt runs for a long time and then fails. All replicas must use the
-/// same value.
+/// How long a worker remains a suspect after its last failure, unless it finishes a task. A suspect
+/// is a worker that may be broken. This time is much longer than [`FAILED_REST_MAX`], so that the
+/// worker is still a suspect if its next attempt runs for a long time and then fails. All replicas
+/// must use the same value.
 pub const SUSPECTED_FOR: Duration = Duration::from_secs(720 * LEASE.as_secs());
 
-/// The greatest number of suspects. If there are more, the suspect that has not failed for the
-/// longest time is dropped.
+/// The maximum number of suspects. Beyond it, the suspect whose last failure is oldest is dropped.
 pub(super) const SUSPECTS_MAX: usize = 10_000;
 
 /// The greatest number of jobs that have not ended.
@@ -42,12 +43,12 @@ pub const JOBS_ENDED_MAX: usize = 1_000;
 /// all map tasks.
 pub const JOB_TASKS_MAX: usize = 100_000;
 
-/// The greatest number of tasks of all jobs that have not ended. So many tasks take about 150 MB of
-/// memory.
+/// The greatest number of tasks of all jobs that have not ended. This many tasks take about 150 MB
+/// of memory.
 pub const QUEUED_TASKS_MAX: usize = 1_000_000;
 
-/// The greatest size of a job's specification, in bytes. It is limited because a single command
-/// contains the whole specification, and so does a single answer to each worker.
+/// The greatest size of a job's specification, in bytes. It is limited because the whole
+/// specification must fit into one command, and into one answer to a worker.
 pub const SPEC_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The greatest number of arguments of a job. A limit on the bytes is not enough, because an
@@ -87,23 +88,23 @@ pub(super) const TEXT_BYTES_MAX: usize = 1_000;
 /// The greatest number of running attempts that [`Query::Job`](super::Query::Job) lists.
 pub(super) const RUNNING_SHOWN_MAX: usize = 1_000;
 
-/// An attempt is a straggler when it has run for this multiple of the median duration of the
-/// finished tasks in its phase.
+/// An attempt is a straggler, and its task gets a second attempt, when it has run this many times
+/// as long as the median finished task of its phase.
 pub(crate) const STRAGGLER_FACTOR: u32 = 2;
 
 /// An attempt that has run for less than this time is not a straggler, because a second attempt at
 /// a short task gains nothing.
 pub(crate) const STRAGGLER_MIN: Duration = Duration::from_secs(1);
 
-/// An attempt that has run for this time is always a straggler, even if the median duration of the
-/// finished tasks is longer, or is unknown because too few tasks have finished. This costs little,
+/// An attempt that has run for this time is always a straggler. This holds even if the median
+/// duration is longer, or if too few tasks have finished to know the median. This costs little,
 /// since second attempts only use slots that would be idle.
 pub(crate) const STRAGGLER_AFTER: Duration = Duration::from_secs(60);
 
 /// Checks a job's specification against the limits. The error is the reason for a refusal.
 ///
-/// The replicas compare their responses, which contain these texts. A node with other texts would
-/// stop as diverged during a rolling upgrade, so the texts must not change.
+/// Never change the error texts. They are part of the responses, which the replicas compare. During
+/// a rolling upgrade, a node with different texts would count as diverged and stop.
 pub(crate) fn check(spec: &JobSpec) -> Result<(), String> {
     let JobSpec { job, arguments, inputs, output, reducers, failures_max, token: _ } = spec;
     if job.len() > NAME_BYTES_MAX {
@@ -162,8 +163,8 @@ pub(crate) fn bytes(spec: &JobSpec) -> usize {
 /// Checks a command before it enters the log.
 pub(super) fn admit(command: &Command) -> Result<(), String> {
     let (running, reports) = match command {
-        // An invalid job is not refused here, but later by `apply`. So the submitter gets every
-        // refusal of a job as the same type of response.
+        // `apply` refuses an invalid job later. So every refusal of a job reaches the submitter as
+        // the same type of response.
         Command::Submit { .. }
         | Command::Cancel { .. }
         | Command::Close

@@ -1,18 +1,18 @@
-//! Tasks or jobs that can be handed out, in order, with the workers that may get them. A worker
-//! that failed at a task does not get this task again for a while.
+//! An ordered set of tasks or jobs that can be handed out, which also records the workers that may
+//! get each one. A worker that failed at a task does not get this task again for a while.
 
 use imbl::{OrdMap, OrdSet};
 
 use super::command::WorkerId;
 
-/// The workers that may get an item, which is a task or a job. In the variants below, another
-/// worker is available if it runs an attempt and has not failed since it last finished a task.
+/// The workers that may get an item, which is a task or a job. In the variants below, a worker is
+/// *available* if it runs an attempt and is not a suspect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Whom {
     /// Any worker.
     Any,
-    /// Any worker except this one, unless no other worker is available. This worker failed at the
-    /// task some time ago.
+    /// This worker gets the item only if no other worker is available, because it failed at the
+    /// task some time ago. Any other worker may get the item.
     RatherNot(WorkerId),
     /// Any worker except this one, which has just failed at the task.
     Not(WorkerId),
@@ -26,8 +26,7 @@ pub(super) struct Offers<T: Ord + Copy> {
     any: OrdSet<T>,
     /// The items that are withheld from a worker, by worker.
     barred: OrdMap<WorkerId, Barred<T>>,
-    /// For each worker in `barred`: the first item that is withheld from this worker, and the
-    /// worker.
+    /// For each worker in `barred`, the first item that is withheld from it.
     firsts: OrdSet<(T, WorkerId)>,
 }
 
@@ -35,7 +34,8 @@ pub(super) struct Offers<T: Ord + Copy> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Barred<T: Ord + Copy> {
     all: OrdSet<T>,
-    /// The items that the worker may still get if no other worker is available.
+    /// The items whose short backoff is over. The worker may get them if no other worker is
+    /// available.
     rested: OrdSet<T>,
 }
 

@@ -38,16 +38,15 @@ pub(super) struct State {
     pub(super) suspects: Suspects,
     /// The jobs with a pending task, in the order in which they are served.
     pub(super) ready: Offers<Turn>,
-    /// The jobs with a pending task that has not failed recently. A worker that has failed recently
-    /// gets only such tasks while other workers are busy.
+    /// The jobs with a pending task that has not failed recently. While other workers are busy, a
+    /// worker that has failed recently gets only such tasks.
     pub(super) fresh: OrdSet<Turn>,
-    /// The jobs with a pending task that is withheld from a worker because the task has failed
-    /// there. They are ordered by the time at which such a task next becomes available to more
-    /// workers.
+    /// The jobs with a failed task in its backoff, ordered by the time at which the next backoff
+    /// ends. During its backoff, a task is withheld from the worker that failed at it.
     pub(super) rests: OrdSet<(Duration, JobId)>,
-    /// The jobs in which an attempt may become a straggler, which is an attempt that has run for
-    /// too long. They are ordered by the time at which their first attempt becomes a straggler. The
-    /// task of a straggler gets a second attempt at another worker.
+    /// The jobs with an attempt that may become a straggler, ordered by the time at which it does.
+    /// A straggler is an attempt that has run for too long. Its task gets a second attempt at
+    /// another worker.
     pub(super) stragglers: OrdSet<(Duration, JobId)>,
     /// The ended jobs, by the index of the log entry that ended them.
     pub(super) ended: OrdSet<(u64, JobId)>,
@@ -85,11 +84,11 @@ impl State {
         }
     }
 
-    /// The next time at which [`State::advance`] has something to do, or at which an attempt
-    /// becomes a straggler, so that its task may get a second attempt.
+    /// The next time at which [`State::advance`] has work to do, or at which an attempt becomes a
+    /// straggler.
     pub(super) fn due(&self) -> Option<Duration> {
-        // Skip the attempts that are stragglers already: their tasks wait for a free worker, not
-        // for a point in time.
+        // Skip the attempts that are already stragglers. Their tasks wait for a free worker, so
+        // they need no timer.
         let later = (Bound::Excluded((self.time, JobId(u64::MAX))), Bound::Unbounded);
         let straggler = self.stragglers.range(later).next().map(|(due, _)| *due);
         let rest = self.rests.get_min().map(|(until, _)| *until);
@@ -216,15 +215,15 @@ impl State {
         pending.or_else(|| self.backup_for(worker))
     }
 
-    /// Whether another worker that is not a suspect runs an attempt. Most workers are not suspects,
-    /// so the search is short.
+    /// Whether any other worker runs an attempt and is not a suspect. Most workers are not
+    /// suspects, so the search is short.
     fn are_there_others(&self, worker: WorkerId) -> bool {
         self.attempts.workers().any(|of| of != worker && self.suspects.failed_at(of).is_none())
     }
 
-    /// Whether a worker other than `worker` might succeed at this job. Each worker that is not a
-    /// suspect might. A suspect might if it runs an attempt of this job and has failed only at one
-    /// other job.
+    /// Whether a busy worker other than `worker` might succeed at this job. That is true of a
+    /// worker that is not a suspect. It is also true of a suspect that runs an attempt of this job,
+    /// if all its failures were in one other job.
     fn are_there_others_for(&self, job: JobId, worker: WorkerId) -> bool {
         self.attempts.workers().any(|of| {
             let may_do_better = match self.suspects.failed_at(of) {
@@ -236,9 +235,9 @@ impl State {
         })
     }
 
-    /// The first straggler for which this worker may start a second attempt. The worker must not
-    /// run this task already, and must not have failed at it recently. Few tasks violate one of
-    /// these two conditions, so the search is short.
+    /// The first straggling task at which this worker may start a second attempt. The worker must
+    /// not run the task already, and must not have failed at it recently. These conditions exclude
+    /// few tasks, so the search is short.
     fn backup_for(&self, worker: WorkerId) -> Option<(JobId, TaskId)> {
         let late = self.stragglers.iter().take_while(|(due, _)| *due <= self.time);
         let mut tasks = late
@@ -254,8 +253,8 @@ impl State {
     }
 
     /// Lets a worker continue an attempt after its lease expired, if no other worker has the task
-    /// and the result is still needed. The expired lease was counted as a loss of the task, so this
-    /// function reduces the count again.
+    /// and the result is still needed. The expiry was counted as a loss of the task, so this
+    /// function takes that loss back.
     fn resume(&mut self, worker: WorkerId, id: AttemptId) -> bool {
         let AttemptId { job: job_id, task, attempt } = id;
         let Some(job) = self.unfinished(job_id) else { return false };
@@ -335,8 +334,8 @@ impl State {
         let (phase, number) = at(task);
         if let Some(job) = self.jobs.get_mut(&job_id).map(Arc::make_mut) {
             job.of_phase_mut(phase).finish(number, finished);
-            // A reduce attempt that succeeds has read all map outputs. If it started after a worker
-            // reported one of them as lost, this report was wrong.
+            // A successful reduce attempt has read all map outputs. So it disproves any report of a
+            // lost output that was made before the attempt started.
             let has_read = |doubted: &Failed| {
                 held.is_some_and(|one| !one.is_resumed && one.since >= doubted.at)
             };
@@ -352,8 +351,8 @@ impl State {
         }
     }
 
-    /// Once all reduce tasks are finished, stops the map tasks that still run. They run again
-    /// because their output was lost, but no task needs this output any more.
+    /// Once all reduce tasks are finished, stops the map tasks that still run. These tasks were
+    /// restarted because their output was lost, but no task needs that output any more.
     fn reduced(&mut self, id: JobId) {
         if !self.jobs.get(&id).is_some_and(|job| job.reduces.is_done()) {
             return;
@@ -365,8 +364,9 @@ impl State {
     /// Handles a reported failure. The task becomes pending and is handed out again, to another
     /// worker if possible.
     ///
-    /// While another worker might succeed, the failure does not count against the job in two cases:
-    /// this worker was a suspect already, or it also caused the previous failure of this task.
+    /// The failure normally counts against the job. It does not count if another worker might
+    /// succeed, and this worker either was a suspect already or also caused the previous failure of
+    /// this task.
     fn failed(&mut self, worker: WorkerId, id: AttemptId, text: String) {
         if self.attempts.get(id).is_none() {
             return;
@@ -402,8 +402,8 @@ impl State {
     ///
     /// While another worker might succeed, the report of a single worker is not enough, because
     /// this worker may be broken. The reduce task then goes to another worker first. If no reduce
-    /// attempt manages to read all map outputs within [`FAILED_REST_MAX`], the map task runs again,
-    /// but this does not count as a loss.
+    /// attempt manages to read all map outputs within [`FAILED_REST_MAX`], the map task runs again
+    /// anyway, without counting towards its limit of losses.
     fn map_lost(&mut self, worker: WorkerId, id: AttemptId, map: u32, lost: Attempt) {
         let AttemptId { job: job_id, task, attempt } = id;
         let Some(job) = self.unfinished(job_id) else { return };
@@ -430,8 +430,9 @@ impl State {
         }
         if let Some(job) = self.jobs.get_mut(&job_id).map(Arc::make_mut) {
             job.maps.take_back(map, is_sure);
-            // Keep this report instead of the first one. It confirms the next loss if another
-            // worker reports that loss. If the same worker reports it, the loss stays unconfirmed.
+            // Replace the first report with this one. The next report of a loss then counts as
+            // confirmed if it comes from another worker, and stays unconfirmed if it comes from
+            // this worker.
             if is_sure && job.doubted.is_some() {
                 job.doubted = Some(word);
             }
@@ -440,8 +441,8 @@ impl State {
         self.end_if_hopeless(job_id, TaskId::Map(map), "with what it had written");
     }
 
-    /// Records an unconfirmed loss, and leaves the reduce task of the reporting attempt to other
-    /// workers.
+    /// Records an unconfirmed loss, and withholds the reduce task from the worker that reported the
+    /// loss.
     fn doubt(&mut self, word: Failed, id: AttemptId) {
         let holds = self.attempts.get(id).is_some();
         if let Some(job) = self.jobs.get_mut(&id.job).map(Arc::make_mut) {
@@ -516,8 +517,8 @@ impl State {
         self.jobs.get(&id).map(|job| &**job).filter(|job| job.end.is_none())
     }
 
-    /// Updates all queues after a change of a task or its attempts. This makes an unfinished task
-    /// without an attempt pending.
+    /// Updates all queues after a change of a task or its attempts. An unfinished task without a
+    /// running attempt becomes pending.
     fn place(&mut self, id: JobId, task: TaskId) {
         self.set(id, task);
         self.queue(id);

@@ -16,9 +16,7 @@ use crate::task::JobId;
 /// The jobs at which a suspect has failed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum FailedAt {
-    /// One job.
     One(JobId),
-    /// Two or more jobs.
     Several,
 }
 
@@ -52,7 +50,7 @@ impl Suspects {
         self.by_worker.get(&worker).is_some_and(|(at, _)| at.saturating_add(FAILED_REST_MAX) > now)
     }
 
-    /// The next time at which a suspect may get failed tasks again.
+    /// The next time at which the backoff of a suspect ends, so that it may get failed tasks again.
     pub(super) fn next_rested(&self, now: Duration) -> Option<Duration> {
         let since = now
             .checked_sub(FAILED_REST_MAX)
@@ -105,7 +103,7 @@ mod tests {
     #[test]
     fn suspects_are_bounded_and_listed_once() {
         let (second, job) = (Duration::from_secs(1), FailedAt::One(JobId(1)));
-        // A damaged image may list a worker twice.
+        // A damaged snapshot may list a worker twice.
         let twice = [2, 1].map(|at| (WorkerId(7), at * second, job));
         let mut suspects = Suspects::restored(twice.into());
         suspects.advance(second + SUSPECTED_FOR);

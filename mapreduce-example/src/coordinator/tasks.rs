@@ -18,8 +18,8 @@ pub(super) struct Task {
     /// The number of the latest attempt, or 0 before the first one. It never decreases, so attempt
     /// numbers are unique.
     pub(super) handed_out: u32,
-    /// The number of the latest attempt that finished the task but whose output was lost, or 0. A
-    /// late success of this attempt or of an earlier one does not finish the task.
+    /// The number of the latest attempt whose output was lost after it had finished the task, or 0.
+    /// If this attempt or an earlier one reports a success later, the report is ignored.
     pub(super) void: u32,
     /// The number of failures that count against the job.
     pub(super) failures: u32,
@@ -30,12 +30,12 @@ pub(super) struct Task {
     /// here.
     pub(super) failed: Option<Failed>,
     pub(super) finished: Option<Finished>,
-    /// The start of the only attempt, if exactly one runs. Not in the snapshot, but derived after a
-    /// restore.
+    /// The start time of the running attempt, if exactly one runs. Not stored in snapshots: a
+    /// restore derives it.
     #[serde(skip)]
     alone: Option<Duration>,
-    /// The workers that may get the task, if it is pending. Not in the snapshot, but derived after
-    /// a restore.
+    /// The workers that may get the task, if it is pending. Not stored in snapshots: a restore
+    /// derives it.
     #[serde(skip)]
     offered: Option<Whom>,
 }
@@ -53,8 +53,8 @@ pub(super) struct Failed {
 pub(super) struct Finished {
     pub(super) attempt: Attempt,
     pub(super) counts: Counts,
-    /// How long the attempt took. `None` if its lease had expired at some time, since the duration
-    /// is unknown then.
+    /// How long the attempt took. `None` if its lease expired on the way, because its duration is
+    /// then unknown.
     pub(super) took: Option<Duration>,
 }
 
@@ -68,8 +68,8 @@ pub(super) struct Tasks {
     all: Vector<Task>,
     /// The pending tasks: unfinished, without a running attempt.
     pending: Offers<u32>,
-    /// The pending tasks that are withheld from a worker after a failure, sorted by the time at
-    /// which more workers may get them.
+    /// The pending tasks that are in their backoff after a failure, sorted by the time at which the
+    /// backoff ends.
     rests: OrdSet<(Duration, u32)>,
     /// The unfinished tasks with exactly one running attempt, sorted by the start of the attempt.
     alone: OrdSet<(Duration, u32)>,
@@ -94,7 +94,8 @@ impl Task {
         }
     }
 
-    /// The time at which the task becomes available to more workers than `whom` allows.
+    /// The time at which the backoff ends that `whom` stands for. More workers may get the task
+    /// from then on.
     fn rests_until(&self, whom: Whom) -> Option<Duration> {
         let at = self.failed?.at;
         match whom {
@@ -156,7 +157,7 @@ impl Tasks {
         &self.pending
     }
 
-    /// The next time at which a failed task becomes available to more workers.
+    /// The next time at which the backoff of a failed task ends.
     pub(super) fn next_rest(&self) -> Option<Duration> {
         self.rests.get_min().map(|(until, _)| *until)
     }
@@ -181,8 +182,8 @@ impl Tasks {
         self.alone.iter().copied()
     }
 
-    /// Returns the earliest time at which an attempt becomes a straggler. Only an attempt that runs
-    /// alone at its task can become a straggler.
+    /// Returns the earliest time at which an attempt becomes a straggler. This considers only tasks
+    /// with exactly one running attempt.
     pub(super) fn next_straggler(&self) -> Option<Duration> {
         let (since, _) = self.alone.get_min()?;
         self.patience().map(|patience| since.saturating_add(patience))
@@ -231,8 +232,8 @@ impl Tasks {
         }
     }
 
-    /// For a while after a failure, the worker that failed at a task does not get the task again.
-    /// Loosens or ends this restriction for each task whose time has come.
+    /// Moves each task whose short backoff is over into its long backoff, and releases each task
+    /// whose long backoff is over.
     pub(super) fn end_rests(&mut self, now: Duration) {
         while let Some((until, number)) = self.rests.get_min().copied()
             && until <= now

@@ -32,8 +32,8 @@ pub(super) fn is_ready(state: &State, query: &Query) -> bool {
             let is_held = |id: &AttemptId| {
                 state.attempts.get(*id).is_some_and(|running| running.worker == *worker)
             };
-            // If a worker lists too many attempts, this query does not wait. The worker then sends
-            // `Command::Work`, and the refusal of that command tells it the reason.
+            // If a worker lists too many attempts, answer at once. The worker then sends
+            // `Command::Work`, whose refusal tells it the reason.
             state.has_ended()
                 || running.len() > SLOTS_MAX
                 || (*is_free && state.next_for(*worker).is_some())

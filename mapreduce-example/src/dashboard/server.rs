@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use crate::failure::Failure;
 use crate::stdio::tell;
 
-/// The server closes further connections at once.
+/// The maximum number of open connections. The server closes further ones at once.
 const CONNECTIONS_MAX: usize = 128;
 
 /// How long a client may take to send the head of a request, and how long a connection may be idle.
@@ -28,14 +28,14 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of the head of a request, and of the buffer for responses.
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
 
-/// Every connection ends after this time, so that a client that stops reading frees its place. The
-/// page connects again by itself.
+/// The server closes every connection after this time, so that a client that has stopped reading
+/// cannot hold a connection forever. The page reconnects by itself.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// The pause after a failed accept, during which file descriptors may become free.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
-/// A bound port that is not served yet.
+/// A port that is bound, but does not serve requests yet.
 pub(crate) struct Server {
     listener: TcpListener,
     bound: SocketAddr,
@@ -82,15 +82,15 @@ async fn accept(listener: TcpListener, router: Router) {
             .max_buf_size(BUFFER_BYTES_MAX)
             .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router.clone()));
         tokio::spawn(async move {
-            // An error concerns only this client.
+            // Ignore errors: they affect only this connection.
             let _ = tokio::time::timeout(CONNECTION_AGE_MAX, connection).await;
             drop(place);
         });
     }
 }
 
-/// Refuses unknown names. The owner of a name can point it at this machine, and the owner's web pages
-/// could then read the responses (DNS rebinding).
+/// Refuses requests for unknown host names, to prevent DNS rebinding: an attacker could point their
+/// own name at this machine, and their web pages could then read the responses.
 async fn check_host(State(name): State<Arc<str>>, request: Request, next: Next) -> Response {
     let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
     let is_known = host.map(without_port).is_some_and(|host| {

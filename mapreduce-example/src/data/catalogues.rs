@@ -1,7 +1,8 @@
 //! A cache of the catalogues of map outputs, which all reduce tasks of a worker share.
 //!
-//! A catalogue has an entry for each partition. Without the cache, a job with M map tasks and R
-//! reduce tasks would read M × R catalogues and decode M × R × R entries.
+//! The catalogue of a map output lists where each partition is in its files. Without the cache, a
+//! job with M map tasks and R reduce tasks would read M × R catalogues and decode M × R × R
+//! entries.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -14,7 +15,7 @@ use super::run::{Run, Segment, catalogue};
 /// The greatest size of the cache, in bytes. A full cache is emptied, which also removes the
 /// catalogues of jobs that have ended.
 const BYTES_MAX: usize = 32 << 20;
-/// The size of the segments that are cached for one job, in bytes. For a larger job, the cache holds
+/// The maximum size of the cached segments of one job, in bytes. If a job has more, the cache holds
 /// a range of consecutive partitions, because the coordinator hands out reduce tasks in order.
 const JOB_BYTES: usize = BYTES_MAX / 4;
 
@@ -35,7 +36,8 @@ pub(crate) struct Catalogues(Mutex<Cache>);
 
 #[derive(Default)]
 struct Cache {
-    /// The key is the URL of the last run, which names the job, the task and the attempt.
+    /// The cached excerpts, by the URL of the last run. This URL names the job, the task and the
+    /// attempt.
     by_url: HashMap<String, Excerpt>,
     bytes: usize,
 }
@@ -51,18 +53,18 @@ struct Excerpt {
 }
 
 impl Catalogues {
-    /// Returns the segments of a partition that are not empty, if the cache has the partition.
+    /// Returns the non-empty segments of a partition, if the cache has the partition.
     ///
-    /// A second execution of the map attempt may have replaced the last run, and the cached offsets
-    /// may be wrong for the new file. Reads of the returned sources fail in this case.
+    /// A second execution of the map attempt may have replaced the last run, which makes the cached
+    /// offsets invalid. Reads of the returned sources then fail.
     pub(crate) fn find(&self, output: &MapOutput<'_>, partition: usize) -> Option<Vec<Source>> {
         let cache = self.lock();
         let excerpt = cache.by_url.get(output.last.url())?;
         excerpt.sources(output, partition, Some(excerpt.e_tag.as_ref()?))
     }
 
-    /// Reads a catalogue from the store into the cache. Returns the segments of a partition that
-    /// are not empty.
+    /// Reads a catalogue from the store into the cache. Returns the non-empty segments of a
+    /// partition.
     pub(crate) fn read(
         &self,
         output: &MapOutput<'_>,
@@ -118,8 +120,9 @@ impl Cache {
 }
 
 impl Excerpt {
-    /// Returns `None` if the excerpt lacks the partition. Only the last run needs `e_tag`, because
-    /// earlier runs have random names and are never replaced.
+    /// Returns the sources for a partition, or `None` if the excerpt lacks the partition. Only the
+    /// source in the last run gets an ETag, because earlier runs have random names and are never
+    /// replaced.
     fn sources(
         &self,
         output: &MapOutput<'_>,

@@ -1,4 +1,4 @@
-//! Recognizes the character encoding of a text, and files that are no text.
+//! Detects the character encoding of a text, and detects files that are not text.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -9,7 +9,8 @@ use encoding_rs::{Encoding, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
 const UTF_8_BOM: &[u8] = b"\xEF\xBB\xBF";
 
-/// Formats that cannot be read: the position and the bytes that identify them, and their name.
+/// The signatures of unsupported file formats: the offset, the bytes at that offset, and the name
+/// of the format.
 const OTHERS: [(usize, &[u8], &str); 12] = [
     (0, b"\xFD7zXZ\0", "packed with xz"),
     (0, b"\x04\x22\x4D\x18", "packed with lz4"),
@@ -29,7 +30,7 @@ const OTHERS: [(usize, &[u8], &str); 12] = [
 /// without a conversion.
 ///
 /// # Errors
-/// The content cannot be read. The error says what it seems to be.
+/// The content is not a supported text. The error names its probable format.
 pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static str> {
     for (at, bytes, name) in OTHERS {
         if head.get(at..).is_some_and(|rest| rest.starts_with(bytes)) {
@@ -41,15 +42,17 @@ pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static s
         [0xFE, 0xFF, ..] => return Ok(Some(UTF_16BE)),
         _ => {}
     }
-    // UTF-16 without a mark: the ASCII characters, at least spaces and line ends, have a zero as
-    // their first or as their second byte. Other bytes are control characters or no UTF-8. If they
-    // are not, most characters must be ASCII, because a text in UTF-8 may also contain some zeroes.
+    // Detect UTF-16 without a byte order mark by its zero bytes: each ASCII character, such as a
+    // space or a line end, has a zero as its first or second byte. Text in UTF-8 may also contain a
+    // few zeroes. So if the content could be UTF-8, require that most characters have a zero.
+    // Otherwise a few are enough.
     let zeroes = |first: usize| head.iter().skip(first).step_by(2).filter(|byte| **byte == 0);
     let (even, odd) = (zeroes(0).count(), zeroes(1).count());
     let is_control = |byte: &u8| matches!(byte, 1..=8 | 14..=25 | 28..=31);
     let may_be_utf8 = is_utf8(head) && !head.iter().any(is_control);
     let many = if may_be_utf8 { head.len() * 2 / 5 } else { head.len() / 32 };
-    // Windows PowerShell appends UTF-16 to a text in any encoding.
+    // Detect mixed encodings: Windows PowerShell appends UTF-16 to a text, whatever its encoding
+    // is.
     let has_run =
         |is_pair: fn(&[u8]) -> bool| head.windows(16).any(|run| run.chunks(2).all(is_pair));
     if even + odd > 0
@@ -70,8 +73,9 @@ pub(super) fn utf16(head: &[u8]) -> Result<Option<&'static Encoding>, &'static s
     if even + odd > 0 && !is_text { Err("binary data") } else { Ok(None) }
 }
 
-/// Returns [`WINDOWS_1252`] if a text with this beginning seems to have this encoding as a whole, and
-/// `None` if it seems to be UTF-8. The lines of a text that mixes both are converted one by one.
+/// Guesses the encoding of a text from its beginning. Returns [`WINDOWS_1252`] if the whole text
+/// seems to have that encoding, and `None` if it seems to be UTF-8. If a text mixes both, its lines
+/// are later converted one by one.
 ///
 /// # Errors
 /// The text seems to have another encoding. The error says which one, and what to do.
@@ -100,7 +104,8 @@ pub(super) fn legacy(head: &[u8]) -> Result<Option<&'static Encoding>, String> {
     if encoding == WINDOWS_1252 && letters_of_dos(lines) > letters.max(valid_chars).max(1) {
         return refused("an encoding of DOS (CP850) or of old Macs (MACINTOSH)", "CP850");
     }
-    // UTF-8 text may have a few damaged characters. Two different bytes are too few for a guess.
+    // Assume UTF-8 with a few damaged characters if invalid bytes are rare. Also assume it if there
+    // are at most two different invalid bytes, which are too few to guess an encoding.
     let different: BTreeSet<u8> = invalid.iter().copied().collect();
     if different.len() <= 2 || invalid.len() <= valid_chars {
         return Ok(None);
@@ -111,10 +116,11 @@ pub(super) fn legacy(head: &[u8]) -> Result<Option<&'static Encoding>, String> {
     Ok((valid_chars == 0).then_some(encoding))
 }
 
-/// Returns the number of bytes between two letters that are accented letters in the encodings of DOS
-/// and old Macs, but rarely letters in Windows-1252.
+/// Counts the bytes that suggest an encoding of DOS or old Macs. Such a byte lies between two
+/// letters, and is an accented letter in those encodings, but rarely a letter in Windows-1252.
 fn letters_of_dos(text: &[u8]) -> usize {
-    // In Windows-1252: an ellipsis, apostrophes, dashes and the ligature of "manœuvre".
+    // These bytes are common between letters in Windows-1252: an ellipsis, apostrophes, dashes, and
+    // the ligature in "manœuvre".
     const OF_WINDOWS: [u8; 6] = [0x85, 0x91, 0x92, 0x96, 0x97, 0x9C];
     let is_one = |around: &&[u8]| {
         matches!(around, [before, byte @ (0x80..=0x9F | 0xA1..=0xA5), after]
@@ -128,10 +134,12 @@ fn is_utf8(bytes: &[u8]) -> bool {
     from_utf8(bytes).map_or_else(|error| error.error_len().is_none(), |_| true)
 }
 
-/// Divides whole lines into parts that are valid UTF-8, each with its offset. `offset` is that of
-/// the lines. A line that is not UTF-8 becomes a part of its own, and is converted: a text may have
-/// damaged characters, or lines from another source. A byte order mark at the start of a line is
-/// dropped: a text may consist of several files.
+/// Converts whole lines into parts of valid UTF-8, each with its offset. `offset` is the offset of
+/// `lines`.
+///
+/// A line that is not UTF-8 is converted and becomes a separate part. Such lines come from damaged
+/// characters or from another source. A byte order mark at the start of a line is dropped. Such
+/// marks remain when several files are concatenated.
 pub(crate) fn legible(offset: u64, lines: &[u8]) -> impl Iterator<Item = (u64, Cow<'_, [u8]>)> {
     let (mut at, mut rest) = (offset, lines);
     let between_marks = std::iter::from_fn(move || {
@@ -169,8 +177,9 @@ fn valid_parts(offset: u64, lines: &[u8]) -> impl Iterator<Item = (u64, Cow<'_, 
     })
 }
 
-/// Converts a line that is not UTF-8. If most of its characters beyond ASCII are valid UTF-8, only
-/// the invalid bytes are read as Windows-1252, and otherwise the whole line.
+/// Converts a line that is not valid UTF-8. If most of its non-ASCII characters are valid UTF-8,
+/// only the invalid bytes are read as Windows-1252. Otherwise the whole line is read as
+/// Windows-1252.
 fn converted(line: &[u8]) -> Vec<u8> {
     let invalid: usize = line.utf8_chunks().map(|chunk| chunk.invalid().len()).sum();
     let valid = line.utf8_chunks().flat_map(|chunk| chunk.valid().chars());

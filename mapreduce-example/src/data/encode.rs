@@ -12,10 +12,10 @@ use crate::task::TaskError;
 /// sorted runs holds one key and one value of each run in memory.
 pub(crate) const ENCODED_BYTES_MAX: usize = 4 << 20;
 
-/// The maximum size of a combined value, in bytes. A job's combiner merges values of the same key
-/// into a combined value. If the next value could exceed this size, it starts another combined
-/// value. So all values of a key together may exceed [`ENCODED_BYTES_MAX`]. The size equals that of
-/// a block in a run, so that readers need little memory.
+/// The maximum size of a combined value, in bytes. A job's combiner merges the values of one key
+/// into a combined value. At this size, a new combined value begins, so the values of a key
+/// together may exceed [`ENCODED_BYTES_MAX`]. The size equals the block size of a run, so that
+/// readers need little memory.
 pub(crate) const COMBINED_BYTES_MAX: usize = 64 << 10;
 
 /// Appends `key` and `value` to `out`.

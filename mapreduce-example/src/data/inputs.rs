@@ -1,4 +1,4 @@
-//! Divides the inputs of a job into splits.
+//! Divides the inputs of a job into splits. A split is the input of one map task.
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -61,8 +61,8 @@ pub enum InputError {
 /// `inputs`, and files that match the same pattern are sorted by name. An input that is named twice
 /// counts once.
 ///
-/// A file that is packed or in UTF-16 has only one split. If there are many small files, several of
-/// them share a split.
+/// A file that is compressed or in UTF-16 has only one split. If there are many small files,
+/// several of them share a split.
 ///
 /// Empty inputs give no split. If all inputs are empty, the result is a single empty split, so that
 /// the job has a task.
@@ -107,11 +107,12 @@ pub fn splits(
     Ok(splits.done)
 }
 
-/// Small files share splits, but so that at least about this many splits remain, and all workers
-/// get tasks.
+/// Several small files share a split, but only as long as about this many splits remain. So all
+/// workers get tasks.
 const SPLITS_WANTED: u64 = 64;
 
-/// The cost of a file for a task, in bytes: to open a file takes as long as to read this much.
+/// Estimates the cost of reading a file, in bytes: its size, plus a fixed amount for the time that
+/// opening it takes.
 fn cost(bytes: u64) -> u64 {
     const OPENING: u64 = 64 << 10;
     bytes.saturating_add(OPENING)
@@ -124,8 +125,8 @@ struct Form {
     is_converted: bool,
 }
 
-/// Reads the beginnings of the files. Several are read at once, because an object store takes long to
-/// answer each request.
+/// Detects the form of each file from its beginning. Reads several files concurrently, because an
+/// object store takes long to answer each request.
 fn forms(files: &[(Location, u64)]) -> Result<Vec<Form>, DataError> {
     const READERS: usize = 16;
     let form_of = |(input, _): &(Location, u64)| {
@@ -151,7 +152,7 @@ fn forms(files: &[(Location, u64)]) -> Result<Vec<Form>, DataError> {
 /// The splits so far.
 struct Splits {
     done: Vec<Split>,
-    /// The split of small files that is not complete yet, with its cost.
+    /// The unfinished split that collects small files, and its cost so far.
     shared: Option<(Split, u64)>,
     split_bytes_max: u64,
     /// The greatest cost of a split with several files.
@@ -163,7 +164,8 @@ impl Splits {
         if self.done.len() as u64 + bytes.div_ceil(self.split_bytes_max) > SPLITS_MAX as u64 {
             return Err(InputError::TooMany);
         }
-        // A text as a whole shows its encoding better than a single line.
+        // Convert a small file as a whole, because the encoding is easier to detect in a whole text
+        // than in a single line.
         let is_converted_at_once = form.is_converted && bytes <= self.split_bytes_max;
         let cost = cost(bytes);
         if self.shared.as_ref().is_none_or(|(_, held)| held + cost > self.shared_cost_max) {
@@ -199,8 +201,8 @@ impl Splits {
 }
 
 /// Reads sample lines at equal distances throughout the inputs, so that a sorted input is sampled
-/// evenly. Whole files are sampled only at their beginning. The last line of a sample may lack its
-/// end. Lines that are longer than a sample may be missing.
+/// evenly. A split of whole files is sampled only at the beginning of a file. The last line of a
+/// sample may be incomplete. Lines that are longer than a sample may be missing.
 pub(crate) fn sample_lines(stores: &Stores, splits: &[Split]) -> Result<Vec<Bytes>, DataError> {
     let total: u64 = splits.iter().map(|split| split.len).sum();
     let distance = total.div_ceil(SAMPLES).max(SAMPLE_BYTES);
@@ -245,7 +247,7 @@ fn sample_whole_files(
     Ok(())
 }
 
-/// Adds the lines of a sample that are not empty, without the first `skipped` ones.
+/// Adds the non-empty lines of a sample to `lines`, after skipping the first `skipped` lines.
 fn add_lines(sample: &Bytes, skipped: usize, lines: &mut Vec<Bytes>) {
     let found = sample.split(|byte| *byte == b'\n').skip(skipped);
     let found = found.map(|line| line.strip_suffix(b"\r").unwrap_or(line));

@@ -9,17 +9,18 @@
 //! OUTPUT/_mapreduce/JOB/map-00012-1                 the last run of attempt 1 at map task 12
 //! OUTPUT/_mapreduce/JOB/map-00012-1-SPILL-0         an earlier run, if the pairs did not fit into one
 //! OUTPUT/_mapreduce/JOB/reduce-00003-1              the output of attempt 1 at reduce task 3
-//! OUTPUT/_mapreduce/JOB/reduce-00003-1-SPILL-0      a merged run that this attempt needs on the way
+//! OUTPUT/_mapreduce/JOB/reduce-00003-1-SPILL-0      a temporary run from a merge pass of this attempt
 //! ```
 //!
 //! JOB is the job's token, a random number that is unique across all coordinators. A *run* is a
 //! file of sorted pairs. A *spill* is a run that an attempt writes to disk before its last file,
 //! because the data does not fit into memory. SPILL is another random number.
 //!
-//! An attempt writes the file with its plain name last, and atomically. So the output of an attempt
-//! is complete or absent. The same attempt may be executed twice at the same time. Each execution
-//! then replaces this file as a whole. The file refers only to the spills of the execution that
-//! wrote it, because the names of spills are random.
+//! The file without SPILL in its name is the last one that an attempt writes, and it appears
+//! atomically. So the output of an attempt is either complete or absent. The same attempt may be
+//! executed twice at the same time. Each execution then replaces this file as a whole. The file
+//! refers only to the spills of the execution that wrote it, because the names of spills are
+//! random.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -71,16 +72,16 @@ impl Layout {
             Some(_) => return Err(self.is_taken()),
             None => {}
         }
-        // A job publishes results only while it owns the folder. So results without an owner belong
-        // to a job that has ended.
+        // A job publishes results only while it owns the folder. So if the folder has results but
+        // no owner, they belong to a job that has ended.
         self.refuse_results(|name| name == SUCCESS || name.starts_with(PART))?;
         if !self.owner().put_new(self.job().into())? {
             // Another attempt or another job has just claimed the folder.
             return if self.is_owned()? { Ok(()) } else { Err(self.is_taken()) };
         }
-        // Check again: between the first check and the claim, another job may have claimed the
-        // folder, published its results and given the folder back. Only `_SUCCESS` proves this.
-        // Result files alone may come from another attempt of this job.
+        // Check again. Between the first check and the claim, another job may have claimed the
+        // folder, published its results and released the folder. Look only for `_SUCCESS` this
+        // time, because result files alone may come from another attempt of this job.
         self.refuse_results(|name| name == SUCCESS).inspect_err(|_| {
             if let Err(error) = self.disclaim() {
                 tracing::warn!(%error, "cannot give the output folder back");
@@ -105,7 +106,7 @@ impl Layout {
         TaskError::Failed(format!("another job writes into {}", self.output.name()))
     }
 
-    /// Gives the output folder back, if this job owns it. Another job can then claim the folder.
+    /// Releases the output folder if this job owns it. Another job can then claim the folder.
     pub(crate) fn disclaim(&self) -> Result<(), DataError> {
         if self.is_owned()? { self.owner().delete() } else { Ok(()) }
     }
@@ -203,7 +204,8 @@ mod tests {
     use super::*;
     use crate::task::Stop;
 
-    /// Counts the calls of `is_stopped`: one before and one after each access to a store.
+    /// Counts the calls of `is_stopped`. Each access to a store makes one call before it and one
+    /// after it.
     #[derive(Default)]
     struct Signs(AtomicU32);
 

@@ -20,10 +20,9 @@ pub(crate) struct Pieces {
     end: u64,
     input_bytes: u64,
     read_bytes: u64,
-    /// Whether the reader still skips a line that began before the split.
+    /// Whether the reader is still skipping a line that began before the split.
     is_skipping: bool,
-    /// The start of a line, as long as its end has not been read. These bytes come right before
-    /// `at`.
+    /// The start of a line whose end has not been read yet. These bytes come right before `at`.
     begun: Vec<u8>,
     /// The piece that the next call returns, with its offset.
     next: Option<(u64, Bytes)>,
@@ -161,8 +160,8 @@ impl Pieces {
     }
 }
 
-/// Returns the last line of an input without a Ctrl-Z, which marks the end of a text in old DOS and
-/// Windows programs.
+/// Removes a final Ctrl-Z from the last line of an input. Old DOS and Windows programs mark the end
+/// of a text with it.
 pub(crate) fn without_end_mark(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\x1A").unwrap_or(line)
 }

@@ -1,4 +1,4 @@
-//! Places in a store, named by a path or a URL.
+//! Locations of files and folders in a store, named by a path or a URL.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -65,8 +65,9 @@ pub struct Stores {
     heard_by: Option<Arc<dyn Stop>>,
 }
 
-/// The greatest number of remote stores that stay open. Further stores are opened again for each
-/// use. The limit bounds the memory of a worker, which uses the stores of all submitted jobs.
+/// The maximum number of remote stores that stay open. Any further store is opened anew for each
+/// use. A worker uses the stores of all submitted jobs, so its memory would grow without this
+/// limit.
 const STORES_MAX: usize = 64;
 
 impl Stores {
@@ -81,8 +82,8 @@ impl Stores {
         }
     }
 
-    /// Returns the same stores for use by one attempt. Each call of a store counts as a sign of
-    /// life of this attempt, so a series of slow calls is not taken for a hang.
+    /// Returns a copy of these stores that reports progress to `stop`, before and after each
+    /// request. So the worker does not mistake an attempt with many slow requests for a hung one.
     pub(crate) fn heard_by(&self, stop: Arc<dyn Stop>) -> Stores {
         Stores { heard_by: Some(stop), ..self.clone() }
     }
@@ -156,7 +157,7 @@ impl fmt::Debug for Stores {
     }
 }
 
-/// A place in a store: an object or a folder.
+/// The location of an object or a folder in a store.
 #[derive(Clone)]
 pub struct Location {
     store: Arc<dyn ObjectStore>,
@@ -168,8 +169,8 @@ pub struct Location {
 }
 
 impl Location {
-    /// Completes `call`, a request to the store, and blocks this thread until then. The attempt
-    /// gives a sign of life before and after the request.
+    /// Blocks this thread until `call`, a request to the store, has completed. Reports progress to
+    /// the worker before and after the request.
     pub(super) fn wait<F: Future>(&self, call: F) -> F::Output {
         self.give_sign();
         let output = wait(call);
@@ -179,8 +180,8 @@ impl Location {
 
     fn give_sign(&self) {
         if let Some(stop) = &self.heard_by {
-            // Calling `is_stopped` is the sign of life. The result is ignored, because the attempt
-            // checks elsewhere whether it has to stop.
+            // The call itself tells the worker that the attempt makes progress. Ignore the result,
+            // because the attempt checks elsewhere whether it has to stop.
             stop.is_stopped();
         }
     }
@@ -309,8 +310,8 @@ impl Location {
 
     /// Writes an object, unless it exists. Returns whether it was written.
     ///
-    /// The local store needs hard links for this. In a file system without them, two jobs that do
-    /// this at the same moment may both succeed, and the later content stays.
+    /// The local store needs hard links for this. On a file system without hard links, two
+    /// concurrent calls may both succeed, and the later one overwrites the earlier one.
     pub(crate) fn put_new(&self, bytes: Bytes) -> Result<bool, DataError> {
         let options = PutOptions::from(PutMode::Create);
         let content = bytes.clone();
@@ -379,9 +380,9 @@ impl Location {
         }
     }
 
-    /// Copies this object to `other`, a place in the same store. In the local file system the copy
-    /// is a hard link if possible, and an existing file is never replaced: a file with other
-    /// content under this name is an error.
+    /// Copies this object to `other`, a place in the same store. In the local file system, the copy
+    /// is a hard link if possible. An existing local file is never replaced: if its content
+    /// differs, this function returns an error.
     pub(crate) fn copy_to(&self, other: &Location) -> Result<(), DataError> {
         let bytes_max = self.limits.copy_bytes_max;
         if bytes_max < u64::MAX && self.head()?.size > bytes_max {

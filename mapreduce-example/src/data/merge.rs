@@ -22,8 +22,8 @@ pub(crate) struct Source {
     pub(crate) e_tag: Option<String>,
     /// The partition within the run.
     pub(crate) segment: Segment,
-    /// The map task that wrote the sorted run, and can write it again. `None` if the reduce task
-    /// wrote it itself, when it merged many runs in several steps.
+    /// The map task that wrote the run, and can write it again if it is lost. `None` for a
+    /// temporary run that the reduce task wrote in an earlier merge pass.
     pub(crate) map: Option<u32>,
 }
 
@@ -55,13 +55,13 @@ pub(crate) struct Merge<J: Job> {
     heap: BinaryHeap<Head<J::Key>>,
 }
 
-/// A source that the merge reads. Its next key is in the heap, and the value of this key comes next
-/// in the block.
+/// A source that the merge is reading. Its next key is already in the heap, and `block` continues
+/// with the value of that key.
 struct Open {
     blocks: Blocks,
     map: Option<u32>,
     block: Bytes,
-    /// The offset in `block` up to which it is decoded.
+    /// The offset of the first byte in `block` that is not decoded yet.
     at: usize,
     /// The number of pairs that have not been decoded.
     left: u64,

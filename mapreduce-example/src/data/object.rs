@@ -18,8 +18,8 @@ pub(super) struct ObjectLimits {
     pub(super) part_bytes: usize,
     /// The greatest number of parts of an upload.
     pub(super) parts_max: u64,
-    /// The size of the largest object that the store copies by itself, in bytes. Larger objects are
-    /// read and written again.
+    /// The size of the largest object that the store can copy on the server, in bytes. A larger
+    /// object is downloaded and uploaded again.
     pub(super) copy_bytes_max: u64,
 }
 
@@ -28,14 +28,15 @@ impl ObjectLimits {
     pub(super) const LOCAL: ObjectLimits =
         ObjectLimits { part_bytes: PART_BYTES, parts_max: u64::MAX, copy_bytes_max: u64::MAX };
 
-    /// The limits of a remote store. They are those of S3, which most other stores share. For
-    /// stores with lower limits, environment variables replace them.
+    /// The limits of a remote store. The defaults are those of S3, which most other stores share.
+    /// Environment variables override them for stores with lower limits.
     pub(super) fn remote(scheme: &ObjectStoreScheme) -> Result<ObjectLimits, String> {
         let limit = |name: &str, default: u64| match std::env::var(name) {
             Err(_) => Ok(default),
             Ok(value) => value.parse().map_err(|_| format!("{name}={value}: not a number")),
         };
-        // Azure may answer before a copy is complete, and `object_store` does not wait for it.
+        // Never let Azure copy on the server: it may answer before a copy is complete, and
+        // `object_store` does not wait for the copy.
         let copy_bytes_max =
             if *scheme == ObjectStoreScheme::MicrosoftAzure { 0 } else { 5_000_000_000 };
         Ok(ObjectLimits {
@@ -47,7 +48,7 @@ impl ObjectLimits {
 }
 
 /// Writes an object. The object appears as a whole when [`finish`](ObjectWriter::finish) succeeds.
-/// If the writer is dropped before, no object appears.
+/// If the writer is dropped before that, no object appears.
 pub(crate) struct ObjectWriter {
     location: Location,
     /// The size of each part except the last one, in bytes. Some stores require parts of equal
@@ -119,8 +120,8 @@ impl ObjectWriter {
         Ok(self.written)
     }
 
-    /// The error of the write that failed, if one did. A job that writes through [`Write`] may hide
-    /// this error or return another one, so the caller also checks here.
+    /// Returns the error of a failed write, if there was one. A job that writes through [`Write`]
+    /// may hide that error or return another one, so the caller also checks this function.
     pub(crate) fn failure(&self) -> Option<DataError> {
         self.failed.clone()
     }
@@ -187,7 +188,7 @@ impl Write for ObjectWriter {
 impl Drop for ObjectWriter {
     fn drop(&mut self) {
         if let Some(upload) = &mut self.upload {
-            // An error is ignored: stores have rules of their own to remove unfinished uploads.
+            // Ignore an error: stores remove unfinished uploads by their own rules.
             let _ = self.location.wait(upload.abort());
         }
     }

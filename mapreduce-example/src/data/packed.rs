@@ -1,4 +1,4 @@
-//! Unpacks files. Their content shows how they are packed, so their names do not matter.
+//! Decompresses files. The format is detected from the content of a file, and not from its name.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -7,7 +7,7 @@ use flate2::read::MultiGzDecoder;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
-/// A format of packed files.
+/// A compression format.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum Packing {
     Gzip,
@@ -20,10 +20,11 @@ impl Packing {
     pub(super) fn of(head: &[u8]) -> Option<Packing> {
         match head {
             [0x1F, 0x8B, 8, ..] => Some(Packing::Gzip),
-            // After `BZh` and the size of the blocks, either a block or the end begins.
+            // bzip2: `BZh` and the block size are followed by the signature of a block or of the
+            // end of the stream.
             [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59, ..]
             | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, 0x45, ..] => Some(Packing::Bzip2),
-            // Some programs write a frame without data first.
+            // zstd: some programs begin the file with a skippable frame, which has no data.
             [0x28, 0xB5, 0x2F, 0xFD, ..] | [0x50..=0x5F, 0x2A, 0x4D, 0x18, ..] => {
                 Some(Packing::Zstd)
             }
@@ -39,7 +40,8 @@ impl Packing {
         }
     }
 
-    /// Unpacks `source`. A file may consist of several packed parts, as after `cat a.gz b.gz`.
+    /// Decompresses `source`. A file may consist of several compressed parts, as after `cat a.gz
+    /// b.gz`.
     pub(super) fn unpack(self, source: Box<dyn Read>) -> Box<dyn Read> {
         match self {
             Packing::Gzip => Box::new(MultiGzDecoder::new(source)),
@@ -53,14 +55,15 @@ impl Packing {
     }
 }
 
-/// How much of the last text the decoder may hold in memory. The program `zstd` has the same limit.
+/// The maximum window size: how much decompressed text the decoder may hold in memory. The program
+/// `zstd` has the same limit.
 const ZSTD_WINDOW_BYTES_MAX: u64 = 128 << 20;
 
-/// Unpacks all frames of a zstd file. The decoder itself ends after one frame.
+/// Decompresses all frames of a zstd file. The decoder alone would stop after the first frame.
 struct Frames<R> {
     source: BufReader<R>,
     decoder: FrameDecoder,
-    /// Whether the checksum of the latest frame has been compared.
+    /// Whether the checksum of the latest frame has been verified.
     is_checked: bool,
 }
 

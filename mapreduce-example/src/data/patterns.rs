@@ -47,7 +47,7 @@ fn is_folder(place: &Location) -> Result<bool, DataError> {
 }
 
 /// The files in a folder and in all folders below it. As in Hadoop, names that begin with `.` or
-/// `_` do not count.
+/// `_` are skipped.
 fn files_of(folder: Location) -> Result<Vec<(Location, u64)>, InputError> {
     let is_meant = |name: &str| !name.starts_with(['.', '_']);
     let (mut found, named) = (Vec::new(), folder.url().to_owned());
@@ -59,7 +59,8 @@ fn files_of(folder: Location) -> Result<Vec<(Location, u64)>, InputError> {
             tracing::warn!("the input contains the results of another job: {}", folder.name());
         }
         for name in names {
-            // In the results of a job, this file repeats all others.
+            // Skip the file `merged` among the results of a job, because it repeats the content of
+            // the other files.
             if !are_results || name != MERGED {
                 add(&mut found, folder.join(&name))?;
             }
@@ -75,7 +76,8 @@ fn files_like(place: &Location, pattern: &str) -> Result<Vec<(Location, u64)>, I
         segments.push("*".to_owned());
     }
     let Some((last, parents)) = segments.split_last() else { return Ok(Vec::new()) };
-    // The path may begin with the working directory, whose name is no pattern.
+    // A relative path was prefixed with the working directory. Treat only the segments that the
+    // user typed as patterns.
     let typed = pattern
         .split(std::path::is_separator)
         .filter(|part| !matches!(*part, "" | "." | ".."))
@@ -156,7 +158,7 @@ fn folders_below(
     Ok(folders)
 }
 
-/// The names of the folders and files in a folder that are meant.
+/// The names of the folders and files in a folder that pass a filter.
 #[derive(Default)]
 struct Listed {
     folders: Vec<String>,
@@ -212,8 +214,8 @@ fn list_local(
     Ok(listed)
 }
 
-/// The size of an input in bytes. A local input must be a regular file that other processes find
-/// under the same name.
+/// The size of an input in bytes. A local input must be a regular file whose path means the same
+/// file in every process.
 fn bytes_of(input: &Location) -> Result<u64, DataError> {
     if let Some(path) = input.local_path() {
         // These checks come before the file is opened, because opening a pipe may block forever.

@@ -13,9 +13,9 @@ use crate::task::{Attempt, JobSpec, TaskError, TaskId};
 /// The function may be repeated, run twice at the same time, or stop at any point. The intermediate
 /// files stay until all results are complete, and each step detects whether it was done before.
 ///
-/// `check_stop` is called before each step. The function fails if the job does not own the folder
-/// any more. A cancelled job therefore publishes no results into a folder that may belong to the
-/// next job.
+/// `check_stop` is called before each step. The function fails if the job no longer owns the
+/// folder. So a cancelled job cannot publish results into a folder that may now belong to the next
+/// job.
 pub(crate) fn publish(
     layout: &Layout,
     attempts: &[Attempt],
@@ -32,9 +32,9 @@ pub(crate) fn publish(
         Err(DataError::Missing { .. }) => Ok(false),
         Err(error @ (DataError::Failed { .. } | DataError::Damaged { .. })) => Err(error),
     };
-    // Returns whether the results still have to be published. If they do, but the job does not own
-    // the output folder, returns an error. After the publication, the job gives up the folder, so
-    // it may not own the folder any more.
+    // Returns whether the results still have to be published. Ownership of the output folder is
+    // required only in that case, because a job releases the folder after it has published its
+    // results.
     let is_open = || -> Result<bool, TaskError> {
         if is_published()? {
             return Ok(false);

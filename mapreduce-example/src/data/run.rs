@@ -11,9 +11,9 @@
 //! Numbers are little-endian. The reader verifies the checksum of a block before it decodes the
 //! block, so a disk error is never mistaken for an error of the job.
 //!
-//! An attempt may write several runs. The last one has the attempt's plain name, and its catalogue
-//! lists all of them. The catalogue appears atomically with this run, and readers need no other
-//! index.
+//! An attempt may write several runs. The last run is named after the attempt, and its catalogue
+//! lists all runs of the attempt. The catalogue appears atomically with this run, and readers need
+//! no other index.
 
 use std::mem;
 use std::ops::Range;
@@ -28,8 +28,8 @@ use crate::task::TaskError;
 
 /// The last byte is the version of the format.
 const MAGIC: [u8; 8] = *b"MRDRUN\0\x01";
-/// The size of the length and the checksum together. They stand before each block and after the
-/// catalogue.
+/// The size of a header, which consists of a length and a checksum. A header precedes each block,
+/// and one follows the catalogue.
 const HEADER_BYTES: usize = 8;
 const TRAILER_BYTES: u64 = (HEADER_BYTES + MAGIC.len()) as u64;
 /// The size at which a block is complete, in bytes. It is large enough for a fast checksum, and
@@ -40,8 +40,8 @@ const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + 2 * ENCODED_BYTES_MAX;
 /// The greatest size of a catalogue (the list of an attempt's runs), in bytes. Readers hold the
 /// catalogue in memory.
 const CATALOGUE_BYTES_MAX: u64 = 64 << 20;
-/// How many bytes are read first, from the end of a run. They nearly always contain the whole
-/// catalogue.
+/// The size of the first read from the end of a run, in bytes. This read nearly always contains the
+/// whole catalogue.
 const CATALOGUE_BYTES_GUESS: u64 = 8 << 10;
 
 /// The entry for one run (a file of sorted pairs) in the catalogue of an attempt.
@@ -209,9 +209,9 @@ impl Blocks {
         DataError::Damaged { place: self.location.name(), reason }
     }
 
-    /// Reads a range of the run. If the range ends after the end of the file, the error depends on
-    /// the store. The range is therefore compared with the size of the file, so that a truncated
-    /// run is reported as damaged.
+    /// Reads a range of the run. Each store reports a range beyond the end of the file with a
+    /// different error. So this function compares the range with the size of the file, and reports
+    /// a truncated run as damaged.
     fn read(&self, range: Range<u64>) -> Result<Bytes, DataError> {
         let end = range.end;
         match self.location.read_range_if_match(range, self.e_tag.as_deref()) {

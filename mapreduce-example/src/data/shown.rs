@@ -30,7 +30,7 @@ pub(crate) fn shown<K: Serialize + ?Sized>(key: &K) -> String {
     text
 }
 
-/// Accepts [`SHOWN_BYTES_MAX`] bytes, then fails.
+/// A writer that accepts [`SHOWN_BYTES_MAX`] bytes, and then fails.
 struct Cut(Vec<u8>);
 
 impl Write for Cut {

@@ -15,9 +15,9 @@ impl Wake for Unpark {
 }
 
 /// Waits for `future` on this thread. Unlike the `block_on` of most runtimes, this function may be
-/// called while the thread already drives another future. This causes no deadlock, because `future`
-/// does not need the executor that is blocked meanwhile. Local files are read and written on this
-/// thread, and the threads of a tokio runtime drive all other stores.
+/// called while the thread already drives another future. This blocks the outer executor, but
+/// causes no deadlock, because `future` does not need that executor: local files are read and
+/// written on this thread, and the threads of a tokio runtime drive all other stores.
 pub(crate) fn wait<F: Future>(future: F) -> F::Output {
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut context = Context::from_waker(&waker);

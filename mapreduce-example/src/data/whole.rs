@@ -1,5 +1,6 @@
 //! Reads a file from its beginning to its end. This also works for files that cannot be read from
-//! the middle: packed files, text in UTF-16, and text whose lines end with a carriage return only.
+//! the middle: compressed files, text in UTF-16, and text whose lines end with a carriage return
+//! only.
 
 use std::io::{self, Cursor, Read};
 use std::mem;
@@ -13,10 +14,10 @@ use super::lines::{LINE_BYTES_MAX, without_end_mark};
 use super::location::{DataError, Location, innermost};
 use super::packed::Packing;
 
-/// How many bytes of a text are read to recognize its form.
+/// The number of bytes that are read to detect the encoding and the line ends of a text.
 const HEAD_BYTES: u64 = 64 << 10;
 
-/// The text of a file, in pieces of whole lines. It is unpacked and converted to UTF-8.
+/// Reads the text of a file in pieces of whole lines, decompressed and converted to UTF-8.
 pub(crate) struct Whole {
     name: String,
     input_bytes: u64,
@@ -33,10 +34,10 @@ pub(crate) struct Whole {
 }
 
 impl Whole {
-    /// Opens a file and recognizes its form.
+    /// Opens a file, and detects its compression, its encoding and its line ends.
     ///
     /// # Errors
-    /// The file cannot be read, or it is no text.
+    /// The file cannot be read, or it is not text.
     pub(crate) fn open(input: Location, read_bytes: u64) -> Result<Whole, DataError> {
         let (name, input_bytes) = (input.name(), input.head()?.size);
         let stored = Stored {
@@ -80,8 +81,8 @@ impl Whole {
         Ok(whole)
     }
 
-    /// Whether a task can also read the file from the middle. It can convert each line from
-    /// Windows-1252.
+    /// Whether a task can start to read in the middle of the file. This includes Windows-1252,
+    /// because each line can be converted separately.
     pub(crate) fn is_divisible(&self) -> bool {
         self.packing.is_none()
             && !self.has_return_ends
@@ -108,7 +109,8 @@ impl Whole {
                 let len = without_end_mark(&rest).len();
                 return Ok(self.piece(rest, len));
             }
-            // The end of the line that has begun must be in `more`.
+            // `held` contains the start of a line. Check the length of that line, whose end can
+            // only be in `more`.
             let begun = self.held.len();
             self.held.append(&mut more);
             let first_end = self.held[begun..].iter().position(|byte| self.is_end(*byte));
@@ -145,7 +147,7 @@ impl Whole {
         if !self.has_return_ends {
             return Some(self.held.iter().rposition(|byte| *byte == b'\n')? + 1);
         }
-        // A line feed may follow the last carriage return.
+        // Ignore a carriage return at the very end, because a line feed may follow it.
         let before_last = &self.held[..self.held.len().saturating_sub(1)];
         let end = before_last.iter().rposition(|byte| self.is_end(*byte))?;
         let is_pair = self.held[end..].starts_with(b"\r\n");
@@ -188,7 +190,7 @@ impl Whole {
 /// The bytes of a file as they are stored.
 struct Stored {
     input: Location,
-    /// The bytes that have not been read yet.
+    /// The range of offsets that has not been read yet.
     range: (u64, u64),
     read_bytes: u64,
     /// Bytes that have been read, but not returned.

@@ -59,7 +59,8 @@ pub(super) fn map<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Count
     Ok(counts)
 }
 
-/// The place of an error: a file, and which part of it the task reads.
+/// Describes the input of a task for an error message: the file, and the part of it that the task
+/// reads.
 fn place(name: &str, split: &Split) -> String {
     let Split { input: _, offset: begin, len } = split;
     match split.has_whole_files() {
@@ -79,7 +80,8 @@ impl Text {
         if split.has_whole_files() {
             return Ok(Text::Whole(Whole::open(input, read_bytes)?));
         }
-        // Release 0.1.0 divided each input, and its jobs may still run.
+        // Release 0.1.0 divided every input into splits, even one that must be read as a whole.
+        // Jobs that it submitted may still be running.
         if split.offset == 0 && !Whole::open(input.clone(), read_bytes)?.is_divisible() {
             let reason =
                 "it is packed or not in UTF-8, so it cannot be divided: submit the job again";

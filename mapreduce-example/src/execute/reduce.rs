@@ -11,7 +11,7 @@ use crate::data::{
 use crate::job::{Job, called};
 use crate::task::{Counts, TaskError, TaskId};
 
-/// The number of merged values between two checks for a stop.
+/// The task checks whether it must stop each time that it has merged this many values.
 const VALUES_PER_LOOK: u32 = 1024;
 
 pub(super) fn reduce<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Counts, TaskError> {
@@ -19,7 +19,8 @@ pub(super) fn reduce<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Co
     let is_cached = found.iter().any(|source| source.e_tag.is_some());
     let mut outcome = reduce_sources(job, task, found);
     if is_cached && matches!(outcome, Err(TaskError::LostMap(_))) {
-        // The output may only have been replaced by a second execution of the same map attempt.
+        // The output may not be lost: a second execution of the same map attempt may have replaced
+        // it. Try again without the cached catalogues.
         outcome =
             sources(task, number, Lookup::Store).and_then(|found| reduce_sources(job, task, found));
     }
@@ -46,8 +47,8 @@ fn reduce_sources<J: Job>(
     // Combine the small writes of the job into larger ones.
     let mut buffered = BufWriter::with_capacity(64 << 10, &mut object);
     let written = job.write(&mut groups, &mut buffered).and_then(|()| buffered.flush());
-    // Drop the buffer without the write that a drop normally causes. The buffer contains data only
-    // if writing this data has already failed.
+    // Discard the buffer without flushing it. It contains data only if writing that data has
+    // already failed.
     let (_, _) = buffered.into_parts();
     // If several steps have failed, report the error of the earliest step.
     groups.outcome?;
@@ -148,9 +149,9 @@ fn merge_into<J: Job>(
                 let more_bytes = encoded_bytes(&more)?;
                 if bytes + more_bytes > COMBINED_BYTES_MAX {
                     bytes = encoded_bytes(&value)?;
-                    // Also write out a value that is larger than half of the limit. Otherwise a few
-                    // more values would exceed the limit again. The combined value would then be
-                    // encoded again to measure its size, which is slow.
+                    // Also write out a value that exceeds half of the limit. Otherwise a few more
+                    // values would bring its estimate over the limit again, and each time the task
+                    // would have to encode the value to measure it, which is slow.
                     if bytes > COMBINED_BYTES_MAX / 2 || bytes + more_bytes > COMBINED_BYTES_MAX {
                         writer.push(&key, &value)?;
                         (value, bytes) = (more, more_bytes);

@@ -31,7 +31,7 @@ pub struct Emitter<'a, J: Job> {
     /// interrupted.
     failed: Option<TaskError>,
     /// The emitter calls `is_stopped` on this value for each pair, to show that the attempt makes
-    /// progress. Otherwise a long call of `map` would count as hung.
+    /// progress. Otherwise the worker would report a long call of `map` as hung.
     heard_by: Option<&'a dyn Stop>,
 }
 
@@ -165,8 +165,8 @@ impl<'a, J: Job> Emitter<'a, J> {
         }
     }
 
-    /// The combined value of the key has reached its size limit. Moves it to `full`, and begins a
-    /// new combined value with `value`.
+    /// Moves the combined value of the key to `full`, because it has reached its size limit. Begins
+    /// a new combined value with `value`.
     #[cold]
     fn begin_anew(&mut self, hash: u64, key: J::Key, value: J::Value) {
         if !self.admit(&key, &value) {

@@ -15,8 +15,8 @@ use crate::task::JobSpec;
 /// The arguments of a job, by name.
 pub type Arguments = BTreeMap<String, String>;
 
-/// The jobs that a program knows. [`Registry::shipped`] has the jobs of this crate; a program can
-/// add its own.
+/// The jobs that a program knows. [`Registry::shipped`] has the built-in jobs; a program can add
+/// its own.
 #[derive(Clone)]
 pub struct Registry {
     kinds: BTreeMap<&'static str, Arc<Kind>>,
@@ -224,7 +224,7 @@ impl Registry {
         Registry { kinds: BTreeMap::new() }
     }
 
-    /// Returns a registry with the jobs of this crate.
+    /// Returns a registry with the built-in jobs of this crate.
     #[must_use]
     pub fn shipped() -> Registry {
         let mut registry = Registry::empty();

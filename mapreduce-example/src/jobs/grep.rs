@@ -14,7 +14,8 @@ use crate::job::{Argument, Emitter, Job, Kind, Piece};
 #[derive(Clone, Debug)]
 pub struct Grep {
     pattern: Regex,
-    /// The pattern with each accent as a part of its letter (NFC), if this is another pattern.
+    /// The pattern in Unicode normalization form NFC, in which an accent and its letter are one
+    /// character. `None` if the pattern already has this form.
     composed: Option<Regex>,
 }
 
@@ -28,7 +29,8 @@ impl Grep {
         Ok(Grep { pattern: Regex::new(pattern)?, composed })
     }
 
-    /// An accent can be part of its letter, or a character of its own. Both spellings match.
+    /// Unicode can encode an accented letter as one character or as two. The pattern matches both
+    /// encodings.
     fn is_match(&self, line: &[u8]) -> bool {
         if self.pattern.is_match(line) {
             return true;
@@ -95,9 +97,9 @@ impl Job for Grep {
         out.write_all(b"\n")
     }
 
-    /// Orders lines by name, then by offset. A line does not show where its name ends, since the
-    /// name itself may contain a number between colons. The two lines are therefore compared piece
-    /// by piece, and each piece ends with a number between colons.
+    /// Orders result lines by name, then by offset. A name may itself contain a number between
+    /// colons, so it is unclear where the name ends. This function therefore cuts both lines after
+    /// each such number, and compares them piece by piece.
     fn compare_lines(&self, one: &[u8], other: &[u8]) -> Ordering {
         let (mut one, mut other) = (one, other);
         loop {

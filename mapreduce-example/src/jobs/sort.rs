@@ -11,7 +11,7 @@ use crate::job::{Argument, Arguments, Emitter, Job, Kind, Piece, Sample};
 /// result files are in order when they are concatenated.
 #[derive(Clone, Debug)]
 pub struct Sort {
-    /// The first line of each partition except the first partition, in order.
+    /// The lower bounds of all partitions except the first one, in ascending order.
     boundaries: Arc<[Bytes]>,
 }
 
@@ -43,8 +43,8 @@ pub(super) fn kind() -> Kind {
     .with_preparation(|sample, arguments| Ok(prepare(sample, arguments)))
 }
 
-/// Parses boundaries, and remembers the latest result. Each task builds the job, so R reduce tasks
-/// would otherwise parse R × R boundaries.
+/// Parses boundaries, and caches the latest result. Each task builds the job anew, so without the
+/// cache, R reduce tasks would parse R × R boundaries.
 #[derive(Default)]
 struct Parser {
     latest: Mutex<Option<(String, Sort)>>,

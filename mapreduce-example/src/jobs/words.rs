@@ -6,9 +6,9 @@ use unicode_segmentation::UnicodeSegmentation;
 /// Calls `found` with each word of a text.
 ///
 /// Words are those of [Unicode](https://www.unicode.org/reports/tr29/#Word_Boundaries): `don't`,
-/// `3.14` and `हिन्दी` are one word each. Chinese and Thai text has no spaces between words, so each
-/// character counts as a word. An accent can be part of its letter, or a character of its own. The
-/// words have the first form (NFC), so that both spellings are the same word.
+/// `3.14` and `हिन्दी` are one word each. Chinese and Thai text has no spaces between words, so
+/// each character counts as a word. Unicode can encode an accented letter as one character or as
+/// two. The words are normalized to one character (NFC), so that both encodings give the same word.
 ///
 /// Bytes that are not valid UTF-8 separate words.
 pub fn words(text: &[u8], mut found: impl FnMut(&str)) {
@@ -26,8 +26,8 @@ fn words_of(text: &str, found: &mut impl FnMut(&str)) {
             continue;
         }
         for word in part.unicode_words() {
-            // Unicode joins an accent without a letter to the space before it, and a word to a
-            // narrow space after it.
+            // Unicode's word boundaries can include spaces: one before an accent that has no
+            // letter, or a narrow space after a word.
             let word = word.trim();
             if word.is_ascii() || is_nfc_quick(word.chars()) == IsNormalized::Yes {
                 found(word);

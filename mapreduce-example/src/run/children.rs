@@ -23,34 +23,35 @@ use crate::process::{ALL_IS_DONE, Used, ready_split_off};
 /// How long a child may take to become ready.
 const STARTING: Duration = Duration::from_secs(30);
 
-/// The pause before a child is started again after its second death. There is no pause after the
-/// first death. After each further death, the pause doubles, up to [`PAUSE_MAX`]. The count of
-/// deaths returns to 0 when a task finishes, or when the child has lived for [`LONG`].
+/// The pause before the restart of a child that has died twice. There is no pause after the first
+/// death. After each further death, the pause doubles, up to [`PAUSE_MAX`]. The count of deaths is
+/// reset when a task finishes, or when the child has lived for [`LONG`].
 const PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// A child that dies before this age had a *short life*. The value must be longer than a lease,
-/// because a task may crash each worker that runs it. The coordinator hands out the task again only
-/// after the lease of the crashed worker has expired. So the next worker may live for a whole lease
-/// before it crashes, and its life must count as short too.
+/// A child that dies before this age had a *short life*.
+///
+/// The age must be longer than a lease, because a task may crash each worker that runs it. The
+/// coordinator hands out such a task again only when the lease of the crashed worker has expired.
+/// So the next worker may live for a whole lease before the task crashes it, and that life must
+/// still count as short.
 const LONG: Duration = Duration::from_secs(10);
 
-/// How many short lives in a row a child may have before the run fails. For a worker, the number of
-/// times that a task may be lost is added to this limit. If a task crashes its workers, the
-/// coordinator therefore fails the job before this limit is reached, and the error of the job names
-/// the task.
+/// The run fails if a child has more than this many short lives in a row. A worker gets a higher
+/// limit: this number plus the number of times that a task may be lost. So if a task crashes its
+/// workers, the coordinator fails the job first, with an error that names the task.
 const SHORT_LIVES_MAX: u32 = 20;
 
 /// The output of a child is forwarded line by line. Lines that are longer than this number of bytes
 /// are forwarded in pieces.
 const PIECE_BYTES_MAX: u64 = 16 << 10;
 
-/// How long to wait for the last output of a child that has ended. Processes that its jobs started
-/// may keep its stdout open for longer.
+/// How long to wait for the last output of a child that has ended. The wait needs a limit, because
+/// processes that a job has started may keep the child's stdout open.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
-/// How long to wait for the end of a killed child. After this time the run ends without waiting for
-/// the child, which may be blocked by a disk.
+/// How long to wait for the end of a killed child. The wait needs a limit, because a child that is
+/// blocked on a disk may never end.
 const KILLED: Duration = Duration::from_secs(5);
 
 /// The role of a child.
@@ -80,7 +81,7 @@ struct Running {
     is_introduced: bool,
 }
 
-/// The reports that a child has printed on its stdout for this process.
+/// The reports that a child has printed on its stdout for its parent, this process.
 #[derive(Copy, Clone, Debug, Default)]
 struct Said {
     /// Whether the child is ready.
@@ -98,7 +99,7 @@ pub(super) struct Children {
     running: BTreeMap<Role, Running>,
     /// The children that have to be started again, and when.
     missing: BTreeMap<Role, Instant>,
-    /// How many lives in a row were shorter than [`LONG`], for each child.
+    /// For each child, how many times in a row it has died before the age [`LONG`].
     short_lives: BTreeMap<Role, u32>,
     /// How often a task may be lost with its worker before the job fails.
     losses_max: u32,
@@ -121,7 +122,8 @@ impl Children {
     ) -> Result<Children, Failure> {
         let program = std::env::current_exe()
             .map_err(|error| Failure::environment(format!("cannot find this program: {error}")))?;
-        // The folder gets data from the inputs, which other users may not be allowed to read.
+        // Make the folder private: it will hold data from the inputs, which other users may not be
+        // allowed to read.
         let mut builder = tempfile::Builder::new();
         #[cfg(unix)]
         builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
@@ -176,8 +178,8 @@ impl Children {
         self.died
     }
 
-    /// Starts dead children again, and checks for them at intervals of `each`. `done` holds the
-    /// number of finished tasks. Returns an error when a child dies too often.
+    /// Checks the children at intervals of `each`, and restarts dead ones. `done` holds the number
+    /// of finished tasks. Returns an error when a child dies too often.
     pub(super) async fn keep_running(&mut self, each: Duration, done: &AtomicU32) -> Failure {
         let mut done_before = 0;
         loop {
@@ -193,7 +195,7 @@ impl Children {
         }
     }
 
-    /// Starts each child again that has died, or that did not become ready in time.
+    /// Restarts each child that has died, or that did not become ready in time.
     async fn start_again_who_died(&mut self) -> Result<(), Failure> {
         let mut dead = Vec::new();
         for (role, running) in &mut self.running {
@@ -209,9 +211,9 @@ impl Children {
         for (role, status) in dead {
             let Some(mut ended) = self.running.remove(&role) else { continue };
             self.count(role, &mut ended, Instant::now() + LAST_WORDS).await;
-            // A worker with this exit code has exited because the job is done. This process will
-            // learn of the end of the job in a moment. An exit with any other code counts as a
-            // death, even if a signal or the job's own code ended the worker.
+            // A worker with this exit code has exited because the job is done, which this process
+            // will learn in a moment. Any other exit counts as a death, even if a signal or the
+            // job's own code ended the worker.
             if is_worker(&role)
                 && status.and_then(|status| status.code()) == Some(ALL_IS_DONE.into())
             {
@@ -317,7 +319,7 @@ impl Children {
 
     fn begin(&mut self, role: Role, is_first: bool) -> Result<(), Failure> {
         let mut command = Command::new(&self.program);
-        // A certificate in the environment belongs to another cluster.
+        // Do not pass on a certificate from the environment: it belongs to another cluster.
         command.env_remove(crate::tls::VARIABLE);
         let cluster = self.cluster.to_string();
         match role {
@@ -335,8 +337,8 @@ impl Children {
         }
         command.arg("--with-parent");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
-        // In a process group of its own, the child does not receive the SIGINT of a ^C in the
-        // terminal. Only this process receives it, and then stops the children in order.
+        // Give the child its own process group, so that Ctrl-C in the terminal does not reach it.
+        // Only this process receives the SIGINT, and then stops the children in the right order.
         command.process_group(0);
         let mut child = command.spawn().map_err(|error| cannot_start(&role, &error.to_string()))?;
         let stdout = child.stdout.take().ok_or_else(|| cannot_start(&role, "no pipe"))?;
@@ -389,7 +391,7 @@ async fn pass_on(mut stdout: BufReader<ChildStdout>, said: watch::Sender<Said>) 
             said.send_modify(|said| said.is_ready = is_ready);
             printed
         };
-        // Errors of stderr do not matter.
+        // Ignore errors of stderr.
         drop(stderr.write_all(printed).await);
         drop(stderr.flush().await);
     }

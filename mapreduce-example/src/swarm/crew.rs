@@ -16,7 +16,7 @@ use super::toy::{Call, Fate, Luck, Store, Toy};
 use crate::coordinator::{Coordinator, WorkerId};
 use crate::worker::{Ended, Ground, HANG_MAX, Worker, WorkerHandle, WorkerOptions};
 
-/// The network address of worker 0. Worker `n` has the address `FIRST_SITE + n`.
+/// The simulated network address of worker 0. Worker `n` has the address `FIRST_SITE + n`.
 const FIRST_SITE: u64 = 1_000_000;
 
 /// The pause before the restart of a worker that died or had a hung attempt.
@@ -25,10 +25,11 @@ const STARTED_AGAIN_AFTER: Duration = Duration::from_millis(200);
 /// The pause before the restart of a worker that ended without an error.
 const LOOKS_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// How long after its start a worker is told to stop, if it is told at all.
+/// If a worker is told to stop, this happens at a random time in this range after its start.
 const STOPPED_WITHIN: std::ops::Range<Duration> = Duration::ZERO..Duration::from_secs(20);
 
-/// Starts and restarts workers. All clones share the same cluster and store.
+/// A pool of simulated workers, which it starts and restarts. All clones share the same cluster and
+/// store.
 #[derive(Clone)]
 pub struct Crew {
     cluster: Cluster<Coordinator>,
@@ -41,11 +42,11 @@ pub struct Crew {
     broken: Option<u64>,
     /// The probability that a worker is told to stop.
     stopped: f64,
-    /// Whether workers also restart after an end without an error.
+    /// Whether a worker is restarted even if it has ended without an error.
     is_for_ever: bool,
 }
 
-/// A running worker. A restart creates a new `Hand`.
+/// A running simulated worker. A restart creates a new `Hand`.
 #[derive(Clone)]
 pub struct Hand {
     /// The id by which the coordinator knows the worker.
@@ -57,8 +58,8 @@ pub struct Hand {
 }
 
 impl Crew {
-    /// Creates a crew for `cluster`. The workers write to `store`, and `luck` decides the fate of
-    /// their calls.
+    /// Creates a pool of workers for `cluster`. The workers write to `store`. `luck` chooses the
+    /// duration and the outcome of each call of their executors.
     #[must_use]
     pub fn new(
         cluster: Cluster<Coordinator>,
@@ -71,7 +72,7 @@ impl Crew {
         Crew { cluster, store, luck, random, slots, hang_max, broken, stopped, is_for_ever }
     }
 
-    /// Sets the time without a sign of life after which a worker reports an attempt as hung.
+    /// Sets the time without progress after which a worker reports an attempt as hung.
     #[must_use]
     pub fn with_hang_max(mut self, hang_max: Duration) -> Crew {
         self.hang_max = hang_max;
@@ -92,8 +93,8 @@ impl Crew {
         self
     }
 
-    /// Restarts workers also when the coordinator has told them that all jobs are done, since new
-    /// jobs may arrive.
+    /// Makes the pool restart a worker even after the coordinator has told it that all jobs are
+    /// done, because new jobs may arrive.
     #[must_use]
     pub fn for_ever(mut self) -> Crew {
         self.is_for_ever = true;
@@ -101,7 +102,8 @@ impl Crew {
     }
 
     /// Starts the worker with this `number`. `life` is the number of its earlier starts. The
-    /// receiver gets the reason for the worker's end, or is cancelled when the worker dies.
+    /// returned receiver gets the reason why the worker ended. It is cancelled if the worker's
+    /// process dies.
     pub fn hire(&self, number: u64, life: u64) -> (Hand, oneshot::Receiver<Ended>) {
         let executor = self.cluster.executor().clone();
         let process = executor.process();
@@ -130,8 +132,8 @@ impl Crew {
     }
 
     /// Starts this many workers, and restarts each one until it ends without an error. If
-    /// [`Crew::for_ever`] was called, a worker restarts even then. Each receiver gets the reason
-    /// why its worker is not restarted any more.
+    /// [`Crew::for_ever`] was called, a worker restarts even then. Returns a receiver for each
+    /// worker, which gets the reason for the worker's final end.
     pub fn keep(&self, workers: u64) -> Vec<oneshot::Receiver<Ended>> {
         (0..workers).map(|number| self.keep_one(number)).collect()
     }

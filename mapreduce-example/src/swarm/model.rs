@@ -31,7 +31,7 @@ pub enum Reply {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Job {
     id: Option<JobId>,
-    /// The final state, as text, since [`JobState`] has no hash.
+    /// The final state. It is stored as text, because [`JobState`] does not implement `Hash`.
     end: Option<String>,
     is_cancelled: bool,
 }

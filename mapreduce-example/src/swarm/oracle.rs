@@ -28,8 +28,8 @@ struct Job {
     token: u128,
     spec: JobSpec,
     end: Option<JobState>,
-    /// The log index of the latest command that handed out a task of this job. Before the first
-    /// such command, the index of the command that submitted the job.
+    /// The log index of the latest command that handed out a task of this job. Until the first task
+    /// is handed out, this is the index of the command that submitted the job.
     served: u64,
     /// The worker that could not read a map output, and the time of its report. Reset to `None`
     /// when a reduce attempt that started after this report has read all map outputs.
@@ -42,8 +42,8 @@ struct Task {
     /// All attempts so far. The first one has the number 1.
     attempts: Vec<One>,
     failures: u32,
-    /// The latest failure of this task: the worker that failed or could not read the input, and the
-    /// time.
+    /// The worker and the time of the latest failure of this task. An unreadable input counts as a
+    /// failure.
     failed: Option<(WorkerId, Duration)>,
     losses: u32,
 }
@@ -61,14 +61,14 @@ struct One {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum Fate {
     Runs,
-    /// The attempt has failed, was stopped or lost its lease. If it reports success anyway, this
-    /// success counts.
+    /// The attempt has failed, was stopped or lost its lease. If it reports a success anyway, the
+    /// coordinator accepts the report.
     Gone,
     /// The attempt provides the output of the task. The duration of the attempt is `None` if it is
     /// not known.
     Finished(Option<Duration>),
-    /// The output of this attempt, or of a later attempt at the same task, is lost. If this attempt
-    /// reports success afterwards, this success does not count.
+    /// The task's output was lost after this attempt or a later one had finished the task. The
+    /// coordinator ignores any further success report of this attempt.
     Void,
 }
 
@@ -81,8 +81,8 @@ impl Oracle {
         let mut ended: Vec<_> = ended.map(|(id, one)| (one.ends_at, id)).collect();
         ended.sort_unstable();
         for (_, id) in ended {
-            // An earlier iteration may have ended the job, and with it this attempt, because a task
-            // was lost too often.
+            // This attempt may have ended already: an earlier iteration ends the whole job if a
+            // task was lost too often.
             if self.one(id).is_some_and(|one| one.fate == Fate::Runs) {
                 self.set(id, Fate::Gone);
                 self.lost(id.job, id.task, true, "with its worker");
@@ -143,7 +143,7 @@ impl Oracle {
         running.map(|(id, one)| (id, (one.worker, one.ends_at))).collect()
     }
 
-    /// The next time at which a waiting task that has failed becomes available to more workers.
+    /// The next time at which the backoff of a failed task ends.
     #[cfg(test)]
     pub(crate) fn next_rest(&self) -> Option<Duration> {
         let open = self.jobs.values().filter(|job| job.end.is_none());
@@ -312,7 +312,7 @@ impl Oracle {
         }
     }
 
-    /// Renews the leases of a worker for the attempts in `named`. Returns those that the worker
+    /// Renews a worker's leases on the attempts in `named`. Returns the attempts that the worker
     /// must stop.
     fn renew(&mut self, worker: WorkerId, named: &[AttemptId]) -> Vec<AttemptId> {
         let (now, ends_at) = (self.time, self.time + LEASE);
@@ -356,12 +356,14 @@ impl Oracle {
         Some(AttemptId { job, task, attempt })
     }
 
-    /// Returns whether a worker may take a task that no worker runs.
+    /// Returns whether a worker may take a pending task.
     ///
-    /// If the task has failed, the worker that last failed at it must wait for `FAILED_REST_MAX`.
-    /// It waits only for `FAILED_REST` if no healthy worker is active, that is, if every other
-    /// worker is idle or a suspect. While a healthy worker is active, a suspect that failed
-    /// recently also gets no task at which another worker has just failed.
+    /// Two rules apply while another worker is busy and not a suspect. The worker that last failed
+    /// at the task must wait for `FAILED_REST_MAX`. And a suspect that has failed recently gets no
+    /// task at which another worker has just failed.
+    ///
+    /// If every other worker is idle or a suspect, the worker that failed waits only for
+    /// `FAILED_REST`.
     fn may_have(&self, worker: WorkerId, task: &Task) -> bool {
         task.failed.is_none_or(|(of, at)| {
             let has_rested = |rest| at + rest <= self.time;
@@ -378,8 +380,9 @@ impl Oracle {
         has_failed && self.are_there_others(worker)
     }
 
-    /// Returns whether other busy workers may do better at a job. These are workers that are not
-    /// suspects, and suspects that work on this job and have failed in only one other job.
+    /// Returns whether another busy worker might succeed at a job. That is true of a worker that is
+    /// not a suspect. It is also true of a suspect that works on this job, if all its failures were
+    /// in one other job.
     fn are_there_others_for(&self, job: JobId, worker: WorkerId) -> bool {
         self.running().into_iter().any(|(id, (of, _))| {
             let jobs = self.suspects.get(&of).map(|(_, jobs)| jobs);

@@ -1,5 +1,5 @@
-//! An executor for the simulator, with jobs on numbers in memory. It can crash, pause, hang, fail
-//! and lose data on demand.
+//! A fake executor for the simulator, whose jobs process numbers in memory. It can crash, pause,
+//! hang, fail and lose data on demand.
 //!
 //! A split stands for several pairs of a key and a value. The result of a job is the sum of the
 //! values for each key. Each attempt at a task writes its own entries to a [`Store`], which
@@ -94,10 +94,10 @@ pub enum Fate {
     Sticks,
 }
 
-/// Decides the fate of each call.
+/// A fault plan: the function that chooses the duration and the outcome of each call.
 pub type Luck = Arc<dyn Fn(&Work) -> Call + Send + Sync>;
 
-/// A call of an executor.
+/// The record of one call of an executor.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Done {
     /// The attempt.
@@ -196,7 +196,7 @@ impl Shared {
     }
 }
 
-/// The executor of one worker. It can kill and pause the process of this worker.
+/// The fake executor of one worker. It can kill and pause the process of this worker.
 pub struct Toy {
     world: World,
     process: ProcessId,

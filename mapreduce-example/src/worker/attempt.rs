@@ -17,9 +17,9 @@ use super::{Event, Ground, PAUSE, WorkerOptions};
 use crate::coordinator::{Answer, Coordinator, Query, Report, limits};
 use crate::task::{Attempt, AttemptId, Counts, Executor, Stop, TaskError, TaskId, Work};
 
-/// An attempt counts as hung after this many consecutive checks without a sign of life. The checks
-/// are `hang_max / LOOKS` apart. Counting checks instead of measuring time avoids false alarms
-/// after the whole process was suspended, for example for an hour.
+/// An attempt counts as hung after this many consecutive checks that find no progress. The checks
+/// are `hang_max / LOOKS` apart. The worker counts checks instead of measuring time, so that a
+/// suspension of the whole process causes no false alarm.
 const LOOKS: u32 = 10;
 
 const NO_THREAD: &str = "the worker has no thread for this attempt";
@@ -132,9 +132,9 @@ impl Attempts {
             Err(TaskError::Failed(text)) => Report::Failed(id, limits::cut(text)),
             Err(TaskError::Stopped) => Report::GaveBack(id),
             Err(TaskError::LostMap(map)) => {
-                // An executor may report the loss of a map output that this task does not read. The
-                // coordinator must not run that map task again. So the report names attempt 0,
-                // which does not exist.
+                // An executor may wrongly report the loss of a map output that this task does not
+                // read. The coordinator must not run that map task again, so in this case the
+                // report names attempt 0, which does not exist.
                 let number = usize::try_from(map).unwrap_or(usize::MAX);
                 let lost = inputs.get(number).copied().unwrap_or(Attempt(0));
                 Report::LostMap { attempt: id, map, lost }
@@ -149,8 +149,8 @@ impl Attempts {
             Ground::Threads => {
                 let work = move || block_on(executor.execute(work, flag));
                 let executed = blocking(&*self.runtime, "attempt", work).await;
-                // `executor` returns an error if the job panics. An error of `blocking` therefore
-                // means that there was no thread.
+                // `executor` returns an error if the job panics. So an error of `blocking` means
+                // that no thread could be started.
                 executed.unwrap_or_else(|_| Err(TaskError::Failed(format!("{id}: {NO_THREAD}"))))
             }
         }

@@ -84,7 +84,7 @@ impl Connector for Stage {
         let Some(Request::Query(query)) = read_request(&request) else { panic!() };
         let query: Query = postcard::from_bytes(query).unwrap();
         if !is_stale && !node.store.is_ready(&query, LogIndex(0)) {
-            // In the encoded request, the time to wait stands between the versions and the query.
+            // The encoded request contains the versions, then the time to wait, then the query.
             *now += postcard::take_from_bytes::<Duration>(&request[10..]).unwrap().0;
         }
         if *answers_to_lose > 0 {

@@ -17,13 +17,15 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 const STATE: &str = "authority.json";
 const AUTHORITY_LIFETIME: Duration = Duration::from_secs(20 * 365 * 86_400);
-/// A certificate is valid from this long before its creation, for machines whose clocks are behind.
+/// A certificate becomes valid this long before its creation, so that machines whose clocks are
+/// behind accept it.
 const BACKDATED: Duration = Duration::from_secs(3600);
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Authority {
     pub(super) cluster: String,
-    /// The common name. Each authority has another one, so that two can be trusted at the same time.
+    /// The common name of the authority. It is unique, so that a node can trust two authorities at
+    /// the same time.
     subject: String,
     /// The private key and the certificate, in PEM form.
     key: String,
@@ -37,9 +39,9 @@ pub(super) struct Authority {
 #[derive(Default, Serialize, Deserialize)]
 struct Owner {
     uri: String,
-    /// Empty for a client.
+    /// The host names and IP addresses of a node. Empty for a client.
     hosts: BTreeSet<String>,
-    /// The serial numbers of all its certificates.
+    /// The serial numbers of all certificates that this owner has had.
     serials: Vec<u64>,
     is_revoked: bool,
     needs_certificate: bool,
@@ -63,7 +65,7 @@ impl Authority {
         })
     }
 
-    /// Returns `None` if `out` has no authority yet.
+    /// Reads the authority in the folder `out`. Returns `None` if the folder has none yet.
     pub(super) fn open(out: &Path) -> Result<Option<Authority>, String> {
         let path = out.join(STATE);
         match fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
@@ -79,7 +81,8 @@ impl Authority {
         }
     }
 
-    /// Adds a node or client, or further hosts of a node. `path` is the end of its URI.
+    /// Adds a node or a client, or adds host names to a known node. `path` is the last part of the
+    /// URI in its certificate.
     pub(super) fn enrol(
         &mut self,
         out: &Path,
@@ -115,7 +118,8 @@ impl Authority {
         Ok(())
     }
 
-    /// Signs the new certificates, and writes all files. Returns folder, URI and state of each owner.
+    /// Signs the new certificates, and writes all files. Returns the folder, the URI and the state
+    /// of each owner.
     pub(super) fn write(
         &mut self,
         out: &Path,
@@ -136,7 +140,8 @@ impl Authority {
                 owner.serials.push(self.last_serial);
                 let (key, certificate) =
                     owner.sign(folder, self.last_serial, lifetime, &issuer).map_err(cannot_sign)?;
-                // An existing file may name a second authority.
+                // Keep an existing `ca.crt`, because it may also contain the certificate of a
+                // second authority.
                 if !dir.join("ca.crt").exists() {
                     files.push((dir.join("ca.crt"), self.certificate.clone()));
                 }
@@ -152,7 +157,8 @@ impl Authority {
             }
             rows.push([dir.display().to_string(), owner.uri.clone(), state.to_owned()]);
         }
-        // The state comes first, so that every certificate on the disk can be revoked.
+        // Save the list of serial numbers before the certificates. After a crash, every certificate
+        // on the disk can then still be revoked.
         self.save(out)?;
         files.iter().try_for_each(|(path, text)| replace(path, text))?;
         self.owners.values_mut().for_each(|owner| owner.needs_certificate = false);
@@ -212,12 +218,13 @@ impl Owner {
     }
 }
 
-/// A handshake with P-256 costs a node a fraction of one with P-384, the default of rcgen.
+/// Creates a P-256 key. A handshake with it takes far less CPU time than with P-384, the default of
+/// rcgen.
 fn new_key() -> Result<KeyPair, rcgen::Error> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
-/// Returns the revocation lists in a file that do not name the authority `subject`.
+/// Reads a file of revocation lists. Returns the lists of all authorities other than `subject`.
 fn lists_of_others(path: &Path, subject: &str) -> String {
     let is_of_other = |pem: &&str| {
         CertificateRevocationListDer::from_pem_slice(pem.as_bytes())
@@ -253,8 +260,8 @@ fn cannot_sign(error: rcgen::Error) -> String {
     format!("cannot create a certificate: {error}")
 }
 
-/// Replaces a file in one step. Only its owner can read a file with a private key. Certificates and
-/// revocation lists are public, and get the usual mode of new files.
+/// Replaces a file atomically. A file with a private key is readable only by its owner.
+/// Certificates and revocation lists are public, and get the default permissions.
 fn replace(path: &Path, text: &str) -> Result<(), String> {
     let write = || {
         let dir = path.parent().unwrap_or(path);

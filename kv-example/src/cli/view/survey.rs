@@ -1,4 +1,5 @@
-//! Compares what the nodes of a list say, for `status` and `members`.
+//! Asks the nodes in `--cluster` for their status and finds disagreements between them, for the
+//! commands `status` and `members`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,24 +16,24 @@ use crate::failure::Failure;
 
 /// The answers of the listed nodes, and of the members that they name.
 pub(crate) struct Survey {
-    /// The cluster that a client with this list uses. `None` if no node answers, or if the nodes
-    /// disagree and no cluster has a majority.
+    /// The cluster that a client would choose from the listed nodes. `None` if no node answers, or
+    /// if the nodes belong to different clusters and none of these has a majority.
     pub(crate) cluster: Option<ClusterId>,
     /// The statuses of the nodes of `cluster`.
     pub(crate) statuses: Statuses,
-    /// The node that answers at each listed address, by the listed id.
+    /// For each listed id: its listed address, and the identity of the node that answers there.
     found: BTreeMap<NodeId, (String, Identity)>,
 }
 
 /// A disagreement between nodes.
 pub(crate) struct Warning {
-    /// The ids of the rows that it concerns.
+    /// The nodes that the warning is about.
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) text: String,
 }
 
 impl Survey {
-    /// Waits up to `timeout` for each answer.
+    /// Asks the nodes in `list`, and waits up to `timeout` for each answer.
     pub(crate) async fn of(list: &Cluster, timeout: Duration) -> Result<Survey, Failure> {
         let client = connect(list, patient(timeout))?;
         let connector = client.connector();
@@ -47,7 +48,8 @@ impl Survey {
                 statuses.insert(*id, Err(ClientError::Unavailable { reason }));
                 continue;
             }
-            // The statuses do not wait for the addresses that are still silent.
+            // Fetch the statuses now, while the remaining addresses may still answer. Otherwise a
+            // silent address would delay them.
             (answers, statuses) = join(asked.collect(), ask_all(&client)).await;
             answers.push(answer);
             break;
@@ -58,7 +60,7 @@ impl Survey {
     }
 
     /// If no cluster was chosen, fetches the status of each listed node from whichever cluster it
-    /// belongs to. The operator needs them to find out which cluster is the right one.
+    /// belongs to. The operator needs these statuses to find out which cluster is the right one.
     pub(crate) async fn ask_each_cluster(
         &mut self,
         list: &Cluster,
@@ -78,13 +80,15 @@ impl Survey {
         Ok(())
     }
 
-    /// Returns the cluster of the node that has answered as `id`, or else at its listed address.
+    /// Returns the chosen cluster if node `id` has answered as one of its nodes. Otherwise returns
+    /// the cluster of the node that answers at the listed address of `id`.
     pub(crate) fn cluster_of(&self, id: NodeId) -> Option<ClusterId> {
         let chosen = self.cluster.filter(|_| matches!(self.statuses.get(&id), Some(Ok(_))));
         chosen.or_else(|| Some(self.found.get(&id)?.1.cluster))
     }
 
-    /// Returns whether another node than `id` of the chosen cluster answers at its listed address.
+    /// Returns whether the wrong node answers at the listed address of `id`: a node with another
+    /// id, or a node of another cluster.
     pub(crate) fn is_displaced(&self, id: NodeId) -> bool {
         self.found.get(&id).is_some_and(|(_, found)| found.node != id || self.is_foreign(found))
     }

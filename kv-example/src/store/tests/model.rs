@@ -7,8 +7,8 @@ use quickcheck::{Arbitrary, Gen};
 
 use super::*;
 
-/// A random command, `waits` seconds after the previous one. There are few keys, versions and
-/// leases, so that commands affect each other.
+/// A random command, which follows the previous one after `waits` seconds. There are few keys,
+/// versions and leases, so that commands affect each other.
 #[derive(Clone, Debug)]
 struct Step {
     waits: u64,

@@ -1,4 +1,4 @@
-//! Conditions that tell apart values with the same version.
+//! Tests of conditions that distinguish two values with the same version.
 
 use raft_rsm::testing::while_in_force;
 
@@ -26,7 +26,7 @@ fn recreated_key_fulfils_no_earlier_condition() {
     delete_at(&mut store, 2);
     assert_eq!(put_if(&mut store, 3, first), Response::NoKey);
     assert_eq!(put_if(&mut store, 3, Version::ABSENT), written(1));
-    // A node that starts from a snapshot must decide the same.
+    // A node that has restored a snapshot must give the same responses.
     for store in [&mut restored(&image_of(&store)).unwrap(), &mut store] {
         assert_eq!(put_if(store, 4, first), mismatch(1));
         assert_eq!(put_if(store, 4, unique), mismatch(1));
@@ -50,14 +50,14 @@ fn end_of_lease_counts_as_deletion() {
     apply(&mut store, &context(1, 0), Command::Grant { ttl: Duration::from_secs(5) });
     let (key, value, lease) = ("k".to_owned(), Bytes::new(), Some(LeaseId(1)));
     apply(&mut store, &context(2, 0), Command::Set { key, value, version: None, lease });
-    // The lease ends at the same entry that creates the key again.
+    // One log entry both ends the lease and creates the key again.
     let create =
         Command::Put { key: "k".to_owned(), value: Bytes::new(), version: Version::ABSENT };
     assert_eq!(apply(&mut store, &context(3, 5), create), written(1));
     assert_eq!(put_if(&mut store, 4, Version(1).unique()), mismatch(1));
 }
 
-/// The lost nodes may have acknowledged a version 2 with another value.
+/// The lost nodes may have acknowledged another write that also gave the key version 2.
 #[test]
 fn versions_after_recovery_are_not_unique() {
     let (mut store, after) = (Store::default(), (1 << 32) + 10);
@@ -67,7 +67,8 @@ fn versions_after_recovery_are_not_unique() {
     assert_eq!(put_if(&mut store, after + 1, Version::written_at(Revision(after))), written(3));
 }
 
-/// Nodes of release 0.1.0 apply the same commands and read the same images.
+/// Until version 2 is active, nodes of release 0.1.0 must be able to apply the same commands and to
+/// read the snapshots.
 #[test]
 fn store_behaves_as_before_until_version_2_is_in_force() {
     while_in_force(1, || {

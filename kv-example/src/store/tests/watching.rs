@@ -146,8 +146,8 @@ fn history_forgets_whole_revisions() {
     assert_eq!(told.first(), Some(&("a".to_owned(), oldest.0)));
     assert_eq!(told.len() as u64, 2 * (20 - oldest.0 + 1));
     assert!(matches!(changes(&store, "", from(oldest.0 - 1)), Changes::Compacted { .. }));
-    // The history forgets whole revisions until it takes at most 2,000 bytes. Each revision takes
-    // `of_moment` bytes, so the history ends up less than `of_moment` bytes below the limit.
+    // The history discards whole revisions until it takes at most 2,000 bytes. Each revision takes
+    // `of_moment` bytes, so the final size is within `of_moment` bytes of the limit.
     let of_moment = 2 * (128 + 1);
     assert!((2000 - of_moment + 1..=2000).contains(&store.history.bytes()));
 }
@@ -185,15 +185,16 @@ fn position_can_count_only_watched_events() {
         assert_eq!((told.len(), next), (rest, from(4)), "{seen}");
         assert_eq!(is_ready(&store, "a", cursor, 0), rest > 0, "{seen}");
     }
-    // This node has not reached revision 50 yet. A watch without events continues from a plain
-    // revision, which its client gets as an id.
+    // This node has not reached revision 50 yet, so it must return the position unchanged. A
+    // position that skips no event equals a plain revision, which is the id that the client of an
+    // idle watch gets.
     let future = Cursor::after_watched(Revision(50), 1);
     assert_eq!(events(&store, "a", future), (vec![], future));
     assert_eq!(Cursor::after_watched(Revision(50), 0), from(50));
 }
 
-/// The position of a watch is some seconds old when its node is killed. If the keys of the watch have
-/// not changed since, the watch has missed nothing.
+/// When a node is killed, the position of its watch may be some seconds old. If no watched key has
+/// changed since, the watch has missed nothing.
 #[test]
 fn idle_watch_continues_after_restore() {
     let mut store = Store::default();
@@ -208,17 +209,18 @@ fn idle_watch_continues_after_restore() {
         assert_eq!(changes(&restored, prefix, cursor), lost, "{prefix}");
         assert!(is_ready(&restored, prefix, cursor, 0), "it need not wait to hear that");
     }
-    // The client of a watch over HTTP has seen the last event, but has got no later position yet.
+    // An HTTP client has received the last event, but no later position yet.
     let seen = Cursor::after_watched(Revision(4), 1);
     assert_eq!(events(&restored, "b", seen), (vec![], from(7)));
-    // The node has not lost anything else in a second restore.
+    // A second snapshot and restore lose no more of the history.
     let again = self::restored(&image_of(&restored)).unwrap();
     assert_eq!(events(&again, "a", from(2)), (vec![], from(7)));
     let Answer::About(about) = again.query(Query::About) else { panic!() };
     assert_eq!((about.holds.history_from, about.holds.history_age), (Revision(7), None));
 }
 
-/// The keys have fewer last changes than the revision has events.
+/// The transaction has five events but only two keys, and a snapshot does not record the order of
+/// these events. So a watch that has seen only some of them cannot continue.
 #[test]
 fn watch_between_changes_of_one_revision_is_lost_at_restore() {
     let mut store = Store::default();
@@ -270,8 +272,8 @@ fn watch_gets_deletion_at_revision_of_lease_end() {
     assert_eq!(events(&store, "k", from(3)), (told(&[("k", 7)]), from(8)));
 }
 
-/// A waiting watch is answered before the history forgets the position of the watch, even if only
-/// other keys have events.
+/// A waiting watch gets an answer before the history discards its position, even if only other keys
+/// change.
 #[test]
 fn idle_watch_advances_before_its_position_is_forgotten() {
     let limits = Limits { history_bytes_max: 2000, ..Limits::default() };
@@ -288,12 +290,14 @@ fn idle_watch_advances_before_its_position_is_forgotten() {
             (cursor, answers) = (next, answers + 1);
         }
     }
-    // The watch is answered each time that new events fill half of the history, and no more often.
+    // The watch gets an answer each time that new events fill half of the history, and at no other
+    // time.
     let of_one = u64::try_from(128 + "b/10".len() + 1).unwrap();
     assert!((99 * of_one / 2000..=99 * of_one / 1000).contains(&answers), "{answers}");
 }
 
-/// Asserts that all earlier positions are refused, and that a watch can begin after a new scan.
+/// Asserts that the store refuses watches from all earlier positions, and that a watch can start
+/// after a new scan.
 #[track_caller]
 fn ends_watches_until(store: &Store, revision: u64) {
     for position in [1, 2, 3, 900, revision] {

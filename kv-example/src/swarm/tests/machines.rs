@@ -1,5 +1,5 @@
-//! State machines with a fault. They end leases by a local clock, or lose or repeat the events of a
-//! watch.
+//! State machines with injected bugs. They end leases by a local clock, or lose or repeat the
+//! events of a watch.
 
 use std::io;
 
@@ -115,8 +115,8 @@ impl StateMachine for Faulty {
     }
 }
 
-/// Checks that the simulation finds the fault, and that one of the checkers in `first` is the first
-/// to find it. The check of the workload must also find the fault when no other checker is active.
+/// Checks that the simulation finds the bug, and that the first checker to report it is listed in
+/// `first`. The workload's own check must also find the bug when no other checker is active.
 fn is_found(fault: Fault, first: &[&str]) {
     let violated = found(faulty(fault), Clerks::<Faulty>::default, None);
     assert!(first.contains(&&*violated.violation.checker), "{violated}");

@@ -14,7 +14,7 @@ enum Fault {
     None,
     /// The table is missing in snapshots.
     NotInSnapshot,
-    /// A full table forgets the client that has sent no command for the longest time.
+    /// A full table evicts the client that has been idle longest.
     EvictsTheOldest,
 }
 

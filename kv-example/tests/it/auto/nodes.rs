@@ -12,7 +12,7 @@ use crate::process::{NodeProcess, PROGRAM, Ran, eventually, free_address, free_m
 
 /// The processes and the directories of nodes with `--auto`.
 pub(super) struct Nodes {
-    /// The text of `--cluster`.
+    /// The value of `--cluster`.
     pub(super) members: String,
     /// More options for later starts.
     pub(super) options: Vec<String>,
@@ -99,8 +99,8 @@ impl Nodes {
         try_ask(&self.http[&id], "GET", path, &[], b"", Duration::from_secs(5)).ok()
     }
 
-    /// Waits until the node is alive without data, and gives a reason with all `parts` in its log and
-    /// at `/readyz`.
+    /// Waits until the node runs without data and says why it waits. Both its log and `/readyz`
+    /// must give a reason that contains all `parts`.
     #[track_caller]
     pub(super) fn assert_waits_for(&mut self, id: usize, parts: &[&str]) {
         let has_parts = |text: &str| parts.iter().all(|part| text.contains(part));
@@ -114,7 +114,7 @@ impl Nodes {
         assert_eq!(self.cluster_id(id), None);
     }
 
-    /// Waits until the node has said that it has its place in the cluster.
+    /// Waits until the node has reported that it has joined the cluster.
     #[track_caller]
     pub(super) fn wait_until_ready(&mut self, id: usize) {
         eventually(&format!("node {id} is ready"), || {
@@ -141,7 +141,8 @@ impl Nodes {
             };
             let are_all = status.len() == ids.len() && voters.len() == ids.len();
             let are_named = are_all && status.iter().zip(voters).all(is_named);
-            // A joint configuration still needs a majority of the old voters, without the new node.
+            // Wait until the membership change is complete. A joint configuration still needs a
+            // majority of the old voters, which do not include the new node.
             let table = String::from_utf8(self.run(&["members"]).stdout).ok()?;
             (are_named && table.contains("voter") && !table.contains("joint")).then_some(())
         });

@@ -1,4 +1,5 @@
-//! Foundings with crashes, and lost disks under load. The test gives the cluster no command.
+//! Tests of `--auto` with crashes during the bootstrap, and with disks that are lost under load.
+//! The nodes must recover without any command of an operator.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,25 +12,25 @@ use super::nodes::Nodes;
 use crate::load::Load;
 use crate::process::{PATIENCE, eventually};
 
-/// A little longer than the pause between two questions of a node without data.
+/// A little longer than the interval at which a node without data polls the other nodes.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 const WIPES_PER_ROUND: usize = 2;
 
 #[derive(Debug, Default)]
 struct Counts {
     kills_without_data: u64,
-    /// Kills of nodes that had created only a part of their data directory.
+    /// The number of kills that hit a node with a partly created data directory.
     kills_with_partial_data: u64,
     kills_with_data: u64,
     wipes: u64,
     acknowledged_writes: u64,
 }
 
-/// One cluster, from its founding on.
+/// One round of the test: the life of one cluster, from its bootstrap on.
 struct Round<'r> {
     nodes: Nodes,
     ids: Vec<usize>,
-    /// The ids of all clusters that any directory has named.
+    /// All cluster ids that have appeared in any data directory.
     clusters: BTreeSet<String>,
     random: &'r mut Random,
     counts: &'r mut Counts,
@@ -44,11 +45,11 @@ impl Round<'_> {
         fs::read_dir(self.nodes.data(id)).map_or(0, Iterator::count)
     }
 
-    /// Waits for a random moment of the start of these nodes, and returns one of them. Returns `None`
-    /// once all of them are ready.
+    /// Waits until a random moment during the start of these nodes, and returns the node to kill.
+    /// Returns `None` once all of them are ready.
     ///
-    /// The steps of a start take milliseconds. So most moments follow the creation of a file, and
-    /// the returned node has created it.
+    /// The steps of a start take only milliseconds, so a random delay would seldom hit them. Most
+    /// calls therefore wait until a node creates a file, and return that node.
     fn next_victim(&mut self, ids: &[usize]) -> Option<usize> {
         if self.random.chance(0.2) {
             self.pause(PAUSE_MAX);
@@ -114,7 +115,7 @@ impl Round<'_> {
         self.nodes.start(id);
         for _ in 0..self.random.index(3) {
             let Some(returning) = self.next_victim(&[id]) else { break };
-            // The crash hits the returning node or any other one, for example the leader.
+            // Kill the node that is rejoining, or a random node, which may be the leader.
             let victims = [returning, *self.random.choose(&self.ids)];
             let victim = *self.random.choose(&victims);
             self.crash(&[victim]);

@@ -60,8 +60,9 @@ fn ambiguous_or_partial_request_changes_nothing() {
     assert_eq!(get(node, "/v1/kv/k").text(), "0123456789");
 }
 
-/// A proxy in front of the node may take the length from the other header. What follows the body must
-/// not count as a request then.
+/// The request has both `Content-Length` and `Transfer-Encoding`. A proxy and the node may then
+/// disagree about where its body ends. So the node must not treat the following bytes as another
+/// request.
 #[test]
 fn connection_ends_after_request_with_two_lengths() {
     let cluster = cluster(1, &[]);

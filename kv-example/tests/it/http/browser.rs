@@ -35,7 +35,8 @@ fn serve_page(mut stream: &TcpStream) {
     let _ = write!(stream, "{head}content-length: {}\r\n\r\n{PAGE}", PAGE.len());
 }
 
-/// Binds the server of the page. Its origin must be known before the nodes start.
+/// Binds the port of the server for the page. The nodes need the origin of the page when they
+/// start, so this comes first.
 fn page_server() -> (TcpListener, String) {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let origin = format!("http://{}", server.local_addr().unwrap());
@@ -67,7 +68,7 @@ fn browser_follows_watch_across_failover() {
     let (server, origin) = page_server();
     let mut cluster = cluster(3, &["--http-origin", &origin]);
     put(leader(&cluster), "/v1/kv/a1", b"before").is(201);
-    // The page begins at the leader, which is killed.
+    // The page first connects to the leader, and the test then kills the leader.
     let first = cluster.leader();
     let query =
         format!("prefix=a{}", urls(&cluster, (first..first + 3).map(|id| (id - 1) % 3 + 1)));

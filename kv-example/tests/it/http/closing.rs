@@ -5,8 +5,8 @@ use std::io::{BufReader, Write};
 use super::client::{Response, connect, read, read_head};
 use super::{cluster, leader};
 
-/// Sends a whole request, and only then reads the response. Unlike `client::send`, it accepts no
-/// error: many clients discard the response if they cannot send their request.
+/// Sends a whole request, and only then reads the response. Unlike `client::send`, this function
+/// fails on a write error, because many real clients discard the response after such an error.
 fn send_all(node: &str, path: &str, body_bytes: usize) -> Response {
     let mut stream = connect(node);
     let head = format!("PUT {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {body_bytes}\r\n\r\n");

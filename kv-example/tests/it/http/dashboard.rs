@@ -8,7 +8,7 @@ use super::{cluster, leader};
 use crate::chromium::Browser;
 use crate::process::{NodeProcess, eventually, free_address};
 
-/// The samples of two seconds, on a machine that keeps up.
+/// The number of samples that the page gets in two seconds, if the machine is not overloaded.
 const SAMPLES_MAX: u128 = 2000 / raft_dashboard::Page::SAMPLE_EACH.as_millis();
 
 /// Asserts that the page matches `pattern` within [`SAMPLES_MAX`] samples, and prints the time
@@ -49,7 +49,7 @@ fn page_follows_join_death_failover_and_lost_majority() {
     follows(&browser, "a new member", since, "#node-4", &address);
     browser.shows("#voters", "4 of 4");
 
-    // On a busy machine, the node of the page may have won an election meanwhile.
+    // On a busy machine, the node that serves the page may have become the leader meanwhile.
     let dead = eventually("another node leads", || {
         let leader = cluster.leader();
         if leader == own {

@@ -94,7 +94,7 @@ fn full_table_of_idempotency_keys_names_time_and_option() {
     let message = error["message"].as_str().unwrap();
     assert!(message.contains(&format!("{retry_after} s")), "{message}");
     assert!(message.contains("--idempotency-keys-max"), "{message}");
-    // Repetitions and writes without an `Idempotency-Key` still succeed.
+    // Duplicates of earlier writes still succeed, and so do writes without an `Idempotency-Key`.
     write("first").is(201);
     put(node, "/v1/kv/k", b"v").is(200);
     let metrics = get(node, "/metrics").is(200);

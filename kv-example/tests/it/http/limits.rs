@@ -101,8 +101,8 @@ fn ten_thousand_idle_connections_take_little_memory() {
     cluster.run(&["get", "k"]).ok();
 }
 
-/// The declared lengths add up to more than the memory limit for request bodies. So the node must
-/// not reserve memory for a declared length.
+/// The declared lengths add up to more than the memory budget for request bodies. The test passes
+/// only if the node reserves no memory for a declared length.
 #[test]
 fn declared_body_lengths_reserve_no_memory() {
     let cluster = cluster(1, &[]);
@@ -127,9 +127,9 @@ fn declared_body_lengths_reserve_no_memory() {
     put(node, "/v1/kv/k", &vec![b'x'; 1024 * 1024]).is(201);
 }
 
-/// The clients open watches, but do not read the events. The values in the events have the maximum
-/// size and consist of zero bytes. As text in JSON, they would take six times as many bytes, so the
-/// node sends such values only as base64.
+/// The clients open watches, but do not read the events. The values have the maximum size and
+/// consist of zero bytes. As JSON text they would be six times as large, so the node sends them
+/// only as base64.
 #[test]
 fn watchers_that_do_not_read_hold_little_memory() {
     let mut cluster = cluster(1, &[]);
@@ -137,8 +137,9 @@ fn watchers_that_do_not_read_hold_little_memory() {
     for _ in 0..8 {
         put(&node, "/v1/kv/zeros", &vec![0; 1024 * 1024]);
     }
-    // The memory for responses suffices for about a dozen of these watches, and the others wait for
-    // it. Concurrent watches get it in any order, so the first ten open one after the other.
+    // The memory budget for responses is enough for about a dozen of these watches, and the others
+    // must wait. Concurrent watches would get the memory in any order, so open the first ten one
+    // after the other.
     let _watching: Vec<_> = (0..200)
         .map(|number| {
             let mut stream = connect(&node);

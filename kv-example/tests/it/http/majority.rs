@@ -48,7 +48,7 @@ fn node_without_majority_is_healthy_but_not_ready() {
         cluster.kill(id);
     }
     let node = cluster.http(survivor);
-    // The node may still count itself as the leader. The outcome of the write is then unknown.
+    // The node may still believe that it is the leader. The outcome of the write is then unknown.
     let refused = eventually("the node knows no leader", || {
         let answer = put(node, "/v1/kv/k", b"w");
         match answer.status {

@@ -38,8 +38,8 @@ fn examples() -> Vec<Example> {
 fn check(run: impl Fn(&str, &str) -> String) {
     let cluster = cluster(1, &[]);
     let node = leader(&cluster);
-    // A new cluster writes two entries of its own. They must come before those of the examples,
-    // because the revisions in the examples count all entries.
+    // A new cluster writes two entries of its own. Wait for them before the examples run, because
+    // the revisions in the documented output count all entries.
     eventually("the entries of a new cluster are applied", || {
         (cluster.status()[0]["applied"].as_u64()? >= 2).then_some(())
     });
@@ -111,15 +111,15 @@ fn http_examples_match_manual_with_test_client() {
         let response = super::client::ask(address, &method, &path, &headers, body.as_bytes());
         let Response { head, .. } = &response;
         match with_head {
-            // The documented output is that of curl. It lacks the header `connection: close`, which
-            // only this client asks for.
+            // The documented output comes from curl. Remove the header `connection: close`, which
+            // only this test client requests.
             true => format!("{}{}", head.replace("connection: close\r\n", ""), response.text()),
             false => response.text().to_owned(),
         }
     });
 }
 
-/// Returns the text that arrives within a second, without the sizes of the HTTP chunks.
+/// Returns the text that arrives within a second, without the size lines of the chunked encoding.
 fn stream(address: &str, path: &str) -> String {
     use std::io::{BufRead, BufReader, Write};
     let mut stream = connect(address);

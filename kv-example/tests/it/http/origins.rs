@@ -103,7 +103,7 @@ fn post_of_a_browser_needs_json_type() {
     grant(&[("content-type", "application/x-www-form-urlencoded")]).is(201);
 }
 
-/// The browser takes the name for the node, as it does after DNS rebinding.
+/// The browser resolves a foreign host name to the node, as in a DNS rebinding attack.
 #[test]
 fn page_under_a_foreign_name_cannot_use_the_node() {
     let Some(browser) =

@@ -127,8 +127,8 @@ fn metrics_page_names_all_metrics() {
     let text = metrics.text();
     let served = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let page = include_str!("../../../../docs/metrics.md");
-    // In the tables of `docs/metrics.md`, the name of a metric stands in the first or second cell
-    // of a row. Labels may follow the name.
+    // In the tables of `docs/metrics.md`, the name of a metric is in the first or second cell of a
+    // row. Labels may follow the name.
     let cells = page.lines().flat_map(|line| line.split(" | ").take(2));
     let names = cells.filter_map(|cell| {
         let name = cell.trim_start_matches("| ").strip_prefix('`')?.strip_suffix('`')?;

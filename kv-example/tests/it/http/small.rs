@@ -105,8 +105,8 @@ fn slow_watcher_is_told_that_history_is_lost() {
             let ((_, last, data), told) = events.split_last().unwrap();
             assert_eq!(last, "compacted");
             assert!(told.iter().all(|(_, name, _)| name == "put") && told.len() < 40);
-            // The watch can end before the last write. Later writes then remove more of the
-            // history, so the oldest revision can be higher now.
+            // The watch can end before the last write. The remaining writes discard more of the
+            // history, so the oldest revision may have risen since.
             let error = get(node, "/v1/watch?from=1").fails(410, "compacted");
             assert!(data["oldest"].as_u64().unwrap() <= error["oldest"].as_u64().unwrap());
             let from = format!("from={}", error["oldest"]);

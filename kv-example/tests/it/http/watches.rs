@@ -139,7 +139,7 @@ fn watch_of_lost_history_gets_410() {
     let error = get(node, "/v1/watch?from=1").fails(410, "compacted");
     let oldest = error["oldest"].as_u64().unwrap();
     assert_eq!(Watch::open(node, &format!("from={oldest}"), None).head.status, 200);
-    // An `EventSource` would never connect again after this status.
+    // An `EventSource` would never reconnect after this status, so it must get an event instead.
     let mut watch = Watch::open_as_event_source(node, "from=1");
     let (id, name, data) = watch.next().unwrap();
     assert_eq!((&*name, &data["oldest"], id), ("compacted", &json!(oldest), format!("{oldest}.0")));

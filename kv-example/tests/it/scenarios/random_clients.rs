@@ -85,8 +85,8 @@ impl Scenario {
     }
 
     fn play(self) {
-        // On an unreliable network, clients spend most of the time waiting. Such a run takes little
-        // computing time, so there are more seeds.
+        // On an unreliable network, clients mostly wait, so a run takes little CPU time and the
+        // test can afford more seeds.
         let seeds = if self.is_unreliable { 0..5 } else { 0..2 };
         let run = move |world| self.run(world);
         let reports = play_seeds(seeds, self.servers, self.threshold, run);

@@ -26,7 +26,7 @@ use raft_sim::{Cluster, NodeSetup, Random, Report, Simulation};
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
-/// The time within which there is a new leader after the old one has failed.
+/// The maximum time until a new leader is elected after the old one has failed.
 pub(super) const ELECTION_TIMEOUT: Duration = SECOND;
 
 /// In scenarios with snapshots, a snapshot is taken after this many bytes of log.
@@ -103,8 +103,8 @@ pub(super) fn play_seed<F: Future<Output = ()> + Send + 'static>(
 pub(super) fn compact(setup: &mut NodeSetup, threshold: Option<u64>) {
     if let Some(threshold) = threshold {
         setup.options.snapshot_log_bytes = threshold;
-        // A node keeps some of the entries that a snapshot already contains. They count towards the
-        // size of the log, so they need a limit too.
+        // A node keeps some trailing entries that its snapshot already covers. They count towards
+        // the size of the log, so they need a limit too.
         setup.options.core.limits.kept_bytes_max = usize::try_from(threshold).unwrap();
     }
 }
@@ -183,7 +183,7 @@ pub(super) fn sites(nodes: &[NodeId]) -> Vec<Site> {
     nodes.iter().copied().map(Site::Node).collect()
 }
 
-/// Runs `work` to its end, together with `meanwhile`, which never ends.
+/// Runs `work` and `meanwhile` concurrently until `work` ends. `meanwhile` never ends.
 pub(super) async fn during<T>(
     meanwhile: impl Future<Output = Infallible>,
     work: impl Future<Output = T>,
@@ -235,8 +235,8 @@ impl TestClient {
         came_of_it
     }
 
-    /// Deletes a key at this version. Returns whether it was deleted. Only a client in a session
-    /// can use this, because other clients may not learn the outcome.
+    /// Deletes a key if it has this version. Returns whether it was deleted. The client must use a
+    /// session, because the outcome could otherwise be unknown.
     pub(super) async fn delete(&self, key: &str, version: Version) -> bool {
         let Version(number) = version;
         let id = self.begin(Request::Delete { key: key.to_owned(), version: Some(number) });
@@ -256,8 +256,8 @@ impl TestClient {
 
     /// Puts a value on the condition that the key has the version `believed`, and then reads the
     /// key. If the condition did not hold, tries again with the version that was read. Returns the
-    /// last version that was read, and whether the put has succeeded. If not, its outcome is
-    /// unknown.
+    /// last version that was read, and whether the put is known to have succeeded. `false` means
+    /// that its outcome is unknown.
     pub(super) async fn put_until_written(
         &self,
         key: &str,

@@ -28,7 +28,7 @@ impl Child {
 
     pub(in crate::run) async fn killed(&mut self) {}
 
-    /// The system sends Ctrl-C to the command, too.
+    /// Does nothing, because the system sends Ctrl-C to the command too.
     pub(in crate::run) fn pass_on(&mut self, _: Signal) -> bool {
         false
     }

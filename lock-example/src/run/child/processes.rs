@@ -1,12 +1,12 @@
-//! Finds the processes that the command has started, in `/proc`. On systems without `/proc`, none
-//! are found.
+//! Finds the processes that the command has started, by reading `/proc`. On systems without
+//! `/proc`, this module finds none.
 
 use std::fs;
 
 use rustix::process::Pid;
 
-/// A process, as described by `/proc/ID/stat`. The numbers are zero if the process is unknown in
-/// the container of this process.
+/// A process, as `/proc/ID/stat` describes it. An id is zero if it refers to a process outside the
+/// container of this process.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) struct Process {
     id: i32,
@@ -16,7 +16,7 @@ pub(super) struct Process {
     pub(super) session: i32,
     /// The number of the controlling terminal, or zero if there is none.
     pub(super) terminal: i32,
-    /// The process group that the terminal sends its signals to.
+    /// The foreground process group of the terminal, which receives the terminal's signals.
     pub(super) foreground: i32,
 }
 
@@ -62,11 +62,11 @@ impl Process {
     }
 }
 
-/// Returns the running processes that descend from this one: the command and all that it has
+/// Returns the running descendants of this process: the command and all processes that it has
 /// started.
 ///
-/// Daemons are left out, because they are meant to outlive the command. A daemon is a process that
-/// has left the session of this process and of the command.
+/// Daemons are left out, because they are meant to outlive the command. A process counts as a
+/// daemon if it is neither in the session of this process nor in that of the command.
 pub(super) fn descendants(command: Pid) -> Vec<Process> {
     let (Some(current), Ok(entries)) = (Process::current(), fs::read_dir("/proc")) else {
         return Vec::new();

@@ -31,10 +31,11 @@ impl Signal {
     }
 }
 
-/// Receives the signals that would otherwise end or stop this process, and not the command.
+/// Catches the signals that would otherwise end or stop this process while the command keeps
+/// running.
 ///
-/// A signal that this process ignores from its start stays ignored, for example SIGHUP under
-/// `nohup`, and SIGINT in the background of a script. The command then ignores it as well.
+/// A signal that was ignored when this process started stays ignored, and the command ignores it
+/// too. Examples are SIGHUP under `nohup`, and SIGINT for a background process of a script.
 pub(in crate::run) struct Signals(Vec<(Signal, Listener)>);
 
 impl Signals {
@@ -69,8 +70,8 @@ impl Signals {
         .await
     }
 
-    /// Waits for a signal that is meant to end this process. If this process is asked to stop
-    /// meanwhile, it does so.
+    /// Waits for a signal that is meant to end this process. A request to suspend (Ctrl-Z) suspends
+    /// the process, and the wait continues afterwards.
     pub(in crate::run) async fn end(&mut self) -> Signal {
         loop {
             let signal = self.next().await;
@@ -81,11 +82,11 @@ impl Signals {
         }
     }
 
-    /// Stops this process, and returns when it is continued. If there is a `time`, this process
-    /// continues by itself after that time.
+    /// Suspends this process, and returns when it resumes. If `time` is given, the process resumes
+    /// by itself after that time.
     pub(in crate::run) async fn stop(&mut self, time: Option<Duration>) {
-        // Another thread may stop a little later than this one. So this function waits for the
-        // signal that continues the process.
+        // This thread may run on for a moment after the request to stop. So wait for SIGCONT, which
+        // proves that the process has stopped and resumed.
         let Ok(mut continued) = signal(SignalKind::from_raw(Number::CONT.as_raw())) else { return };
         let alarm = time.and_then(|time| alarm(time).ok());
         if kill_process(getpid(), Number::STOP).is_ok() {
@@ -95,7 +96,7 @@ impl Signals {
             let _ = kill_process_group(Pid::from_child(&alarm), Number::KILL);
             let _ = alarm.wait();
         }
-        // The signal that continues a process also cancels older requests to stop.
+        // SIGCONT also cancels earlier requests to stop, so discard them.
         for (signal, listener) in &mut self.0 {
             if *signal == Signal::Suspend {
                 let _ = listener.recv().now_or_never();
@@ -104,7 +105,7 @@ impl Signals {
     }
 }
 
-/// Starts a process that continues this one after `time`.
+/// Starts a helper process that sends SIGCONT to this process after `time`.
 fn alarm(time: Duration) -> io::Result<Child> {
     let script = format!("sleep {} && kill -CONT $PPID", time.as_secs_f64());
     let mut alarm = Command::new("sh");
@@ -112,15 +113,15 @@ fn alarm(time: Duration) -> io::Result<Child> {
     alarm.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
 }
 
-/// Returns whether a shell can continue this process after it has stopped. No shell can do that if
-/// the process belongs to the group that started the session, for example under `script`, `ssh` or
-/// `cron`, or as the first process of a container. The system then ignores Ctrl-Z.
+/// Returns whether a shell could resume this process after a stop. That is impossible if the
+/// process belongs to the process group that started the session. Examples are processes under
+/// `script`, `ssh` or `cron`, and the first process of a container. The system then ignores Ctrl-Z.
 fn can_be_continued() -> bool {
     Process::current().is_some_and(|process| process.group != process.session)
 }
 
-/// Returns the signals that a process with this `/proc` status ignores. The lowest bit stands for
-/// signal 1. On a system without `/proc`, the result is zero.
+/// Parses the text of `/proc/ID/status`, and returns the ignored signals as a bit mask. The lowest
+/// bit stands for signal 1. On a system without `/proc`, the result is zero.
 fn ignored(status: &str) -> u64 {
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()

@@ -16,17 +16,18 @@ use tokio::time::Instant;
 use super::processes::{Process, descendants};
 use super::{SIGNALLED, Signal};
 
-/// How often to check whether the processes of the command have ended or stopped. The system sends
-/// no notification of that.
+/// The interval at which this process checks whether the processes of the command have ended or
+/// stopped. The system sends no notification of that.
 const POLL: Duration = Duration::from_millis(20);
 
-/// How long a program may take to stop after Ctrl-Z. An editor first restores the terminal.
+/// How long a program may take to stop after Ctrl-Z. An editor, for example, first restores the
+/// terminal.
 const STOP_MAX: Duration = Duration::from_millis(500);
 
 /// A running command. Dropping it kills the command.
 pub(in crate::run) struct Child {
     pid: Pid,
-    /// `None` while the command runs.
+    /// The exit status of the command. `None` while the command runs.
     status: Option<WaitStatus>,
     /// The command's own process group, if it has one.
     group: Option<Pid>,
@@ -37,9 +38,10 @@ pub(in crate::run) struct Child {
 impl Child {
     /// Starts the command.
     ///
-    /// At a terminal, the command stays in the process group of this process, as without
-    /// `lock-example run`. So it can read from the terminal, and the keys of the terminal reach it.
-    /// Otherwise it gets a group of its own, so that one signal reaches all of its processes.
+    /// At a terminal, the command stays in the process group of this process, as it would without
+    /// `lock-example run`. So it can read from the terminal, and keys such as Ctrl-C reach it.
+    /// Without a terminal, the command gets its own process group, so that one signal reaches all
+    /// of its processes.
     pub(super) fn spawn(mut command: Command) -> io::Result<Child> {
         let has_terminal = Process::current().is_some_and(|process| process.terminal != 0);
         let has_group = !has_terminal && !io::stdin().is_terminal();
@@ -64,8 +66,8 @@ impl Child {
         }
     }
 
-    /// Collects the exit status of each child process that has ended. Otherwise the system would
-    /// keep an entry for each of them. Returns whether this process still has child processes.
+    /// Collects the exit status of each child process that has ended. Otherwise they would remain
+    /// as zombies. Returns whether this process still has child processes.
     fn reap(&mut self) -> bool {
         loop {
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
@@ -78,16 +80,16 @@ impl Child {
         }
     }
 
-    /// Asks this process to stop, if the command has stopped itself at a terminal. The shell notices
-    /// only the end or the stop of this process, and then reads the next line.
+    /// Stops this process too if the command has stopped itself at a terminal. The shell watches
+    /// only this process, and would otherwise not show its prompt again.
     fn follow(&self, stopped: Pid) {
         if stopped == self.pid && self.group.is_none() {
             let _ = kill_process(getpid(), Number::TSTP);
         }
     }
 
-    /// Returns whether a signal has ended the command. The command could then not end the processes
-    /// that it had started, so this function tells them to end.
+    /// Returns whether a signal has ended the command. In that case the command had no chance to
+    /// end the processes that it started, so this function tells them to end.
     pub(in crate::run) fn was_signalled(&mut self) -> bool {
         let signal = self.status.and_then(WaitStatus::terminating_signal);
         // After Ctrl-C, the processes have received a signal from the terminal already.
@@ -107,7 +109,7 @@ impl Child {
     }
 
     /// Kills all processes that the command has started, except daemons, and waits for their end.
-    /// This also reaches processes that were started during the first attempt to kill them.
+    /// This includes processes that start while the others are being killed.
     pub(in crate::run) async fn killed(&mut self) {
         while self.has_left_others() {
             self.kill();
@@ -116,15 +118,16 @@ impl Child {
     }
 
     fn has_left_others(&mut self) -> bool {
-        // Any other error than `SRCH` means that the group still has processes, which this process
-        // is not allowed to signal.
+        // Any error other than `SRCH` means that the group still has processes, but this process
+        // may not signal them.
         let has_processes = |group| test_kill_process_group(group) != Err(Errno::SRCH);
         let has_children = self.reap();
         has_children && !self.processes().is_empty() || self.group.is_some_and(has_processes)
     }
 
-    /// Passes on a signal that this process has received. Returns whether the command was told to
-    /// end. If the terminal has sent the signal to the command as well, this function does nothing.
+    /// Forwards a signal that this process has received to the command. Does nothing if the
+    /// terminal has sent the signal to the command as well. Returns whether the command was told to
+    /// end.
     pub(in crate::run) fn pass_on(&mut self, signal: Signal) -> bool {
         match signal {
             Signal::Interrupt | Signal::Quit if self.hears_terminal() => return false,
@@ -132,7 +135,8 @@ impl Child {
             // Many programs do not end when they receive SIGHUP or SIGQUIT, but use them for other
             // purposes. So the command gets SIGTERM instead.
             Signal::Hangup | Signal::Quit | Signal::Terminate => self.terminate(),
-            // These signals have no common meaning. They would end the helpers of the command.
+            // Each program gives these signals its own meaning. Send them only to the command,
+            // because they would end its child processes.
             Signal::User1 => self.send_to_command(Number::USR1),
             Signal::User2 => self.send_to_command(Number::USR2),
             Signal::Suspend => {}
@@ -140,7 +144,7 @@ impl Child {
         !matches!(signal, Signal::User1 | Signal::User2 | Signal::Suspend)
     }
 
-    /// Returns whether the keys of the terminal signal the command and this process together.
+    /// Returns whether keys such as Ctrl-C signal both the command and this process.
     fn hears_terminal(&self) -> bool {
         let is_foreground =
             |process: Process| process.terminal == 0 || process.foreground == process.group;
@@ -149,8 +153,8 @@ impl Child {
         self.group.is_none() && !has_moved && Process::current().is_none_or(is_foreground)
     }
 
-    /// Tells the command and the processes that it has started to end. Those that are stopped go
-    /// on, so that they can end.
+    /// Tells the command and the processes that it has started to end. Also resumes the stopped
+    /// ones among them, so that they can end.
     pub(in crate::run) fn terminate(&mut self) {
         self.send(Number::TERM);
         self.resume();
@@ -180,8 +184,8 @@ impl Child {
 
     /// Signals the command and the processes that it has started, except daemons.
     fn send(&self, signal: Number) {
-        // The command may start helpers when it receives the signal, for example to delete its
-        // files. The signal must not reach those, so the processes are listed before it is sent.
+        // List the processes before sending the signal. The command may react by starting helper
+        // processes, for example to delete its files, and the signal must not reach those.
         let processes = self.processes();
         match self.group {
             // An error means that the processes have just ended.
@@ -198,7 +202,7 @@ impl Child {
     }
 
     fn send_to_command(&self, signal: Number) {
-        // After the end of the command, its number may belong to another process.
+        // Once the command has ended, the system may have given its process id to another process.
         if self.status.is_none() {
             let _ = kill_process(self.pid, signal);
         }
@@ -217,9 +221,8 @@ impl Drop for Child {
     }
 }
 
-/// Makes this process the parent of all processes that the command leaves behind, as if this
-/// process were the first one of a container. So it can find them. Other systems than Linux do not
-/// support this.
+/// Makes this process a subreaper: it becomes the parent of all orphaned processes of the command,
+/// and so can find them. Only Linux supports this.
 fn adopt_orphans() {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = rustix::process::set_child_subreaper(Some(getpid()));

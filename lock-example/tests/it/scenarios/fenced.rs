@@ -159,8 +159,8 @@ fn waiting_clients_do_not_poll_and_release_wakes_one() {
         let requests = || world.cluster.network().counters(node).requests;
         let before = requests();
         world.sleep(20 * SECOND).await;
-        // Clients that only wait send requests too. They repeat their watch every few seconds, and
-        // sometimes ask for the members of the store's cluster.
+        // Waiting clients send requests too. They repeat their watch every few seconds, and
+        // sometimes ask for the members of the cluster.
         let idle = requests() - before;
         assert!(idle <= 9 * 5 + 20, "{idle} requests of nine waiters in 20 s");
 

@@ -92,8 +92,8 @@ fn lock_release_maybe() {
     });
 }
 
-/// A client whose release has failed or was dropped does not count itself as the holder, even if it
-/// tries to acquire the lock again while another client holds it.
+/// After a release has failed or its future was dropped, the client must not believe that it holds
+/// the lock. This stays true if it tries to acquire the lock again while another client holds it.
 #[test]
 fn unanswered_release_then_acquire_finds_lock_taken() {
     for gives_up in [false, true] {
@@ -199,8 +199,8 @@ fn acquire_that_times_out_may_hold_lock() {
     });
 }
 
-/// The client has given up and found out that it does not hold the lock. Then its first request
-/// arrives. That request must not take the lock, because the client would never release it.
+/// The client gives up, and finds out that it does not hold the lock. Its first request arrives
+/// only after that. The request must not take the lock, because the client would never release it.
 #[test]
 fn late_acquire_request_does_not_take_free_lock() {
     play(1, |world| async move {

@@ -26,8 +26,8 @@ use raft_sim::{Cluster, Random, Simulation};
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
-/// The time limit of each wait. It is enough for ten clients that take turns on an unreliable
-/// network, where a client repeats a watch five seconds after its answer was lost.
+/// The time limit of each wait. It is long enough for ten clients that take turns on an unreliable
+/// network. There, each lost answer to a watch costs five seconds.
 pub(super) const PATIENCE: Duration = SECOND.saturating_mul(120);
 
 /// The seeds with which each scenario runs.
@@ -195,8 +195,8 @@ impl TestClient {
     }
 }
 
-/// Loses the answers to the next commands. The store has already carried out these commands. The
-/// client notices the loss when `gate` is unlocked.
+/// A connector that loses the answers to the next commands, after the store has carried them out.
+/// The client notices the loss only when `gate` is unlocked.
 pub(super) struct Lossy {
     inner: Arc<dyn Connector>,
     pub(super) answers_to_lose: AtomicUsize,

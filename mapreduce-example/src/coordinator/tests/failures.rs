@@ -70,7 +70,7 @@ fn failed_task_returns_to_its_worker_if_others_stay_busy() {
     assert!(table.is_ready_for(ANN, &[]));
     let again = table.begin(ANN, &[], 1);
     assert_eq!(again, [id(job, TaskId::Map(0), 2)]);
-    // No task is pending now. After a while Bob's attempt is a straggler, so Ann gets a second
+    // No task is pending now. After a while Bob's attempt becomes a straggler, so Ann gets a second
     // attempt at his task.
     while table.time < limits::STRAGGLER_AFTER {
         table.wait(SECOND);
@@ -148,10 +148,10 @@ fn job_that_always_fails_ends_soon_with_many_workers() {
     }
 }
 
-/// A failure does not count against a job while another busy worker might succeed at this job. Here
-/// both jobs always fail. The workers start one after the other, so the busy workers have failed at
-/// different jobs. A worker that has failed only at one job might succeed at the other, so for each
-/// job there always seems to be a suitable worker. Both jobs must end nevertheless.
+/// Both jobs always fail, and both must end. This is hard, because a failure does not count against
+/// a job while another busy worker might succeed at it. The workers start one after the other, so
+/// they have failed at different jobs. For each job, there then always seems to be a worker that
+/// might succeed: one that has failed only at the other job.
 #[test]
 fn two_jobs_that_always_fail_both_end() {
     for workers in 2..8 {
@@ -198,8 +198,7 @@ fn suspect_gets_failed_tasks_when_others_are_idle() {
     let carls = table.begin(CARL, &[], 1);
     assert_eq!(carls, [id(job, TaskId::Map(0), 2)]);
     table.work(CARL, &[], failed(carls[0]), 0);
-    // Ann has failed at a task before. So of the remaining tasks, she gets only the one that has
-    // not failed.
+    // Ann has failed at a task before. So she gets only the one remaining task that has not failed.
     assert_eq!(tasks(&table.begin(ANN, &[], 5)), [TaskId::Map(2)]);
     table.work(ANN, &[], failed(id(job, TaskId::Map(2), 1)), 0);
     assert_eq!(table.begin(ANN, &[], 5), []);

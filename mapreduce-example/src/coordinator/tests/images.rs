@@ -1,4 +1,4 @@
-//! A snapshot restores the same state, and an invalid image is refused.
+//! Tests that a snapshot restores the same state, and that an invalid snapshot is refused.
 
 use super::stragglers::straggling;
 use super::*;

@@ -1,4 +1,4 @@
-//! Lost outputs of map tasks.
+//! Tests of lost outputs of map tasks.
 
 use super::*;
 
@@ -16,7 +16,7 @@ fn lost_map(attempt: AttemptId, map: u32, lost: u32) -> Vec<Report> {
     vec![Report::LostMap { attempt, map, lost: Attempt(lost) }]
 }
 
-/// Ann reports a loss, and Carl confirms it.
+/// Ann reports that a map output is lost, and Carl confirms the loss.
 fn lose(table: &mut Table, first: AttemptId, map: u32, lost: u32) {
     let third = table.begin(CARL, &[], 1);
     table.work(ANN, &[], lost_map(first, map, lost), 0);
@@ -82,8 +82,9 @@ fn one_worker_that_cannot_read_repeats_no_map_task() {
     assert!(table.time > 300 * SECOND, "the test gave Ann too few chances");
 }
 
-/// Ann reports that the first output of the map task is lost, and Carl confirms it. When Carl then
-/// reports the second output as lost, Ann's earlier report does not confirm this.
+/// Ann reports that the first output of the map task is lost, and Carl confirms it. The task runs
+/// again, and Carl reports its second output as lost. Ann's earlier report must not confirm this
+/// second loss.
 #[test]
 fn each_lost_output_needs_reports_of_two_workers() {
     let (mut table, job, first, _second) = reducing();

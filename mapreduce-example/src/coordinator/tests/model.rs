@@ -152,8 +152,8 @@ fn check_table(table: &Table, oracle: &Oracle) {
     let held = running.keys().all(|id| state.attempts.get(*id).is_some());
     let all: usize = oracle.jobs().map(|job| state.attempts.of_job(job).count()).sum();
     assert!(held && all == running.len(), "other attempts run: {running:?}");
-    // `first_end` is the time at which the first lease expires, or at which a failed task becomes
-    // available to more workers. `due` is earlier than this only if an attempt becomes a straggler.
+    // `first_end` is the earliest time at which a lease expires or a backoff ends. `due` may be
+    // earlier only if an attempt becomes a straggler before then.
     let first_end = running.values().map(|(_, ends_at)| *ends_at).chain(oracle.next_rest()).min();
     let due = coordinator.due();
     match (due, first_end) {

@@ -1,4 +1,4 @@
-//! A task that runs for long gets a second attempt at another worker.
+//! Tests that a slow task gets a second attempt at another worker.
 
 use super::*;
 

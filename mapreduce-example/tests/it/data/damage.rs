@@ -70,7 +70,7 @@ fn damaged_run_is_reported_lost_and_can_be_rebuilt() {
     let mapped = mapped(Limits::default());
     let run = &mapped.runs()[0];
     let sound = fs::read(run).unwrap();
-    // Leave the first 8 bytes intact. They are a magic number, which a reduce task does not read.
+    // Leave the first 8 bytes intact: they are a magic number, which a reduce task does not read.
     for at in (8..sound.len()).step_by(61).chain(sound.len() - 16..sound.len()) {
         let mut rotten = sound.clone();
         rotten[at] ^= 0x10;
@@ -81,9 +81,9 @@ fn damaged_run_is_reported_lost_and_can_be_rebuilt() {
     mapped.finish_and_compare();
 }
 
-/// Returns the offset at which the keys and values of a run end. After them follows the catalogue,
-/// a list of all runs of the task. A reduce task reads only the catalogue of the last run, so
-/// damage to the catalogue of an earlier run has no effect.
+/// Returns the offset at which the keys and values of a run end and its catalogue begins. A reduce
+/// task reads only the catalogue of the last run, so damage to the catalogue of an earlier run has
+/// no effect.
 fn blocks_end(run: &[u8]) -> usize {
     let trailer = run.len() - 16;
     let len = u32::from_le_bytes(run[trailer..trailer + 4].try_into().unwrap());

@@ -14,8 +14,8 @@ use tempfile::tempdir;
 
 use super::hand::{Hand, JobRequest, TINY, histories};
 
-/// A job that fails if its input is one of a few texts, such as `panic`. The text selects the
-/// fault.
+/// A job that fails on certain inputs, such as the text `panic`. The text selects the kind of
+/// failure.
 struct Clumsy;
 
 impl Job for Clumsy {
@@ -163,7 +163,7 @@ fn unknown_split_partition_or_job_fails_task() {
     assert_failed(hand.map(0, 1), &["there is no job \"nonsense\": the jobs are clumsy"]);
 }
 
-/// Reports a stop after this number of calls of `is_stopped`.
+/// Tells the task to stop after this number of calls of `is_stopped`.
 struct After(AtomicU32);
 
 impl Stop for After {

@@ -1,5 +1,5 @@
-//! Tests of a job whose combiner makes values longer. All values of a key together may exceed the
-//! maximum length of a value, so they must not be combined into a single one.
+//! Tests of a job whose combined values grow. All values of a key together may exceed the maximum
+//! length of a value, so the task must not combine them into a single one.
 
 use std::fs;
 use std::io::{self, Write};

@@ -17,7 +17,7 @@ use mapreduce_example::task::{
 /// passes.
 pub(crate) const TINY: Limits = Limits { table_bytes_max: 2000, read_bytes: 100, fan_in_max: 3 };
 
-/// A job whose tasks the test runs by hand.
+/// A job whose tasks the test runs one by one.
 pub(crate) struct Hand {
     pub(crate) registry: Registry,
     pub(crate) stores: Stores,

@@ -99,7 +99,8 @@ fn folder_stands_for_all_files_in_it() {
     for name in names {
         fs::write(dir.join("in[1]").join(name), "x").unwrap();
     }
-    // `merged` repeats the other results of a job.
+    // The file `merged` is left out if it is among the results of a job, because it repeats the
+    // other results.
     let expected = [split("in[1]/deep/er/merged", 0, 1), split("in[1]/part-00000", 0, 1)];
     assert_eq!(of(dir, &["in[1]"]).unwrap(), expected);
     assert_eq!(of(dir, &["in[1]/"]).unwrap(), expected);

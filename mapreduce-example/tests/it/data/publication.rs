@@ -123,7 +123,7 @@ fn publication_keeps_files_of_another_job() {
     assert_eq!(fs::read(&theirs).unwrap(), b"theirs");
 }
 
-/// Reports a stop as soon as this file exists.
+/// Tells the task to stop as soon as this file exists.
 struct Once(PathBuf);
 
 impl Stop for Once {
@@ -150,8 +150,8 @@ fn stopped_publication_writes_no_success_file() {
     assert_eq!(names(&output), ["_mapreduce", "part-00000", "part-00001"]);
 }
 
-/// A task calls `is_stopped` again and again. Once the file at this path exists, the call gives the
-/// output folder to another job. It never reports a stop.
+/// Gives the output folder to another job at the first call of `is_stopped` after the file at this
+/// path has appeared. Never tells the task to stop.
 struct Taken(PathBuf);
 
 impl Stop for Taken {

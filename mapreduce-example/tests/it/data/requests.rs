@@ -43,8 +43,9 @@ fn requests(maps: usize, reducers: u32) -> Vec<usize> {
     let of_task = |number| {
         let signs = Arc::new(Signs::default());
         hand.execute_until(TaskId::Reduce(number), 1, &vec![1; maps], signs.clone()).unwrap();
-        // A request gives two signs of life. The task gives one more for each map output, one for
-        // each value, and four that do not depend on the number of map tasks.
+        // Derive the number of requests from the calls of `is_stopped`. Each request makes two
+        // calls. The task also makes one call for each map output, one for each value, and four
+        // more.
         (signs.0.load(Ordering::Relaxed) - 2 * maps - 4) / 2
     };
     let requests = (0..reducers).map(of_task).collect();
@@ -73,8 +74,8 @@ fn later_reduce_tasks_open_each_map_output_once() {
     }
 }
 
-/// The second execution spills the first lines. So the cached offsets lead to valid blocks of other
-/// partitions in its last run.
+/// The second execution spills the first lines, which shifts the content of its last run. The
+/// cached offsets then point to valid blocks of the wrong partitions.
 #[test]
 fn replaced_map_output_is_read_with_its_new_catalogue() {
     for is_local in [false, true] {

@@ -1,5 +1,6 @@
-//! Tests that attempts at slow tasks give signs of life. A sign of life is a call of `is_stopped`.
-//! A worker assumes that an attempt hangs if these calls are missing for a long time.
+//! Tests that slow tasks report progress. A task does this by calling `is_stopped`, and each call
+//! is a *sign of life*. A worker assumes that an attempt hangs if these calls cease for a long
+//! time.
 
 use std::io::Write;
 use std::sync::Arc;

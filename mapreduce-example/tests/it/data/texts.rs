@@ -1,5 +1,5 @@
-//! Tests that the form in which a text is stored does not change the results of a job, and that a
-//! file that cannot be read as text is refused.
+//! Tests that the compression, encoding and line ends of a text do not change the results of a job,
+//! and that a file that is not text is refused.
 
 use std::fs;
 use std::io::Write;
@@ -54,7 +54,7 @@ fn assert_is_same(form: &str, content: &[u8], is_one_split: bool) {
         ] {
             let (expected, _) = run(&folder, job, arguments, TEXT.as_bytes(), (limits, 16));
             let (found, maps) = run(&folder, job, arguments, content, (limits, 16));
-            // The offsets in the results of grep depend on the form.
+            // The offsets in the results of grep depend on how the text is stored.
             let shown = |text: &str| match job {
                 "grep" => text
                     .lines()
@@ -174,7 +174,8 @@ fn short_utf16_without_mark_is_recognized() {
     }
 }
 
-/// The last two bytes of the last line could also be a character in UTF-8.
+/// On its own, the last line would be valid UTF-8, because its last two bytes form a UTF-8
+/// character.
 #[test]
 fn encoding_is_that_of_the_whole_text() {
     let folder = tempdir().unwrap();
@@ -190,7 +191,7 @@ fn packed_files_do_not_change_results() {
         assert_is_same(name, &pack(TEXT.as_bytes()), true);
         assert_is_same(&format!("{name} in two parts"), &[pack(one), pack(other)].concat(), true);
     }
-    // Some programs write a frame that holds no text first.
+    // Some programs begin a zstd file with a skippable frame, which holds no text.
     let skipped = b"\x50\x2A\x4D\x18\x04\0\0\0skip";
     assert_is_same("a skipped frame", &[&skipped[..], &zstd(TEXT.as_bytes())].concat(), true);
     assert_is_same("packed UTF-16", &gzip(&utf16(TEXT, u16::to_le_bytes)), true);
@@ -221,7 +222,7 @@ fn unreadable_content_is_refused_by_name() {
         (&encoded("こんにちは世界\n", SHIFT_JIS), "Shift_JIS"),
         (&encoded("型番,商品\nA1,デジタルカメラ\nB2,ケーブル\n", SHIFT_JIS), "Shift_JIS"),
         (&encoded("Naša šola, moje življenje in češnje.\n", WINDOWS_1250), "windows-1250"),
-        // The same words as a spreadsheet saves them for DOS and for old Macs.
+        // The same words in the encodings that a spreadsheet uses for DOS and for old Macs.
         (b"Z\x81rich;K\x94ln;Gro\xE1e M\x84rkte\r\n", "old Macs"),
         (b"Z\x9Frich;K\x9Aln;Gro\xA7e M\x8Arkte\r", "old Macs"),
         (b"\x1B$B$3$s\x1B(B\n", "ISO-2022-JP"),
@@ -233,7 +234,7 @@ fn unreadable_content_is_refused_by_name() {
     }
 }
 
-/// The damage is behind the part that is read when the job is submitted.
+/// The damage comes after the beginning of the file, so the check at submission does not find it.
 #[test]
 fn damaged_packed_file_fails_its_task() {
     let folder = tempdir().unwrap();

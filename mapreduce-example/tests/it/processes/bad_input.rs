@@ -64,8 +64,8 @@ fn job_error_names_task_and_input_or_key() {
     }
 }
 
-/// The job's function for the comparison of two lines panics when `run` merges the result files
-/// into one. The result files stay, and the error names their folder.
+/// The job's `compare_lines` panics when `run` merges the result files into one. The result files
+/// stay, and the error names their folder.
 #[test]
 fn panic_in_line_comparison_fails_merge() {
     let folder = Folder::of_the_book(2, 1);

@@ -19,7 +19,7 @@ struct Server {
 
 impl Server {
     fn start() -> Server {
-        // Each of the four parts of the server has a port for HTTP and one for gRPC.
+        // The server has four components. Each needs a port for HTTP and one for gRPC.
         let listeners = [(); 8].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
         let ports = listeners.each_ref().map(|listener| listener.local_addr().unwrap().port());
         drop(listeners);
@@ -55,8 +55,8 @@ impl Server {
         output.status.success().then_some(output.stdout)
     }
 
-    /// Copies the input files of a folder to `in/` in the bucket, beside an object that represents
-    /// this folder. The consoles of S3 and of Google Cloud Storage create such objects.
+    /// Copies the input files of a folder to `in/` in the bucket. Also creates an empty object that
+    /// represents this folder, as the consoles of S3 and Google Cloud Storage do.
     fn upload(&self, folder: &Folder) {
         eventually("a folder", || self.request("PUT", "/in/", None));
         for entry in std::fs::read_dir(folder.dir.path().join("in")).unwrap() {
@@ -74,7 +74,8 @@ impl Server {
         command.args(["run", "--workers", "1", "--job", job, "--reducers", "1"]);
         command.args(["--input", input, "--output", output]);
         command.envs(USER).env("AWS_ENDPOINT", &self.endpoint).env("AWS_ALLOW_HTTP", "true");
-        // Other programs use these names. They must not change the settings of the store.
+        // Other programs use these environment variables. They must not change the settings of the
+        // store.
         command.envs([("TIMEOUT", "soon"), ("TOKEN", "other"), ("REGION", "home")]);
         Running::start_command(command.envs(environment.iter().copied()))
     }
@@ -111,7 +112,8 @@ fn word_count_on_bucket_equals_local_count() {
     again.fails(2, &["s3://texts/word-count", "not empty"]);
 }
 
-/// The results are larger than the limits for a copy and for the number of parts of 8 MiB.
+/// The results exceed two limits of the store: the maximum size of a copy, and the maximum number
+/// of 8 MiB parts.
 #[test]
 #[ignore = "needs the programs weed (SeaweedFS) and curl"]
 fn worker_killed_during_upload_leaves_bucket_results_whole() {

@@ -57,7 +57,7 @@ impl Cluster {
         })
     }
 
-    /// Chooses ports until `start` has started the nodes.
+    /// Calls `start` with new ports until it succeeds in starting the nodes.
     fn begun_by(
         program: &'static str,
         nodes: u64,
@@ -111,7 +111,8 @@ impl Cluster {
             std::fs::create_dir(self.data(id)).unwrap();
             self.spawn_node(id, &["--auto"]);
         }
-        // The other nodes would wait for ever for a node that has lost its port.
+        // If another process has taken the port of a node, the other nodes would wait for that node
+        // forever.
         let has_started = eventually("the data of the nodes", || {
             let has_ended = |node: &mut Running| node.child.try_wait().unwrap().is_some();
             let has_failed = self.nodes.values_mut().any(has_ended);
@@ -158,8 +159,8 @@ impl Cluster {
         self.worker_by(&[], options)
     }
 
-    /// Starts a worker with the help of `starter`, a command such as `sh -c SCRIPT`. The command
-    /// line of the worker is appended to `starter`.
+    /// Starts a worker through `starter`, a command such as `sh -c SCRIPT`. The command line of the
+    /// worker is appended to `starter`.
     pub(super) fn worker_by(&self, starter: &[&str], options: &[&str]) -> Running {
         let worker = [self.program, "worker", "--cluster", &self.text];
         let command = [starter, &worker, options].concat();

@@ -23,8 +23,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// Returns the names of the intermediate files, except `owner`, which says which job uses the
-/// folder.
+/// Returns the names of the intermediate files, except the file `owner`.
 fn between(folder: &Folder) -> Vec<String> {
     let files = files(&Path::new(&folder.output()).join("_mapreduce"));
     let names = files.iter().map(|path| path.file_name().unwrap().to_str().unwrap().to_owned());

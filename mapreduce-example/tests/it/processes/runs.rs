@@ -183,7 +183,8 @@ fn run_accepts_output_before_ready_line() {
     let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output];
     let mut command = Command::new(OWN_JOBS);
     let ran = Running::start_command(command.args(args).env("GREETING", "good\nmorning, ")).end();
-    // `run` prints the lines of its processes as they come, so other lines may stand between these.
+    // `run` prints the lines of its processes as they arrive, so other lines may appear between the
+    // expected ones.
     let stderr = ran.ok().stderr;
     assert!(stderr.contains("good\n") && stderr.contains("morning, "), "{stderr}");
     folder.assert_is_done("word-count", &[]);

@@ -1,5 +1,5 @@
-//! Tests that control the order of events, so that nothing depends on timing. Their job is in
-//! `tests/it/program/staged.rs`. A test can hold each call of the job's functions, such as `map`,
+//! Tests that control the order of events, so that nothing depends on timing. They use the job in
+//! `tests/it/program/staged.rs`. A test can block each call of the job's functions, such as `map`,
 //! and release it later.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +23,8 @@ const REDUCERS: usize = 10;
 type Calls = BTreeMap<usize, Vec<u32>>;
 
 /// The inputs and results of a job, and the folder `dir` with marker files. The job creates a file
-/// in `dir/calls` when a call of one of its functions starts. A call waits while the test keeps a
-/// file for it in `dir/held`.
+/// in `dir/calls` when a call of one of its functions starts. The call then waits as long as a file
+/// with its name exists in `dir/held`.
 struct Stage {
     folder: Folder,
     dir: PathBuf,
@@ -87,8 +87,8 @@ impl Stage {
         calls
     }
 
-    /// Waits until calls have started in this many processes. If the test holds these calls, they
-    /// run at the same time.
+    /// Waits until calls have started in this many processes. If the test is blocking these calls,
+    /// this proves that they run at the same time.
     #[track_caller]
     fn calls_of(&self, phase: &str, processes: usize) -> Calls {
         eventually("calls in this many processes", || {
@@ -165,9 +165,10 @@ fn each_map_task_runs_once_without_faults() {
     stage.hold("map", 0..INPUTS);
     let running = stage.run("4");
     let first = stage.calls_of("map", 4);
-    // When no task is left to hand out, the coordinator starts a second attempt at each task that
-    // has run for twice the median duration of the finished tasks. Here the first four tasks take
-    // at least two seconds, so this would be after four seconds. The other tasks take less.
+    // Once no task is pending, the coordinator starts a second attempt at each task that has run
+    // for twice the median duration. This sleep makes the first four tasks take at least two
+    // seconds. So a second attempt would start only after four seconds, and the other tasks finish
+    // sooner.
     std::thread::sleep(Duration::from_secs(2));
     stage.release("map", first.keys().copied());
     stage.have_begun("map", 0..INPUTS);
@@ -300,7 +301,7 @@ fn ignores_sighup() -> bool {
     ignored.is_some_and(|mask| mask.trim_end().ends_with(['1', '3', '5', '7', '9', 'b', 'd', 'f']))
 }
 
-/// `nohup` starts a program in the same way, so that it survives the end of the terminal.
+/// `nohup` also starts a program with SIGHUP ignored, so that it survives the end of the terminal.
 #[test]
 fn run_continues_when_started_to_ignore_sighup() {
     let stage = Stage::new();
@@ -330,8 +331,8 @@ fn worker_gives_back_tasks_at_sigterm() {
     assert_eq!(cluster.status(&job)["attempts"].as_array().map(Vec::len), Some(4));
     first.signal("TERM");
     // The calls may continue before or after the worker receives the signal. In both cases, the
-    // coordinator must list no running attempts as soon as the worker has ended, which is long
-    // before the leases expire.
+    // coordinator must list no running attempts once the worker has ended. This is long before the
+    // leases would expire.
     stage.release("map", 0..4);
     let ended = first.end();
     assert_eq!(ended.code, Some(0), "{ended:?}");

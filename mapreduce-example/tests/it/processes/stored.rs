@@ -1,5 +1,5 @@
-//! A coordinator opens the data of each earlier release. `stored/make.sh`, run with the program of
-//! the release, wrote these folders.
+//! Tests that a coordinator opens the data of each earlier release. `stored/make.sh` wrote the
+//! folders in `stored/`, each with the program of its release.
 
 use std::fs;
 use std::path::Path;
@@ -12,8 +12,8 @@ use serde_json::Value;
 use super::PATIENCE;
 use super::cluster::Cluster;
 
-/// Clears the fields that change with time: an attempt without a worker ends, and its task waits
-/// again.
+/// Clears the fields that change with time. The stored attempts have no workers any more, so their
+/// leases expire and their tasks become pending.
 fn without_attempts(mut job: Value) -> Value {
     if job["state"] == "unfinished" {
         for field in ["attempts", "running", "seconds"] {
@@ -62,7 +62,7 @@ fn coordinator_opens_complete_data_of_each_release() {
         copy(&release.join("node"), &cluster.data(node));
         cluster.start_again(node);
         assert_is_complete(&cluster, &jobs);
-        // The node has stored the data in its own formats now.
+        // The node has now rewritten the data in its current formats.
         let (_runtime, client) = worker_client(&cluster.text().parse().unwrap());
         block_on(client.snapshot(NodeId(node), PATIENCE)).unwrap();
         cluster.kill_leader();

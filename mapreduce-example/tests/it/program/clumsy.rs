@@ -52,8 +52,8 @@ impl Job for Clumsy {
             "error in map" => return Err("it would not".to_owned()),
             "long key" => emit.emit_owned("k".repeat(LONG), String::new()),
             "long value" => emit.emit("blue", "v".repeat(LONG)),
-            // The printed text is not valid UTF-8. It does not end with a line feed, so the next
-            // line of the worker itself continues the last line of the text.
+            // The printed text is not valid UTF-8, and does not end with a line feed. So the
+            // worker's own next output continues on the same line.
             "prints" => {
                 let printed = [&b"\xff".repeat(PRINTED_BYTES)[..], b"\nprinted", b" on stdout"];
                 for bytes in printed {

@@ -41,8 +41,7 @@ struct Staged {
 
 const KEYS: usize = 10;
 
-/// The maximum time that a call waits for the test. A longer wait is an error: the test has not
-/// released the call.
+/// The maximum time that a call waits for the test to release it. After this time, the call fails.
 const PATIENCE: Duration = Duration::from_secs(120);
 const LOOK_EACH: Duration = Duration::from_millis(10);
 /// The maximum duration of a pause that the argument `crashes` causes.

@@ -59,8 +59,8 @@ fn finished_tasks_survive_leader_crash() {
             assert!(of_phase(&world.view(id).await) >= done);
         }
         let verdict = world.expect(id, &spec).await;
-        // These are 12 map tasks and 12 reduce tasks. The publication is not among them, because it
-        // ends the job, and the checker does not count the tasks of an ended job.
+        // The count covers 12 map tasks and 12 reduce tasks. It omits the publish task, because
+        // that task ends the job, and the checker does not count the tasks of an ended job.
         assert_eq!(verdict.finished.len(), 24);
         assert!(verdict.finished.values().all(|times| *times == 1));
         let log = world.done(id, |_| true);
@@ -130,8 +130,8 @@ fn slow_task_gets_backup_attempt() {
         assert_eq!(third.len(), 2);
         assert!(third[0].written.is_none() && third[1].written.is_some());
         assert_ne!(third[0].worker, third[1].worker);
-        // The worker of the slow attempt has only one slot, but has run a later task. So it has
-        // stopped the slow attempt.
+        // The worker of the slow attempt has only one slot, and it has run a later task. This
+        // proves that it has stopped the slow attempt.
         let reduces = world.done(id, |task| task != TaskId::Map(3) && !is_map(task));
         assert!(reduces.iter().any(|done| done.worker == third[0].worker));
     });
@@ -213,8 +213,8 @@ fn job_fails_quickly_when_all_calls_fail() {
     });
 }
 
-/// One of two workers fails all of its tasks. If a task failed a second time, the job would fail,
-/// so the other worker must get each failed task.
+/// One of two workers fails all of its tasks. A second failure of any task would fail the job, so
+/// each failed task must go to the other worker.
 #[test]
 fn broken_worker_fails_no_job() {
     play(1, |world| async move {
