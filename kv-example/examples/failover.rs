@@ -12,7 +12,6 @@
 
 use std::error::Error;
 use std::ffi::OsString;
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kv_example::clerk::{Clerk, PutError};
-use kv_example::connect::{connect, within};
+use kv_example::connect::{connect, free_ports, within};
 use kv_example::store::{Store, Version};
 use raft_rsm::raft_core::{NodeId, Role};
 use raft_rsm::{Client, Status};
@@ -28,7 +27,7 @@ use raft_rsm::{Client, Status};
 const NODES: u64 = 3;
 const ROUNDS: usize = 20;
 /// The time limit of each request and of each wait. Both normally take much less.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// How long to measure before and after each kill or transfer.
 const AROUND: Duration = Duration::from_millis(300);
 
@@ -57,7 +56,7 @@ async fn measure(arguments: &[OsString]) -> Outcome<()> {
         _ => return Err("usage: failover [ROUNDS]".into()),
     };
     let mut cluster = Cluster::start()?;
-    let client = connect(&cluster.members.parse()?, within(PATIENCE))?;
+    let client = connect(&cluster.members.parse()?, within(TIME_LIMIT))?;
     let acknowledged = Acknowledged::default();
     tokio::spawn(write(client.clone(), acknowledged.clone()));
 
@@ -123,7 +122,7 @@ impl Acknowledged {
                 let pauses = times.windows(2).map(|pair| pair[1] - pair[0]);
                 return pauses.max().ok_or_else(|| "no write was acknowledged".into());
             }
-            if event.elapsed() > PATIENCE {
+            if event.elapsed() > TIME_LIMIT {
                 return Err("no writes are acknowledged after the event".into());
             }
         }
@@ -133,7 +132,7 @@ impl Acknowledged {
 /// Waits until all nodes have almost caught up with the leader, and returns the leader.
 async fn settled(client: &Client<Store>) -> Outcome<NodeId> {
     let begin = Instant::now();
-    while begin.elapsed() < PATIENCE {
+    while begin.elapsed() < TIME_LIMIT {
         let mut statuses: Vec<Status> = Vec::new();
         for id in 1..=NODES {
             statuses.extend(client.status(NodeId(id)).await);
@@ -159,13 +158,7 @@ struct Cluster {
 
 impl Cluster {
     fn start() -> Outcome<Cluster> {
-        let listeners: Vec<_> =
-            (0..NODES).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-        let addresses: Vec<_> =
-            listeners.iter().map(TcpListener::local_addr).collect::<Result<_, _>>()?;
-        let members = (1..).zip(addresses).map(|(id, address): (u64, _)| format!("{id}={address}"));
-        let members = members.collect::<Vec<_>>().join(",");
-        drop(listeners);
+        let members = free_ports(NODES)?.to_string();
         let mut cluster = Cluster { members, dir: tempfile::tempdir()?, nodes: Vec::new() };
         for id in 1..=NODES {
             cluster.run(NodeId(id), true)?;

@@ -73,7 +73,7 @@ pub struct Latencies(Histogram<u64>);
 const LATENCY_MAX: Duration = Duration::from_secs(86_400);
 
 /// The time limit for closing a session. A session that is not closed expires by itself.
-const CLOSING: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The maximum number of concurrent deletions.
 const DELETIONS: usize = 64;
@@ -217,7 +217,7 @@ impl<'r> OneClient<'r> {
         }
         self.report.elapsed = self.shared.begin.elapsed();
         // A session that is not closed in time expires by itself.
-        let _ = tokio::time::timeout(CLOSING, self.clerk.close()).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.clerk.close()).await;
         self.report
     }
 

@@ -34,6 +34,7 @@ use crate::store::{
 
 /// A client of the store. It is cheap to clone, and can have any number of requests in flight.
 #[derive(Clone)]
+#[doc(alias = "Client")]
 pub struct Clerk {
     client: Client<Store>,
     session: Option<Session<Store>>,

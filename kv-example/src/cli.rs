@@ -27,7 +27,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use raft_rsm::{Cluster, check_address};
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::connect::{Consistency, is_every_address};
+use crate::connect::{Consistency, is_wildcard_address};
 use crate::failure::Failure;
 use crate::stdio::{finish, tell};
 use crate::{demo, node, tls};
@@ -340,7 +340,7 @@ fn address(text: &str) -> Result<String, String> {
 /// Parses an address that other nodes or clients will use to reach this node.
 fn reachable(text: &str) -> Result<String, String> {
     let address = address(text)?;
-    match is_every_address(&address) {
+    match is_wildcard_address(&address) {
         true => {
             Err("this means every address of the machine, so others cannot reach the node there; \
                      expected the HOST:PORT of one address"

@@ -41,6 +41,7 @@ pub(crate) fn connect_to(
 
 /// Returns client options with a time limit: each operation ends after `deadline`.
 #[must_use]
+#[doc(alias = "with_deadline")]
 pub fn within(deadline: Duration) -> ClientOptions {
     let mut options = ClientOptions::default();
     options.deadline = deadline;
@@ -49,7 +50,7 @@ pub fn within(deadline: Duration) -> ClientOptions {
 }
 
 /// Returns the options of a client that waits up to `timeout` for each node.
-pub(crate) fn patient(timeout: Duration) -> ClientOptions {
+pub(crate) fn with_call_timeout(timeout: Duration) -> ClientOptions {
     let mut options = within(timeout);
     options.call_timeout = timeout;
     options
@@ -72,7 +73,7 @@ pub(crate) fn host_of(address: &str) -> &str {
 
 /// Returns whether an address is a wildcard address, such as `0.0.0.0:7101`. A node can listen on
 /// such an address, but other nodes cannot connect to it.
-pub(crate) fn is_every_address(address: &str) -> bool {
+pub(crate) fn is_wildcard_address(address: &str) -> bool {
     let host = host_of(address);
     host == "0" || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
 }

@@ -22,7 +22,7 @@ const TEXT: &[u8] = include_bytes!("../text/histories.txt");
 
 /// The time limit of each step. An election or a catch-up takes far less time, so the limit is
 /// reached only if the demonstration has failed.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// The settings of the demonstration.
 #[derive(Clone, Debug)]
@@ -54,7 +54,7 @@ pub async fn run(options: Options) -> Result<(), Failure> {
 async fn show(options: &Options, disks: &Path) -> Result<(), Failure> {
     let begin = Instant::now();
     let mut cluster = DemoCluster::start(disks).await?;
-    let leader = cluster.leader(PATIENCE).await?;
+    let leader = cluster.leader(TIME_LIMIT).await?;
     say(&format!(
         "started nodes {}; node {leader} leads after {}",
         cluster.cluster(),
@@ -64,8 +64,8 @@ async fn show(options: &Options, disks: &Path) -> Result<(), Failure> {
     let killed = import_and_kill(options, &mut cluster).await?;
 
     let begin = Instant::now();
-    cluster.restart(killed, PATIENCE).await?;
-    let entries = cluster.catch_up(PATIENCE).await?;
+    cluster.restart(killed, TIME_LIMIT).await?;
+    let entries = cluster.catch_up(TIME_LIMIT).await?;
     say(&format!(
         "started node {killed} again: it has caught up with all {entries} entries after {}",
         seconds(begin.elapsed())
@@ -81,7 +81,7 @@ async fn import_and_kill(options: &Options, cluster: &mut DemoCluster) -> Result
     let survey = text::survey(&mut { TEXT }).map_err(Failure::environment)?;
     let lines = survey.lines;
     say(&format!("importing {lines} lines ({}), {} in flight", size(survey.bytes), options.window));
-    let clerk = Clerk::new(connect(cluster.cluster(), within(PATIENCE))?);
+    let clerk = Clerk::new(connect(cluster.cluster(), within(TIME_LIMIT))?);
     let bar = progress_bar(lines);
     let timeline = Timeline::new(lines / 2);
     let progress = |done| {
@@ -100,7 +100,7 @@ async fn import_and_kill(options: &Options, cluster: &mut DemoCluster) -> Result
         }
         killed = async {
             timeline.half_way().await;
-            let leader = cluster.leader(PATIENCE).await?;
+            let leader = cluster.leader(TIME_LIMIT).await?;
             let at = timeline.interrupt();
             cluster.kill(leader);
             Ok::<_, Failure>((leader, at))
@@ -111,7 +111,7 @@ async fn import_and_kill(options: &Options, cluster: &mut DemoCluster) -> Result
         importing.await.map_err(|error| Failure::environment(format!("import: {error}")))?;
     let elapsed = begin.elapsed();
     bar.finish_and_clear();
-    let new_leader = cluster.leader(PATIENCE).await?;
+    let new_leader = cluster.leader(TIME_LIMIT).await?;
     say(&format!(
         "node {new_leader} leads now; the client waited {} for an answer at worst",
         seconds(timeline.outage())

@@ -36,13 +36,13 @@ mod keys;
 mod leader;
 mod leases;
 mod lingering;
+mod memory_budget;
 mod metrics;
 mod origins;
 mod pages;
-mod patience;
 mod probes;
-mod room;
 mod routes;
+mod slow_client;
 mod tags;
 pub(crate) mod tokens;
 mod transactions;
@@ -64,10 +64,10 @@ use tokio::task::JoinHandle;
 use self::connections::Connections;
 pub(crate) use self::guard::Guard;
 use self::leader::Leader;
+use self::memory_budget::Budget;
 use self::metrics::Metrics;
 pub(crate) use self::origins::{Origin, Origins};
-use self::room::Budget;
-use crate::connect::{host_of, is_every_address};
+use crate::connect::{host_of, is_wildcard_address};
 use crate::limits::Limits;
 use crate::store::{Repeats, Store};
 
@@ -105,10 +105,10 @@ const RESPONSES_BYTES_MAX: u32 = 64 * 1024 * 1024;
 pub const WATCHES_MAX: usize = 256;
 
 /// How long a stopping node waits for responses that are still being sent.
-const FAREWELL: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the time that a transfer of `bytes` takes at [`BODY_BYTES_PER_SECOND_MIN`].
-fn paid_for(bytes: usize) -> Duration {
+fn transfer_time_max(bytes: usize) -> Duration {
     Duration::from_secs_f64(bytes as f64 / f64::from(BODY_BYTES_PER_SECOND_MIN))
 }
 
@@ -209,7 +209,7 @@ impl Listening {
     /// Returns the address for clients, or `None` if it is unknown, as with `0.0.0.0`.
     #[must_use]
     pub fn advertised(&self) -> Option<String> {
-        let known = !is_every_address(&self.advertised);
+        let known = !is_wildcard_address(&self.advertised);
         known.then(|| self.advertised.clone())
     }
 
@@ -253,9 +253,9 @@ impl Serving {
     /// Stops accepting connections, and waits a short time for responses that are being sent.
     pub async fn stop(self) {
         let _ = self.stop.send(true);
-        let _ = tokio::time::timeout(FAREWELL, self.accepting).await;
+        let _ = tokio::time::timeout(STOP_TIMEOUT, self.accepting).await;
         // Each connection holds a receiver of `stop`, so this waits until all of them are closed.
-        let _ = tokio::time::timeout(FAREWELL, self.stop.closed()).await;
+        let _ = tokio::time::timeout(STOP_TIMEOUT, self.stop.closed()).await;
     }
 }
 

@@ -11,7 +11,7 @@ use raft_rsm::storage::{StorageError, is_unused};
 use raft_rsm::transport::{BindError, TcpLimits};
 use raft_rsm::{Begin, Cluster, Raft, ServeError, StateMachine, StopReason, with_causes};
 
-use crate::connect::{connect, host_of, is_every_address, patient};
+use crate::connect::{connect, host_of, is_wildcard_address, with_call_timeout};
 use crate::failure::Failure;
 use crate::limits::Limits;
 use crate::starting::{StartArgs, takes_part};
@@ -40,11 +40,11 @@ const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = MIB..=64 * MIB;
 
 /// How long a starting node waits for its previous process to release the HTTP port. The kernel
 /// needs some milliseconds to end a killed process, and longer if the process has much memory.
-const LETTING_GO: Duration = Duration::from_secs(1);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The minimum time limit of a query for the leader's HTTP address. A follower needs this address
 /// when it refuses a write and refers the client to the leader.
-const LEADER_ASKED_FOR: Duration = Duration::from_millis(500);
+const LEADER_QUERY_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 const MIB: u64 = 1024 * 1024;
 
@@ -102,7 +102,7 @@ impl Options {
             Some(address) => address,
             None => self.address()?,
         };
-        match is_every_address(reached) {
+        match is_wildcard_address(reached) {
             true => Err(Failure::environment(format!(
                 "other nodes cannot reach this node at {reached}, which means every address of the machine; set --advertise to the address at which they reach it"
             ))),
@@ -225,8 +225,8 @@ pub(crate) async fn run_tuned(options: Options, mut tuning: Tuning) -> Result<()
     let http_address = listening.as_ref().map(http::Listening::address);
     let mut serving = None;
     if let Some(listening) = listening {
-        let patience = LEADER_ASKED_FOR.max(tuning.election_timeout / 2);
-        let others = connect(&options.cluster, patient(patience))?;
+        let time_limit = LEADER_QUERY_TIMEOUT_MIN.max(tuning.election_timeout / 2);
+        let others = connect(&options.cluster, with_call_timeout(time_limit))?;
         let listening = listening.with_repeats(repeats);
         serving = Some(listening.serve(raft.clone(), options.limits, others));
     }
@@ -375,7 +375,7 @@ async fn listen_for_http(
     node: &Options,
     tuning: &Tuning,
 ) -> Result<http::Listening, Failure> {
-    let give_up = tokio::time::Instant::now() + LETTING_GO;
+    let give_up = tokio::time::Instant::now() + PORT_RELEASE_TIMEOUT;
     let mut has_warned = false;
     loop {
         let source = match http::Listening::of_node(http, node.id, &node.cluster) {
@@ -388,14 +388,14 @@ async fn listen_for_http(
             && !is_in_use
             && source.kind() != io::ErrorKind::PermissionDenied;
         if is_in_use && tokio::time::Instant::now() < give_up {
-            tokio::time::sleep(LETTING_GO / 40).await;
+            tokio::time::sleep(PORT_RELEASE_TIMEOUT / 40).await;
         } else if is_unknown_name && tuning.start.auto {
             if !std::mem::replace(&mut has_warned, true) {
                 tracing::warn!(
                     "waits for its own name: {address} does not lead to this machine ({source})"
                 );
             }
-            tokio::time::sleep(LETTING_GO).await;
+            tokio::time::sleep(PORT_RELEASE_TIMEOUT).await;
         } else {
             return Err(Failure::caused(BindError { address, source }));
         }

@@ -84,11 +84,13 @@ impl Stream {
 }
 
 /// Prints a line on stdout. Returns at once, and ignores errors.
+#[doc(alias = "println")]
 pub fn say(line: &str) {
     STDOUT.write(format!("{line}\n").into_bytes());
 }
 
 /// Prints a line on stderr. Returns at once, and ignores errors.
+#[doc(alias = "eprintln")]
 pub fn tell(line: &str) {
     STDERR.write(format!("{line}\n").into_bytes());
 }

@@ -46,7 +46,7 @@ pub const SCAN_BYTES_MAX: usize = 1024 * 1024;
 const ENTRY_OVERHEAD_BYTES: usize = 48;
 
 /// The maximum number of keys that a query for a lease returns.
-const LEASE_KEYS_TOLD_MAX: usize = 1000;
+const LEASE_KEYS_LISTED_MAX: usize = 1000;
 
 /// The version of the state machine: see the module documentation.
 pub(crate) const VERSION: u32 = 2;
@@ -377,7 +377,7 @@ impl Store {
 
     fn lease(&self, lease: LeaseId) -> Option<LeaseInfo> {
         let Lease { ttl, ends_at, keys } = self.state.leases.get(lease)?;
-        let keys = keys.iter().take(LEASE_KEYS_TOLD_MAX).map(|key| (**key).to_owned()).collect();
+        let keys = keys.iter().take(LEASE_KEYS_LISTED_MAX).map(|key| (**key).to_owned()).collect();
         let left = ends_at.saturating_sub(self.state.time);
         Some(LeaseInfo { ttl: *ttl, left, keys })
     }

@@ -9,8 +9,8 @@
 //! | `swarm/oracle.rs` | the effects that the commands in the log must have |
 //! | `swarm/judge.rs` | compares these effects with the observations of the clients |
 
-mod beside;
 mod judge;
+mod leases_and_watches;
 mod model;
 mod oracle;
 mod outcome;
@@ -28,7 +28,7 @@ use raft_sim::history::Ended;
 use raft_sim::model::register::{self, VersionedStore};
 use raft_sim::workload::{Factory, Session, ToldTo, Workload, command_failed};
 
-use self::judge::Kept;
+use self::judge::Observations;
 use self::model::TOGETHER;
 pub use self::model::{Keys, Model as StoreModel, Reply, Request};
 use self::outcome::{answered, deleted, of_key, transacted};
@@ -51,7 +51,7 @@ const HISTORY_BYTES_MAX: usize = 16 * 1024;
 const SESSIONS: u64 = 3;
 
 /// The deadline of a request in an operation that may consist of several requests.
-const BRIEFLY: Duration = Duration::from_secs(4);
+const SHORT_DEADLINE: Duration = Duration::from_secs(4);
 
 /// Clients use idempotency keys only if the nodes remember the keys for at least this time. No
 /// client resends a command for this long, so the nodes recognize every duplicate.
@@ -73,6 +73,7 @@ pub fn store() -> Store {
 ///   once.
 /// - In sessions: the nodes recognize duplicates, so all writes are resent.
 /// - With idempotency keys: the nodes carry out commands with the same idempotency key only once.
+#[doc(alias = "Clients")]
 pub struct Clerks<M = Store> {
     /// The number of keys of each kind, at most 10. There are three kinds: keys that are never
     /// deleted, keys that are created and deleted, and keys that transactions use.
@@ -81,7 +82,7 @@ pub struct Clerks<M = Store> {
     pub value_bytes_max: usize,
     members: Mutex<BTreeMap<u64, Member>>,
     sessions: Mutex<BTreeMap<u64, Clerk>>,
-    kept: Mutex<Kept>,
+    kept: Mutex<Observations>,
     machine: PhantomData<fn() -> M>,
 }
 
@@ -110,7 +111,7 @@ struct Member {
     may_use_names: bool,
     /// Whether the nodes have enough capacity for all sessions, for the idempotency keys of all
     /// commands, and for the responses to these commands.
-    is_roomy: bool,
+    has_capacity: bool,
     favourite: Kind,
     runtime: Arc<dyn Runtime>,
     lease: Option<LeaseId>,
@@ -138,7 +139,7 @@ const KINDS: [Kind; 6] = [
 
 /// How a write is sent to the store.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-enum Way {
+enum WriteMode {
     /// The clerk sends the write without a session. It resends the write only if the expected
     /// version lets the store reject duplicates.
     ByVersions,
@@ -186,7 +187,7 @@ impl<M: StoreMachine> Workload for Clerks<M> {
             false => *session.random().choose(&KINDS),
         };
         if session.must_be_answered() {
-            self.come_to_the_end(session, &mut member).await;
+            self.read_to_end(session, &mut member).await;
         }
         match kind {
             Kind::ByVersions => self.by_versions(session, &member).await,
@@ -216,7 +217,7 @@ impl<M: StoreMachine> Workload for Clerks<M> {
 }
 
 impl<M> Clerks<M> {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, Observations> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -225,7 +226,7 @@ impl<M> Clerks<M> {
     }
 
     fn member<W: StoreWorkload>(&self, session: &mut Session<W>) -> Member {
-        let briefly = || client_of(session, Some(BRIEFLY));
+        let briefly = || client_of(session, Some(SHORT_DEADLINE));
         let (client, brief) = (client_of(session, None), briefly());
         let mut sessions = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
         let in_session = sessions
@@ -239,7 +240,7 @@ impl<M> Clerks<M> {
             may_use_names: session
                 .cluster()
                 .all_allow(|options| options.name_age_max >= NAMES_REMEMBERED_MIN),
-            is_roomy: session.cluster().all_allow(is_roomy),
+            has_capacity: session.cluster().all_allow(has_capacity),
             favourite: *session.random().choose(&KINDS),
             runtime: session.cluster().world_runtime(session.number()),
             lease: None,
@@ -251,7 +252,7 @@ impl<M> Clerks<M> {
         let number = session.random().index(self.keys);
         if session.random().chance(0.3) {
             let key = format!("deleted/{number}");
-            return self.create_or_delete(session, member, key, Way::Once).await;
+            return self.create_or_delete(session, member, key, WriteMode::Once).await;
         }
         let key = format!("kept/{number}");
         let Some(version) = self.read_version(session, member, &key).await else { return };
@@ -260,7 +261,7 @@ impl<M> Clerks<M> {
             0 => {}
             1 => self.put_until_written(session, member, &key, value, version).await,
             _ => {
-                self.write(session, member, Way::ByVersions, put(&key, value, version)).await;
+                self.write(session, member, WriteMode::ByVersions, put(&key, value, version)).await;
             }
         }
     }
@@ -279,9 +280,9 @@ impl<M> Clerks<M> {
             return;
         }
         let way = match member.may_use_names && session.random().chance(0.25) {
-            _ if !may_be_in_session(session, member) => Way::Once,
-            true => Way::Named(session.random().next()),
-            false => Way::InSession,
+            _ if !may_be_in_session(session, member) => WriteMode::Once,
+            true => WriteMode::Named(session.random().next()),
+            false => WriteMode::InSession,
         };
         let number = session.random().index(self.keys);
         if session.random().chance(0.5) {
@@ -322,8 +323,12 @@ impl<M> Clerks<M> {
                 _ => {}
             }
         }
-        let way = *session.random().choose(&[Way::Once, Way::InSession, Way::InSession]);
-        let way = if may_be_in_session(session, member) { way } else { Way::Once };
+        let way = *session.random().choose(&[
+            WriteMode::Once,
+            WriteMode::InSession,
+            WriteMode::InSession,
+        ]);
+        let way = if may_be_in_session(session, member) { way } else { WriteMode::Once };
         self.write(session, member, way, Command::Transact(transaction)).await;
         if session.random().chance(0.3) {
             self.set(session, member, &found).await;
@@ -338,8 +343,8 @@ impl<M> Clerks<M> {
         let version = session.random().chance(0.3).then_some(Version(current));
         let value = self.draw_value(session);
         let way = match member.may_use_names && may_be_in_session(session, member) {
-            true => Way::Named(session.random().next()),
-            false => Way::Once,
+            true => WriteMode::Named(session.random().next()),
+            false => WriteMode::Once,
         };
         self.write(session, member, way, Command::Set { key, value, version, lease: None }).await;
     }
@@ -349,12 +354,12 @@ impl<M> Clerks<M> {
         session: &mut Session<W>,
         member: &Member,
         key: String,
-        way: Way,
+        way: WriteMode,
     ) {
         let Some(version) = self.read_version(session, member, &key).await else { return };
         let value = self.draw_value(session);
         let (way, command) = match (session.random().index(4), way) {
-            (0, Way::Once) => (Way::ByVersions, Command::Delete { key, version: None }),
+            (0, WriteMode::Once) => (WriteMode::ByVersions, Command::Delete { key, version: None }),
             (0, _) => (way, Command::Delete { key, version: None }),
             (1, _) => (way, Command::Delete { key, version: Some(version) }),
             (_, _) => (way, put(&key, value, version)),
@@ -375,7 +380,8 @@ impl<M> Clerks<M> {
         let mut version = believed;
         for _ in 0..ROUNDS_MAX {
             let command = put(key, value.clone(), version);
-            let is_refused = match self.write(session, member, Way::ByVersions, command).await {
+            let is_refused = match self.write(session, member, WriteMode::ByVersions, command).await
+            {
                 Ended::Answered(Reply::Key(register::Reply::Written { .. }))
                 | Ended::Maybe
                 | Ended::Failed => false,
@@ -422,7 +428,7 @@ impl<M> Clerks<M> {
         &self,
         session: &mut Session<W>,
         member: &Member,
-        way: Way,
+        way: WriteMode,
         command: Command,
     ) -> Ended<Reply> {
         let request = match &command {
@@ -452,12 +458,12 @@ impl<M> Clerks<M> {
         session.record(request, call).await
     }
 
-    async fn carry_out(&self, member: &Member, way: Way, command: &Command) -> Ended<Reply> {
+    async fn carry_out(&self, member: &Member, way: WriteMode, command: &Command) -> Ended<Reply> {
         let ended = match way {
-            Way::ByVersions => return by_clerk(&member.clerk, command.clone()).await,
-            Way::Once => return once(&member.client, command).await,
-            Way::InSession => by_clerk(&member.in_session, command.clone()).await,
-            Way::Named(name) => self.named(member, name, command).await,
+            WriteMode::ByVersions => return by_clerk(&member.clerk, command.clone()).await,
+            WriteMode::Once => return once(&member.client, command).await,
+            WriteMode::InSession => by_clerk(&member.in_session, command.clone()).await,
+            WriteMode::Named(name) => self.named(member, name, command).await,
         };
         self.kept().count(match (&ended, command) {
             (Ended::Answered(_), Command::Set { .. }) => "set exactly once",
@@ -514,7 +520,7 @@ const DONE: Ended<Reply> = Ended::Answered(Reply::Done);
 
 /// Returns whether the nodes have enough capacity for the idempotency keys of all commands, and for
 /// a few sessions in which 15 clients have commands in flight.
-fn is_roomy(options: &Options) -> bool {
+fn has_capacity(options: &Options) -> bool {
     options.sessions_max >= 1000
         && options.session_bytes_max >= 100_000
         && options.names_max >= 1000
@@ -527,7 +533,7 @@ fn is_roomy(options: &Options) -> bool {
 /// unknown. That is allowed during faults. But once all faults have ended, every command must get
 /// an answer, so clients then use sessions only if the table is large enough.
 fn may_be_in_session<W: StoreWorkload>(session: &Session<W>, member: &Member) -> bool {
-    member.is_roomy || !session.must_be_answered()
+    member.has_capacity || !session.must_be_answered()
 }
 
 /// Returns a client that sends the store's commands, even if another state machine wraps the store.

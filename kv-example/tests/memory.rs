@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
-#[path = "stand/mod.rs"]
-mod stand;
+#[path = "harness/mod.rs"]
+mod harness;
 
 use futures::executor::block_on;
 use futures::future::join_all;
@@ -12,7 +12,7 @@ use kv_example::store::{Store, Version};
 use raft_rsm::Options;
 use raft_rsm::raft_core::NodeId;
 
-use self::stand::{Stand, allocated};
+use self::harness::{Harness, allocated};
 
 const CLIENTS: u64 = 100_000;
 
@@ -28,14 +28,14 @@ const BYTES_A_CLIENT_MAX: i64 = 200;
 #[test]
 fn kv_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let stand = Stand::start(dir.path(), Store::default());
+    let harness = Harness::start(dir.path(), Store::default());
     let before = allocated();
     let mut data = 0;
     for wave in 0..CLIENTS / AT_A_TIME {
         let keys = (0..AT_A_TIME).map(|number| key(wave * AT_A_TIME + number));
         let puts = keys.map(|key| {
             data += i64::try_from(key.len() + VALUE_BYTES).unwrap();
-            let clerk = Clerk::new(stand.client());
+            let clerk = Clerk::new(harness.client());
             async move { clerk.put(&key, vec![7; VALUE_BYTES].into(), Version::ABSENT).await }
         });
         for put in block_on(join_all(puts)) {
@@ -48,14 +48,14 @@ fn kv_memory() {
     // number of clients.
     let tail_bytes_max = Options::new(NodeId(1)).core.limits.tail_bytes_max;
     let tail_bytes_max = i64::try_from(tail_bytes_max).unwrap();
-    let log = i64::try_from(stand.raft.status().log_bytes).unwrap().min(tail_bytes_max);
+    let log = i64::try_from(harness.raft.status().log_bytes).unwrap().min(tail_bytes_max);
     assert!(with_log - log <= BYTES_A_CLIENT_MAX * clients, "{with_log} bytes, {log} for the log");
     // After compaction, only the memory of the keys themselves is left.
-    stand.compact();
+    harness.compact();
     let beyond = (allocated() - before - data) / clients;
     println!("{beyond} bytes a client, {} with the log", with_log / clients);
     assert!(beyond <= BYTES_A_CLIENT_MAX, "{beyond} bytes a client beyond its data");
-    block_on(stand.raft.shutdown());
+    block_on(harness.raft.shutdown());
 }
 
 /// Returns keys in no particular order.

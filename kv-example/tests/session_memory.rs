@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
-#[path = "stand/mod.rs"]
-mod stand;
+#[path = "harness/mod.rs"]
+mod harness;
 
 use futures::executor::block_on;
 use futures::future::join_all;
@@ -11,7 +11,7 @@ use kv_example::clerk::Clerk;
 use kv_example::limits::Limits;
 use kv_example::store::{Command, Store, Version};
 
-use self::stand::{Stand, allocated};
+use self::harness::{Harness, allocated};
 
 /// The number of sessions, which is the default limit.
 const SESSIONS: u64 = 100_000;
@@ -33,10 +33,10 @@ fn kv_memory_of_sessions() {
     let dir = tempfile::tempdir().unwrap();
     // Without this limit, the measured memory would include the history for watches.
     let limits = Limits { history_bytes_max: 0, ..Limits::default() };
-    let stand = Stand::start(dir.path(), Store::new(limits));
+    let harness = Harness::start(dir.path(), Store::new(limits));
     let wave = |wave: u64| {
         let puts = (0..AT_A_TIME).map(|number| {
-            let clerk = Clerk::in_session(stand.client());
+            let clerk = Clerk::in_session(harness.client());
             async move { clerk.put(&format!("key-{number}"), "v".into(), Version(wave)).await }
         });
         for put in block_on(join_all(puts)) {
@@ -44,25 +44,25 @@ fn kv_memory_of_sessions() {
         }
     };
     wave(0);
-    stand.compact();
+    harness.compact();
     let before = allocated();
     for number in 1..SESSIONS / AT_A_TIME {
         wave(number);
     }
-    stand.compact();
+    harness.compact();
     let sessions = i64::try_from(SESSIONS - AT_A_TIME).unwrap();
     let each = (allocated() - before) / sessions;
     println!("{each} bytes a session with one put");
     assert!(each <= BYTES_A_SESSION_MAX, "{each} bytes a session with one put");
-    names_take_no_more_than_they_count_for(&stand);
-    block_on(stand.raft.shutdown());
+    names_take_no_more_than_they_count_for(&harness);
+    block_on(harness.raft.shutdown());
 }
 
 /// Checks that idempotency keys take no more memory than the node estimates. The node enforces its
 /// memory limit for these keys by that estimate.
-fn names_take_no_more_than_they_count_for(stand: &Stand) {
-    let counted = || i64::try_from(stand.raft.status().remembered.names.bytes).unwrap();
-    let client = stand.client();
+fn names_take_no_more_than_they_count_for(harness: &Harness) {
+    let counted = || i64::try_from(harness.raft.status().remembered.names.bytes).unwrap();
+    let client = harness.client();
     let (before, counted_before) = (allocated(), counted());
     for wave in 0..NAMES / AT_A_TIME {
         let puts = (0..AT_A_TIME).map(|number| {
@@ -76,7 +76,7 @@ fn names_take_no_more_than_they_count_for(stand: &Stand) {
             put.unwrap();
         }
     }
-    stand.compact();
+    harness.compact();
     let (taken, counted) = (allocated() - before, counted() - counted_before);
     let names = i64::try_from(NAMES).unwrap();
     println!("{} bytes a name, which counts for {}", taken / names, counted / names);

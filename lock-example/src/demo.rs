@@ -19,7 +19,7 @@ use crate::fence::{FencedFile, Token};
 use crate::fenced::FencedLock;
 
 /// The time limit of each step. It is reached only if the demonstration fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// The lease time. If the holder of a lock is killed or paused, the next worker gets the lock after
 /// this time.
@@ -67,7 +67,7 @@ impl Stage {
         let path = dir.join("fenced.txt");
         Ok(Stage {
             json,
-            locks: locks(nodes.cluster(), PATIENCE)?,
+            locks: locks(nodes.cluster(), TIME_LIMIT)?,
             cluster: nodes.cluster().to_string(),
             file: FencedFile::new(&path),
             path,
@@ -136,7 +136,7 @@ impl Stage {
         let text = "killed it with `kill -9` while it held the lock";
         self.tell("killed", text, json!({ "ttl_ms": millis(TTL) }));
         let next =
-            self.locks.acquire("fragile", TTL, PATIENCE).await.map_err(Failure::environment)?;
+            self.locks.acquire("fragile", TTL, TIME_LIMIT).await.map_err(Failure::environment)?;
         let waited = begin.elapsed();
         let text = format!(
             "  the lock passed on after {:.2} s, with token {}; the lease time is {} s",
@@ -163,7 +163,7 @@ impl Stage {
         holder.pause()?;
         self.tell("paused", "paused it while it held the lock", json!({}));
         let next =
-            self.locks.acquire("paused", TTL, PATIENCE).await.map_err(Failure::environment)?;
+            self.locks.acquire("paused", TTL, TIME_LIMIT).await.map_err(Failure::environment)?;
         let written = self.file.append(next.token(), "written by the next holder");
         written.map_err(Failure::environment)?;
         let text = format!(
@@ -186,7 +186,7 @@ impl Stage {
     }
 
     async fn until_in_line(&self, name: &str, count: usize) -> Result<(), Failure> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         while self.locks.in_line(name).await.map_err(Failure::environment)? < count {
             if Instant::now() >= deadline {
                 return Err(Failure::environment(format!(
@@ -217,7 +217,7 @@ async fn work(
     number: usize,
     mut begins: tokio::sync::watch::Receiver<bool>,
 ) -> Result<Token, Failure> {
-    let guard = locks.acquire("busy", TTL, PATIENCE).await.map_err(Failure::environment)?;
+    let guard = locks.acquire("busy", TTL, TIME_LIMIT).await.map_err(Failure::environment)?;
     // An error means that the demonstration has already failed in another place.
     let _ = begins.wait_for(|begins| *begins).await;
     let written = file.append(guard.token(), &format!("written by worker {number}"));

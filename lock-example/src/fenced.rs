@@ -19,7 +19,7 @@
 //! | `fenced/queue.rs` | the queue: which client holds the lock, and which key each other client watches |
 
 mod lease;
-mod line;
+mod queue;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use kv_example::clerk::{Clerk, LeaseError, TransactError};
 use raft_rsm::{ClientError, Runtime};
 
 use self::lease::KeptLease;
-use self::line::{Entered, Line, View};
+use self::queue::{Entered, Queue, View};
 use crate::fence::Token;
 use crate::time::{until, within};
 
@@ -97,7 +97,7 @@ impl FencedLock {
         FencedLock { clerk, runtime }
     }
 
-    /// Queues for the lock `name`, waits for at most `patience`, and returns a guard that holds the
+    /// Queues for the lock `name`, waits for at most `timeout`, and returns a guard that holds the
     /// lock.
     ///
     /// The lock passes to the next client when the guard is released or dropped. It also passes on
@@ -110,20 +110,21 @@ impl FencedLock {
         &self,
         name: &str,
         ttl: Duration,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Guard, AcquireError> {
         check(name, ttl)?;
-        let line = Line::new(self.clerk.clone(), name);
+        let queue = Queue::new(self.clerk.clone(), name);
         let mut place = None;
-        let turn = within(&*self.runtime, patience, self.turn(&line, ttl, &mut place)).await;
-        let in_vain = match line.has_seen_others() {
+        let waited =
+            within(&*self.runtime, timeout, self.wait_for_turn(&queue, ttl, &mut place)).await;
+        let in_vain = match queue.has_seen_others() {
             true => AcquireError::TimedOut,
             false => AcquireError::NoAnswer,
         };
-        self.outcome(name, turn.unwrap_or(Err(in_vain)), place).await
+        self.outcome(name, waited.unwrap_or(Err(in_vain)), place).await
     }
 
-    /// Returns a guard if no other client holds the lock or waits for it, else `None`. `patience`
+    /// Returns a guard if no other client holds the lock or waits for it, else `None`. `timeout`
     /// limits how long this method waits for answers of the store.
     ///
     /// # Errors
@@ -132,12 +133,12 @@ impl FencedLock {
         &self,
         name: &str,
         ttl: Duration,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<Guard>, AcquireError> {
         check(name, ttl)?;
-        let line = Line::new(self.clerk.clone(), name);
+        let queue = Queue::new(self.clerk.clone(), name);
         let mut place = None;
-        let tried = within(&*self.runtime, patience, self.attempt(&line, ttl, &mut place)).await;
+        let tried = within(&*self.runtime, timeout, self.attempt(&queue, ttl, &mut place)).await;
         let token = match tried.unwrap_or(Err(AcquireError::NoAnswer)) {
             Ok(Some(token)) => Ok(token),
             // Another client is in the queue. The result is `None`, even if the store does not
@@ -155,15 +156,16 @@ impl FencedLock {
     ///
     /// # Errors
     /// The store did not answer in time.
+    #[doc(alias = "queue_len")]
     pub async fn in_line(&self, name: &str) -> Result<usize, ClientError> {
-        Line::new(self.clerk.clone(), name).len().await
+        Queue::new(self.clerk.clone(), name).len().await
     }
 
     /// Waits in the queue until this client holds the lock. `place` receives the lease of the queue
     /// entry, so that the caller can end the lease if this future is dropped.
-    async fn turn(
+    async fn wait_for_turn(
         &self,
-        line: &Line,
+        queue: &Queue,
         ttl: Duration,
         place: &mut Option<KeptLease>,
     ) -> Result<Token, AcquireError> {
@@ -171,9 +173,9 @@ impl FencedLock {
             // If this is a repeated attempt, the previous queue entry has expired, and the client
             // joins the end of the queue again. The client does not know yet whether other clients
             // are ahead of its new entry.
-            line.forget_others();
+            queue.forget_others();
             let lease = place.insert(self.grant(ttl).await?);
-            if let Some(token) = self.stand(line, lease).await? {
+            if let Some(token) = self.wait_in_queue(queue, lease).await? {
                 return Ok(token);
             }
         }
@@ -181,15 +183,19 @@ impl FencedLock {
 
     /// Joins the queue with a key that is tied to `lease`, and returns the token when the lock is
     /// held. Returns `None` if the lease expires first.
-    async fn stand(&self, line: &Line, lease: &KeptLease) -> Result<Option<Token>, AcquireError> {
-        match line.enter(lease.id()).await {
+    async fn wait_in_queue(
+        &self,
+        queue: &Queue,
+        lease: &KeptLease,
+    ) -> Result<Option<Token>, AcquireError> {
+        match queue.enter(lease.id()).await {
             Ok(Entered::InLine) => {}
             Ok(Entered::NoLease) => return Ok(None),
             Err(error) => return Err(entering(error)),
         }
         while lease.is_held() {
             // A failed step is repeated for as long as the lease is held.
-            let step = until(lease.lost(), self.step(line, lease)).await;
+            let step = until(lease.lost(), self.step(queue, lease)).await;
             match step {
                 None | Some(Ok(Step::Gone)) => return Ok(None),
                 Some(Ok(Step::First(token))) => return Ok(lease.is_held().then_some(token)),
@@ -202,12 +208,12 @@ impl FencedLock {
 
     /// Reads the queue. If other clients are ahead of `lease`, waits until the client directly
     /// ahead has left the queue.
-    async fn step(&self, line: &Line, lease: &KeptLease) -> Result<Step, ClientError> {
-        match line.look(lease.id()).await? {
+    async fn step(&self, queue: &Queue, lease: &KeptLease) -> Result<Step, ClientError> {
+        match queue.position(lease.id()).await? {
             View::Gone => Ok(Step::Gone),
             View::First { created } => Ok(Step::First(Token(created))),
             View::Behind { key, from } => {
-                line.wait_until_gone(&key, from).await?;
+                queue.wait_until_gone(&key, from).await?;
                 Ok(Step::Later)
             }
         }
@@ -215,22 +221,22 @@ impl FencedLock {
 
     async fn attempt(
         &self,
-        line: &Line,
+        queue: &Queue,
         ttl: Duration,
         place: &mut Option<KeptLease>,
     ) -> Result<Option<Token>, AcquireError> {
         // Check with one request whether the queue is empty. If it is not, joining it would waste
         // several requests.
-        if line.len().await? > 0 {
+        if queue.len().await? > 0 {
             return Ok(None);
         }
         let lease = place.insert(self.grant(ttl).await?);
-        match line.enter(lease.id()).await {
+        match queue.enter(lease.id()).await {
             Ok(Entered::InLine) => {}
             Ok(Entered::NoLease) => return Err(AcquireError::NoAnswer),
             Err(error) => return Err(entering(error)),
         }
-        match line.look(lease.id()).await? {
+        match queue.position(lease.id()).await? {
             View::First { created } if lease.is_held() => Ok(Some(Token(created))),
             View::Behind { .. } => Ok(None),
             // This client's lease expired before the store had answered. This does not show that

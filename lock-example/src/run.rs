@@ -76,7 +76,7 @@ pub async fn run(locks: &FencedLock, options: Options) -> ExitCode {
             return ExitCode::from(signal.exit_code());
         }
     };
-    let code = under(&guard, &options, &mut signals).await;
+    let code = run_under_lock(&guard, &options, &mut signals).await;
     if let Err(problem) = released(guard.release(), signals.end()).await {
         let ttl = options.ttl;
         tell(&format!("warning: the next holder may have to wait for {ttl:?}: {problem}"));
@@ -130,7 +130,7 @@ async fn released(
 }
 
 /// Runs the command, and returns the exit code.
-async fn under(guard: &Guard, options: &Options, signals: &mut Signals) -> u8 {
+async fn run_under_lock(guard: &Guard, options: &Options, signals: &mut Signals) -> u8 {
     let token = guard.token().to_string();
     let variables = [(NAME_VARIABLE, guard.name()), (TOKEN_VARIABLE, token.as_str())];
     let mut child = match child::start(&options.command, &variables) {
@@ -150,7 +150,7 @@ async fn under(guard: &Guard, options: &Options, signals: &mut Signals) -> u8 {
     if !ending.is_lost && !guard.is_held() {
         ending.lose("was lost before the command was seen to end", guard, &mut child);
     }
-    if ending.is_told || child.was_signalled() {
+    if ending.was_told_to_end || child.was_signalled() {
         // A shell may end before the processes that it has started. The lock is kept until these
         // processes have ended, too.
         ending.set_kill_at();
@@ -197,7 +197,7 @@ struct Ending {
     is_lost: bool,
     /// Whether the command was told to end. If so, the lock is kept until the processes that the
     /// command has started have ended as well.
-    is_told: bool,
+    was_told_to_end: bool,
     kill_at: Option<Instant>,
     is_killed: bool,
 }
@@ -213,7 +213,7 @@ impl Ending {
         match event {
             Event::Lost => self.lose("is lost; the command is told to end", guard, child),
             Event::Told(Signal::Suspend) => self.suspend(guard, signals, child).await,
-            Event::Told(signal) => self.is_told |= child.pass_on(signal),
+            Event::Told(signal) => self.was_told_to_end |= child.pass_on(signal),
             Event::GraceIsOver => {
                 child.kill();
                 (self.kill_at, self.is_killed) = (None, true);
@@ -241,7 +241,7 @@ impl Ending {
     fn lose(&mut self, how: &str, guard: &Guard, child: &mut Child) {
         told(LOST, format!("the lease of lock {:?} {how}", guard.name()));
         child.terminate();
-        (self.is_lost, self.is_told) = (true, true);
+        (self.is_lost, self.was_told_to_end) = (true, true);
         self.set_kill_at();
     }
 

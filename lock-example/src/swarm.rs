@@ -33,15 +33,15 @@ use crate::versioned::{AcquireError, Lock};
 const MS: Duration = Duration::from_millis(1);
 
 /// How long a client waits for a lock. This is less than the simulator's limit for an operation.
-const PATIENCE: Duration = MS.saturating_mul(9_000);
+const TIME_LIMIT: Duration = MS.saturating_mul(9_000);
 
-/// How many clients share a lock. All of them can get the lock within [`PATIENCE`], even if answers
-/// are late.
+/// How many clients share a lock. All of them can get the lock within [`TIME_LIMIT`], even if
+/// answers are late.
 const SHARERS: u64 = 4;
 
 /// Holders die or pause only before this simulated time. Afterwards each client has to get the lock
 /// within its time limit, and a dead or paused holder would delay it.
-const RECKLESS_UNTIL: Duration = MS.saturating_mul(40_000);
+const HOLDER_FAULTS_UNTIL: Duration = MS.saturating_mul(40_000);
 
 /// The range of lease times. On the slow simulated network, some answers take as long as a whole
 /// lease, but most are faster.
@@ -109,7 +109,7 @@ impl Workload for Locks {
         }
         // If this client may still hold the versioned lock, it keeps other clients waiting. So
         // release that lock first.
-        if !self.let_go(session).await {
+        if !self.release_versioned(session).await {
             return;
         }
         match session.random().chance(0.4) {
@@ -123,7 +123,7 @@ impl Locks {
     async fn take_fenced(&self, session: &mut Session<Locks>) {
         let name = format!("fenced {}", session.number() / SHARERS);
         let drawn = *session.random().choose(&FATES);
-        let fate = match session.cluster().now() < RECKLESS_UNTIL {
+        let fate = match session.cluster().now() < HOLDER_FAULTS_UNTIL {
             true => drawn,
             false => Fate::Releases,
         };
@@ -204,7 +204,7 @@ impl Locks {
         };
         let request = Request::Acquire { lock: versioned_name(number), holder: Some(holder) };
         let call = async {
-            match lock.acquire(PATIENCE).await {
+            match lock.acquire(TIME_LIMIT).await {
                 Ok(()) => Ended::Answered(Answer::Granted(None)),
                 Err(AcquireError::Taken | AcquireError::NoAnswer | AcquireError::Client(_)) => {
                     Ended::Failed
@@ -217,17 +217,17 @@ impl Locks {
         self.versioned().insert(number, acquired);
         let hold = session.random().duration(&HOLDS);
         session.cluster().sleep(hold).await;
-        self.let_go(session).await;
+        self.release_versioned(session).await;
         // Some clients repeat their release, to test that this does not free a lock that another
         // client holds.
         if session.random().chance(0.2) {
-            self.let_go(session).await;
+            self.release_versioned(session).await;
         }
     }
 
     /// Releases the versioned lock, if this client has ever tried to acquire it. Returns false if
     /// the release was not answered.
-    async fn let_go(&self, session: &mut Session<Locks>) -> bool {
+    async fn release_versioned(&self, session: &mut Session<Locks>) -> bool {
         let number = session.number();
         let Some(held) = self.versioned().remove(&number) else { return true };
         let Versioned { mut lock, acquisition, .. } = held;
@@ -315,8 +315,8 @@ impl Process {
         let (locks, name) = (self.locks.clone(), name.to_owned());
         self.run(async move {
             match waits {
-                true => locks.acquire(&name, ttl, PATIENCE).await.map(Some),
-                false => locks.try_acquire(&name, ttl, PATIENCE).await,
+                true => locks.acquire(&name, ttl, TIME_LIMIT).await.map(Some),
+                false => locks.try_acquire(&name, ttl, TIME_LIMIT).await,
             }
         })
     }

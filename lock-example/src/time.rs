@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use raft_rsm::Runtime;
 
-/// Returns the result of `work`, or `None` if `patience` passes first. `work` is then dropped.
+/// Returns the result of `work`, or `None` if `timeout` passes first. `work` is then dropped.
 pub(crate) async fn within<T>(
     runtime: &dyn Runtime,
-    patience: Duration,
+    timeout: Duration,
     work: impl Future<Output = T>,
 ) -> Option<T> {
-    match select(pin!(work), runtime.sleep(patience)).await {
+    match select(pin!(work), runtime.sleep(timeout)).await {
         Either::Left((done, _)) => Some(done),
         Either::Right(_) => None,
     }

@@ -104,17 +104,17 @@ impl Lock {
         matches!(self.state, State::Unsettled { .. } | State::Releasing { .. })
     }
 
-    /// Acquires the lock within `patience`. A client that already holds the lock keeps it. If an
+    /// Acquires the lock within `timeout`. A client that already holds the lock keeps it. If an
     /// earlier release was not answered, the client first completes that release, and another
     /// client may take the lock in between.
     ///
     /// # Errors
     /// [`AcquireError`]. After [`AcquireError::Maybe`], or when the future was dropped, the next
     /// [`Lock::acquire`] or [`Lock::release`] first finds out whether this client holds the lock.
-    pub async fn acquire(&mut self, patience: Duration) -> Result<(), AcquireError> {
+    pub async fn acquire(&mut self, timeout: Duration) -> Result<(), AcquireError> {
         let runtime = Arc::clone(&self.runtime);
         let mut taken_at = None;
-        let acquired = within(&*runtime, patience, self.acquire_at_last(&mut taken_at)).await;
+        let acquired = within(&*runtime, timeout, self.retry_until_held(&mut taken_at)).await;
         let is_fresh = |at| runtime.now().saturating_sub(at) <= FRESH;
         match acquired {
             Some(acquired) => acquired,
@@ -143,7 +143,7 @@ impl Lock {
 
     /// Tries to acquire the lock until it succeeds. Stores in `taken_at` the last time at which
     /// another client was seen to hold the lock.
-    async fn acquire_at_last(
+    async fn retry_until_held(
         &mut self,
         taken_at: &mut Option<Duration>,
     ) -> Result<(), AcquireError> {
@@ -175,8 +175,8 @@ impl Lock {
             Ok(version) => self.state = State::Held { version },
             Err(PutError::VersionMismatch { .. } | PutError::NoKey) => self.state = State::Free,
             // The key has a newer version than `version`. So the put has either taken effect
-            // already, or it never will. `look` reads the key's value to find out which.
-            Err(PutError::Maybe) => self.look().await.map_err(|_| AcquireError::Maybe)?,
+            // already, or it never will. `read_outcome` reads the key's value to find out which.
+            Err(PutError::Maybe) => self.read_outcome().await.map_err(|_| AcquireError::Maybe)?,
             Err(error) => {
                 let error = failed(error);
                 if error.may_take_effect() {
@@ -193,8 +193,8 @@ impl Lock {
     ///
     /// Reading the key is not enough, because the put may still be on its way. So this method sends
     /// a second put, with an empty value and the same expected version. If the second put succeeds,
-    /// the first one can no longer take effect. If the version has changed, `look` finds out what
-    /// happened.
+    /// the first one can no longer take effect. If the version has changed, `read_outcome` finds
+    /// out what happened.
     async fn settle(&mut self) -> Result<(), ClientError> {
         let version = match self.state {
             State::Free | State::Held { .. } => return Ok(()),
@@ -203,7 +203,7 @@ impl Lock {
         match self.clerk.put(&self.key, Bytes::new(), version).await {
             Ok(_) => self.state = State::Free,
             Err(PutError::VersionMismatch { .. } | PutError::NoKey | PutError::Maybe) => {
-                self.look().await?;
+                self.read_outcome().await?;
             }
             Err(error) => return Err(failed(error)),
         }
@@ -212,7 +212,7 @@ impl Lock {
 
     /// Reads the key and updates the state. Call this only when the outcome of the last put is
     /// final: the put has taken effect already, or it never will.
-    async fn look(&mut self) -> Result<(), ClientError> {
+    async fn read_outcome(&mut self) -> Result<(), ClientError> {
         self.state = match &self.state {
             State::Free | State::Held { .. } => return Ok(()),
             State::Unsettled { id, .. } => match self.clerk.get(&self.key).await? {

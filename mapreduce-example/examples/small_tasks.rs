@@ -17,7 +17,6 @@
 
 use std::error::Error;
 use std::ffi::OsString;
-use std::net::TcpListener;
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -41,7 +40,7 @@ const NODES: u64 = 3;
 /// task costs more than a put: the worker usually sends a command and a query for it.
 const TASKS_PER_PUT_MIN: f64 = 0.25;
 /// The time limit for a request, and for the whole job. Normally both take much less time.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIME_LIMIT: Duration = Duration::from_secs(120);
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -101,7 +100,7 @@ async fn puts(count: u32, clients: u32) -> Outcome<f64> {
     let store = || -> Outcome<StoreClerk> {
         Ok(StoreClerk::new(kv_example::connect::connect(
             &nodes.cluster,
-            kv_example::connect::within(PATIENCE),
+            kv_example::connect::within(TIME_LIMIT),
         )?))
     };
     let value = Bytes::from_static(&[b'v'; 128]);
@@ -124,7 +123,7 @@ async fn puts(count: u32, clients: u32) -> Outcome<f64> {
 /// Measures how many tasks the coordinator hands out in a second.
 async fn hand_out(tasks: u32, workers: u32) -> Outcome<f64> {
     let nodes = Nodes::start("coordinator")?;
-    let clerk = clerk(&nodes.cluster, PATIENCE)?;
+    let clerk = clerk(&nodes.cluster, TIME_LIMIT)?;
     clerk.jobs().await?;
     let runtime = Arc::new(TokioRuntime::current()?);
     let mut working = Vec::new();
@@ -151,7 +150,7 @@ async fn hand_out(tasks: u32, workers: u32) -> Outcome<f64> {
     let begin = Instant::now();
     let job = clerk.submit(1, spec).await?;
     clerk.close().await?;
-    while begin.elapsed() < PATIENCE {
+    while begin.elapsed() < TIME_LIMIT {
         match clerk.done(job, Duration::from_secs(1)).await? {
             Some(JobState::Unfinished) => {}
             Some(JobState::Succeeded) => {
@@ -186,13 +185,8 @@ struct Nodes {
 
 impl Nodes {
     fn start(command: &str) -> Outcome<Nodes> {
-        let listeners: Vec<_> =
-            (0..NODES).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-        let addresses: Vec<_> =
-            listeners.iter().map(TcpListener::local_addr).collect::<Result<_, _>>()?;
-        drop(listeners);
-        let members = (1..).zip(addresses).map(|(id, address): (u64, _)| format!("{id}={address}"));
-        let members = members.collect::<Vec<_>>().join(",");
+        let cluster = kv_example::connect::free_ports(NODES)?;
+        let members = cluster.to_string();
         let dir = tempfile::tempdir()?;
         let mut processes = Vec::new();
         for id in 1..=NODES {
@@ -202,7 +196,7 @@ impl Nodes {
             process.env("RUST_LOG", "error").stdin(Stdio::null()).stdout(Stdio::null());
             processes.push(process.spawn()?);
         }
-        Ok(Nodes { cluster: members.parse()?, processes, _dir: dir })
+        Ok(Nodes { cluster, processes, _dir: dir })
     }
 }
 

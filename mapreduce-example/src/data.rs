@@ -27,26 +27,27 @@
 
 mod catalogues;
 mod charset;
+mod compression;
 mod encode;
+mod format;
 mod inputs;
 mod layout;
 mod lines;
 mod location;
 mod merge;
 mod object;
-mod packed;
 mod patterns;
 mod publish;
 mod run;
-mod shown;
 mod wait;
 mod whole;
 
 pub(crate) use catalogues::{Catalogues, MapOutput};
-pub(crate) use charset::legible;
+pub(crate) use charset::utf8_parts;
 pub(crate) use encode::{
     COMBINED_BYTES_MAX, ENCODED_BYTES_MAX, encoded_bytes, long_key, stable_hash,
 };
+pub(crate) use format::format_key;
 pub(crate) use inputs::sample_lines;
 pub use inputs::{InputError, SPLIT_BYTES_MAX, SPLITS_MAX, splits};
 pub(crate) use layout::Layout;
@@ -57,6 +58,5 @@ pub(crate) use object::ObjectWriter;
 pub(crate) use publish::{abandon, publish};
 pub use publish::{clear, is_empty};
 pub(crate) use run::{Run, RunWriter};
-pub(crate) use shown::shown;
 pub(crate) use wait::wait;
 pub(crate) use whole::Whole;

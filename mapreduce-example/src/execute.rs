@@ -6,9 +6,9 @@
 //! | `execute/reduce.rs` | reads one partition of all runs and writes a result file |
 //! | `execute/errors.rs` | adds the task or the key to the errors and panics of a job |
 
+mod errors;
 mod map;
 mod reduce;
-mod told;
 
 use std::cmp::Ordering;
 use std::io;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use crate::data::{Catalogues, Layout, Location, Stores, publish};
-use crate::job::{Job, Registry, called};
+use crate::job::{Job, Registry, catch_panic};
 use crate::sequential;
 use crate::task::{Counts, Executor, Stop, TaskError, TaskId, Work};
 
@@ -81,7 +81,7 @@ impl DataExecutor {
             .registry
             .job(&spec.job, &spec.arguments)
             .map_err(|error| TaskError::Failed(error.to_string()))?;
-        let stores = self.stores.heard_by(Arc::clone(stop));
+        let stores = self.stores.with_watchdog(Arc::clone(stop));
         let layout = Layout::new(&stores, spec)?;
         if !matches!(id.task, TaskId::Publish) {
             layout.claim()?;
@@ -101,9 +101,9 @@ impl DataExecutor {
 #[async_trait]
 impl Executor for DataExecutor {
     async fn execute(&self, work: Work, stop: Arc<dyn Stop>) -> Result<Counts, TaskError> {
-        let carried_out = called(|| self.carry_out(&work, &stop))
+        let carried_out = catch_panic(|| self.carry_out(&work, &stop))
             .unwrap_or_else(|panic| Err(TaskError::Failed(panic)));
-        told::at(|| format!("{} ({})", work.id, work.spec.job), carried_out)
+        errors::with_place(|| format!("{} ({})", work.id, work.spec.job), carried_out)
     }
 }
 

@@ -44,8 +44,8 @@ pub fn generate(dir: &Path, files: u32, bytes_each: u64, seed: u64) -> io::Resul
         let path = dir.join(format!("text-{number:05}.txt"));
         let mut out = BufWriter::with_capacity(BUFFER_BYTES, File::create(&path)?);
         // Each file has its own random sequence, so its contents do not depend on the other files.
-        let mut chance = Chance(seed ^ (u64::from(number) + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        vocabulary.write(&mut chance, bytes_each, &mut out)?;
+        let mut random = Random(seed ^ (u64::from(number) + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15));
+        vocabulary.write(&mut random, bytes_each, &mut out)?;
         out.flush()?;
         paths.push(path);
     }
@@ -80,16 +80,16 @@ struct Vocabulary {
 
 impl Vocabulary {
     fn new(seed: u64) -> Vocabulary {
-        let mut chance = Chance(seed);
+        let mut random = Random(seed);
         let mut seen = HashSet::new();
         let mut words = Vec::with_capacity(WORDS);
         while words.len() < WORDS {
             // The first words are the most frequent ones, so they get fewer syllables.
             let syllables =
-                1 + words.len().checked_ilog10().unwrap_or(0) as usize / 2 + chance.below(2);
-            let word: String = (0..syllables).map(|_| syllable(&mut chance)).collect();
+                1 + words.len().checked_ilog10().unwrap_or(0) as usize / 2 + random.below(2);
+            let word: String = (0..syllables).map(|_| syllable(&mut random)).collect();
             // If the word exists already, append a syllable.
-            let word = if seen.contains(&word) { word + &syllable(&mut chance) } else { word };
+            let word = if seen.contains(&word) { word + &syllable(&mut random) } else { word };
             let slot = Word::new(&word);
             if seen.insert(word) {
                 words.push(slot);
@@ -99,15 +99,15 @@ impl Vocabulary {
     }
 
     /// Writes text of exactly `bytes` bytes, which ends with a line feed.
-    fn write(&self, chance: &mut Chance, bytes: u64, out: &mut impl Write) -> io::Result<()> {
+    fn write(&self, random: &mut Random, bytes: u64, out: &mut impl Write) -> io::Result<()> {
         let mut left = bytes;
         let mut line = [0; LINE_BYTES];
         while left > 0 {
             // Some lines are empty.
-            let target = (chance.next() % LINE_BYTES_MAX) as usize;
+            let target = (random.next() % LINE_BYTES_MAX) as usize;
             let mut len = 0;
             while len < target {
-                let draw = chance.next();
+                let draw = random.next();
                 let word = self.draw(draw);
                 // Copy the whole slot, and not only the letters: a copy of constant length is
                 // several times as fast.
@@ -157,22 +157,22 @@ fn draws() -> Vec<(u32, u32)> {
     draws
 }
 
-fn syllable(chance: &mut Chance) -> String {
+fn syllable(random: &mut Random) -> String {
     const ONSETS: [&str; 20] = [
         "b", "br", "c", "d", "f", "g", "gr", "h", "k", "l", "m", "n", "p", "r", "s", "st", "t",
         "th", "v", "w",
     ];
     const NUCLEI: [&str; 8] = ["a", "e", "i", "o", "u", "ea", "ou", "y"];
     const CODAS: [&str; 8] = ["", "", "", "n", "r", "s", "l", "t"];
-    let mut syllable = ONSETS[chance.below(ONSETS.len())].to_owned();
-    syllable += NUCLEI[chance.below(NUCLEI.len())];
-    syllable + CODAS[chance.below(CODAS.len())]
+    let mut syllable = ONSETS[random.below(ONSETS.len())].to_owned();
+    syllable += NUCLEI[random.below(NUCLEI.len())];
+    syllable + CODAS[random.below(CODAS.len())]
 }
 
 /// The random generator SplitMix64. It is small, fast, and good enough for text.
-struct Chance(u64);
+struct Random(u64);
 
-impl Chance {
+impl Random {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;

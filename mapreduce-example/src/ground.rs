@@ -14,7 +14,7 @@ use crate::task::JobSpec;
 use crate::{cluster_id, tls};
 
 /// The time limit for the removal of the intermediate files of a job.
-const REMOVING: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a client that submits jobs and asks for their state. It runs on the caller's tokio
 /// runtime. Each request fails after `deadline`.
@@ -58,6 +58,7 @@ pub fn worker_client(cluster: &Cluster) -> (Arc<dyn Runtime>, Client<Coordinator
 ///
 /// # Errors
 /// Returns an error if `work` panicked.
+#[doc(alias = "spawn_blocking")]
 pub async fn beside<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
@@ -82,10 +83,10 @@ pub(crate) async fn clear(output: String) -> Result<(), Failure> {
 }
 
 /// Tries to delete the intermediate files of a job that did not succeed. Gives up after
-/// [`REMOVING`].
+/// [`CLEANUP_TIMEOUT`].
 pub(crate) async fn abandon(spec: JobSpec) {
     let removed = beside(move || data::abandon(&Stores::new(), &spec));
-    if tokio::time::timeout(REMOVING, removed).await.is_err() {
+    if tokio::time::timeout(CLEANUP_TIMEOUT, removed).await.is_err() {
         tracing::warn!("the intermediate files of the job were not deleted within the time limit");
     }
 }

@@ -23,7 +23,7 @@ pub use registry::{
     Argument, Arguments, JobError, Kind, PrepareError, REDUCERS_MAX, Registry, Sample,
 };
 
-use crate::data::{shown, stable_hash};
+use crate::data::{format_key, stable_hash};
 
 /// Merges the second value into the first one.
 pub type Combine<V> = fn(&mut V, V);
@@ -113,9 +113,9 @@ pub trait Job: Sized + Send + Sync + 'static {
         out: &mut dyn Write,
     ) -> io::Result<()> {
         for (key, output) in results {
-            let written = called(|| self.line(&key, &output, out));
+            let written = catch_panic(|| self.line(&key, &output, out));
             written.unwrap_or_else(|panic| Err(io::Error::other(panic))).map_err(|error| {
-                io::Error::new(error.kind(), format!("key {}: {error}", shown(&key)))
+                io::Error::new(error.kind(), format!("key {}: {error}", format_key(&key)))
             })?;
         }
         Ok(())
@@ -151,7 +151,7 @@ impl<'a> Piece<'a> {
 
 /// Runs job code and returns its result, or a message if it panicked. After a panic the caller must
 /// discard all state that `call` may have modified.
-pub(crate) fn called<T>(call: impl FnOnce() -> T) -> Result<T, String> {
+pub(crate) fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(call))
         .map_err(|panic| format!("it panicked: {}", message(&*panic)))
 }

@@ -33,6 +33,7 @@ pub mod data;
 pub mod execute;
 pub mod failure;
 pub mod generate;
+#[doc(alias = "clients")]
 pub mod ground;
 pub mod job;
 pub mod jobs;

@@ -12,7 +12,7 @@ use crate::stdio::tell;
 use crate::task::JobId;
 
 /// The interval between two updates.
-const EACH: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Without a terminal, progress is printed in steps of this size, in percent of the tasks of a
 /// phase.
@@ -26,7 +26,7 @@ const LINE_EACH_PERCENT: u32 = 25;
 pub async fn follow(clerk: &Clerk, job: JobId) -> Result<JobView, Failure> {
     let mut shown = Shown::new(job);
     loop {
-        let state = clerk.done(job, EACH).await?;
+        let state = clerk.done(job, POLL_INTERVAL).await?;
         let view = match state {
             Some(_) => clerk.job(job).await?,
             None => None,
@@ -41,6 +41,7 @@ pub async fn follow(clerk: &Clerk, job: JobId) -> Result<JobView, Failure> {
 }
 
 /// A progress display for a job, on stderr.
+#[doc(alias = "ProgressDisplay")]
 pub struct Shown {
     job: JobId,
     bars: Option<[ProgressBar; 2]>,

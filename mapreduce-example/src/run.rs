@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use self::children::{Children, Role};
-use self::merged::Told;
+use self::merged::StopFlag;
 pub use self::merged::merge_results;
 use crate::coordinator::limits::tasks_lost_max;
 use crate::coordinator::{Clerk, ClerkError, JobState, JobSummary, JobView};
@@ -28,7 +28,7 @@ use crate::dashboard::{Dashboard, Server};
 use crate::data::Stores;
 use crate::failure::Failure;
 use crate::ground::{abandon, beside, clear, clerk};
-use crate::job::{Registry, called};
+use crate::job::{Registry, catch_panic};
 use crate::process::{Used, stop_signal};
 use crate::progress::{Shown, bytes, place, seconds};
 use crate::stdio::tell;
@@ -36,18 +36,18 @@ use crate::task::{JobId, JobSpec, TaskError};
 
 /// The timeout of a request to the coordinator. It is much longer than the restart of a killed node
 /// takes.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// The interval at which the job and the children are checked.
-const EACH: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a child may take to exit before it is killed. For workers, this time starts at the end
 /// of the job. For the coordinator's nodes, it starts at the request to stop.
-const ENDING: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a merge may take to stop after a signal. After this time, the program exits without
 /// waiting for the merge.
-const MERGE_ENDING: Duration = Duration::from_secs(2);
+const MERGE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of [`run`].
 #[derive(Clone, Debug)]
@@ -159,13 +159,13 @@ pub(crate) async fn run_with_page(
         signal = &mut stopped => return Err(stopped_by(signal, "before the job started")),
         children = Children::start(coordinators, workers, worker_args, losses_max) => children?,
     };
-    let clerk = clerk(children.cluster(), PATIENCE)?;
+    let clerk = clerk(children.cluster(), TIME_LIMIT)?;
     let tasks_done = AtomicU32::new(0);
     let doing = async {
         if is_to_be_cleared {
             clear(spec.output.clone()).await?;
         }
-        do_it(&clerk, &spec, &tasks_done, server.map(Dashboard::of_run)).await
+        submit_and_wait(&clerk, &spec, &tasks_done, server.map(Dashboard::of_run)).await
     };
     let done = tokio::select! {
         biased;
@@ -174,12 +174,12 @@ pub(crate) async fn run_with_page(
         // all processes, so the children end too. The error must then name the signal, and not the
         // end of a child.
         signal = &mut stopped => Err(stopped_by(signal, "before the job ended")),
-        failure = children.keep_running(EACH, &tasks_done) => Err(failure),
+        failure = children.keep_running(POLL_INTERVAL, &tasks_done) => Err(failure),
     };
     let view = match done {
         Ok(view) => view,
         Err(failure) => {
-            children.stop(ENDING).await;
+            children.stop(EXIT_TIMEOUT).await;
             // The children have ended, so they write no further files.
             abandon(spec).await;
             return Err(failure);
@@ -188,9 +188,9 @@ pub(crate) async fn run_with_page(
     let signal = tokio::select! {
         biased;
         signal = &mut stopped => Some(signal),
-        () = children.wait_for_workers(ENDING) => None,
+        () = children.wait_for_workers(EXIT_TIMEOUT) => None,
     };
-    children.stop(ENDING).await;
+    children.stop(EXIT_TIMEOUT).await;
     let merged = match signal {
         Some(signal) => Err(unmerged(signal, &spec)),
         None => merge(registry, spec, stopped).await,
@@ -205,22 +205,22 @@ async fn merge(
     spec: JobSpec,
     stopped: impl Future<Output = &'static str>,
 ) -> Result<String, Failure> {
-    let (told, spec) = (Arc::new(Told::default()), Arc::new(spec));
+    let (stop_flag, spec) = (Arc::new(StopFlag::default()), Arc::new(spec));
     let work = {
-        let (told, spec) = (Arc::clone(&told), Arc::clone(&spec));
-        let merge = move || merge_results(&registry, &spec, &Stores::new(), &*told);
+        let (stop_flag, spec) = (Arc::clone(&stop_flag), Arc::clone(&spec));
+        let merge = move || merge_results(&registry, &spec, &Stores::new(), &*stop_flag);
         // The merge calls code of the job, which may panic.
-        move || called(merge).unwrap_or_else(|panic| Err(TaskError::Failed(panic)))
+        move || catch_panic(merge).unwrap_or_else(|panic| Err(TaskError::Failed(panic)))
     };
     let mut merging = pin!(beside(work));
     let (merged, signal) = tokio::select! {
         biased;
         merged = &mut merging => (merged?, None),
         signal = stopped => {
-            told.stop();
+            stop_flag.stop();
             // Wait only for a limited time, because the merge may be waiting for a store that does
             // not answer.
-            let merged = tokio::time::timeout(MERGE_ENDING, merging).await;
+            let merged = tokio::time::timeout(MERGE_STOP_TIMEOUT, merging).await;
             (merged.unwrap_or(Ok(Err(TaskError::Stopped)))?, Some(signal))
         }
     };
@@ -246,7 +246,7 @@ fn unmerged(signal: &str, spec: &JobSpec) -> Failure {
 }
 
 /// Submits the job and waits for its end. Stores the number of finished tasks in `tasks_done`.
-async fn do_it(
+async fn submit_and_wait(
     clerk: &Clerk,
     spec: &JobSpec,
     tasks_done: &AtomicU32,
@@ -279,10 +279,10 @@ async fn do_it(
 /// The current view of the job. `None` if the coordinator does not answer, which may be temporary.
 async fn look(clerk: &Clerk, job: JobId) -> Result<Option<JobView>, Failure> {
     let looked = async {
-        clerk.done(job, EACH).await?;
+        clerk.done(job, POLL_INTERVAL).await?;
         clerk.job(job).await
     };
-    match tokio::time::timeout(EACH * 5, looked).await {
+    match tokio::time::timeout(POLL_INTERVAL * 5, looked).await {
         Ok(Ok(Some(view))) => Ok(Some(view)),
         Ok(Ok(None)) => Err(Failure::environment("the coordinator has forgotten the job")),
         Ok(Err(ClerkError::Client(_))) | Err(_) => Ok(None),

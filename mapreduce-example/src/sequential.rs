@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::data::{Stores, Whole, legible, without_end_mark};
+use crate::data::{Stores, Whole, utf8_parts, without_end_mark};
 use crate::execute::write_failed;
 use crate::job::{Arguments, Emitter, Job, Pair, Piece, Registry};
 use crate::task::{JobSpec, TaskError};
@@ -62,7 +62,7 @@ pub(crate) fn run_job<J: Job>(job: &J, inputs: &[(String, Vec<u8>)]) -> Result<V
     let mut never = |_: &mut Vec<Pair<J>>| Ok(());
     let mut emitter = Emitter::plain(job, &mut never);
     for (name, contents) in inputs {
-        for (offset, contents) in legible(0, contents) {
+        for (offset, contents) in utf8_parts(0, contents) {
             let piece = Piece { name, offset, contents: &contents };
             job.map(piece, &mut emitter).map_err(TaskError::Failed)?;
         }

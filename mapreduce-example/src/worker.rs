@@ -80,6 +80,7 @@ pub struct WorkerOptions {
 
 /// The execution mode of a worker: whether its attempts run on threads or as async tasks.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[doc(alias = "ExecutionMode")]
 pub enum Ground {
     /// Each attempt runs on its own thread ([`Runtime::spawn_blocking`]). This is for executors
     /// that compute or block.
@@ -295,7 +296,7 @@ impl Worker {
     /// Waits until the worker has something to report, must renew its leases, or must end.
     async fn wait(&mut self) {
         loop {
-            self.hear_all();
+            self.handle_events();
             let now = self.runtime.now();
             let running = self.wanted();
             let left = match self.lease {
@@ -327,7 +328,7 @@ impl Worker {
             };
             // `attempts` holds a sender, so the channel stays open, and `event` is never `None`.
             let Some(event) = event else { continue };
-            self.hear(event);
+            self.handle_event(event);
             match until {
                 Until::Event => return None,
                 Until::Stop if self.ending.is_some() => return None,
@@ -337,13 +338,13 @@ impl Worker {
     }
 
     /// Handles all pending events.
-    fn hear_all(&mut self) {
+    fn handle_events(&mut self) {
         while let Some(Some(event)) = self.events.next().now_or_never() {
-            self.hear(event);
+            self.handle_event(event);
         }
     }
 
-    fn hear(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Ended(report) => {
                 self.running.remove(&report.attempt());
@@ -368,7 +369,7 @@ impl Worker {
 
     /// Gives back all attempts, and waits for a limited time until they have stopped.
     async fn leave(&mut self) {
-        self.hear_all();
+        self.handle_events();
         self.running.values().for_each(|flag| flag.stop());
         if self.is_unsettled || !self.running.is_empty() || !self.reports.is_empty() {
             let reports = self.reports.iter().take(SLOTS_MAX).cloned().collect();
@@ -382,7 +383,7 @@ impl Worker {
             while !self.running.is_empty()
                 && let Some(event) = self.events.next().await
             {
-                self.hear(event);
+                self.handle_event(event);
             }
         };
         select(pin!(ended), runtime.sleep(LEAVE_WITHIN)).await;

@@ -28,7 +28,7 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// The watch searches by asking every node. If the search fails while some nodes are unreachable or
 /// lag behind, these nodes may still have the events, so the watch repeats the search later. But
 /// the nodes may never return. At this limit, the watch reports [`WatchError::Compacted`].
-const UNHEARD_MAX: u32 = 5;
+const SEARCHES_MAX: u32 = 5;
 
 /// The pause before the watch asks all nodes again.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -40,14 +40,14 @@ pub struct Watch {
     client: Client<Store>,
     prefix: String,
     /// The received events that the caller has not taken yet.
-    told: VecDeque<Event>,
+    received: VecDeque<Event>,
     /// The position after the received events, where the next request continues.
     next: Cursor,
     /// How long the next request lets the node wait for an event.
     wait: Duration,
     /// The number of failed searches in a row in which a node was unreachable or lagged behind. The
-    /// limit is `UNHEARD_MAX`.
-    unheard: u32,
+    /// limit is `SEARCHES_MAX`.
+    failed_searches: u32,
     /// The nodes that answered [`Changes::Compacted`] in the latest search: they have discarded the
     /// events that the watch needs.
     forgot: Vec<NodeId>,
@@ -79,10 +79,10 @@ impl Watch {
         Watch {
             client,
             prefix,
-            told: VecDeque::new(),
+            received: VecDeque::new(),
             next: from,
             wait: WAIT_MIN,
-            unheard: 0,
+            failed_searches: 0,
             forgot: Vec::new(),
         }
     }
@@ -94,7 +94,7 @@ impl Watch {
     /// one stopped.
     pub async fn next(&mut self) -> Result<Event, WatchError> {
         loop {
-            if let Some(event) = self.told.pop_front() {
+            if let Some(event) = self.received.pop_front() {
                 return Ok(event);
             }
             self.ask().await?;
@@ -107,10 +107,10 @@ impl Watch {
     /// # Errors
     /// Returns the same errors as [`Watch::next`].
     pub async fn next_batch(&mut self) -> Result<Vec<Event>, WatchError> {
-        if self.told.is_empty() {
+        if self.received.is_empty() {
             self.ask().await?;
         }
-        Ok(self.told.drain(..).collect())
+        Ok(self.received.drain(..).collect())
     }
 
     /// Returns the position at which another watch can continue. This position is after all
@@ -140,17 +140,17 @@ impl Watch {
             if oldest.0.saturating_sub(self.next.revision.0) >= RECOVERY_SKIPS {
                 return Err(WatchError::Compacted { oldest });
             }
-            match self.ask_the_others(&query, oldest).await? {
-                Some(told) => break told,
+            match self.search_all_nodes(&query, oldest).await? {
+                Some(received) => break received,
                 None => self.pause().await?,
             }
         };
-        self.unheard = 0;
+        self.failed_searches = 0;
         self.wait = match events.is_empty() {
             true => self.wait.saturating_mul(2).min(WAIT_MAX),
             false => WAIT_MIN,
         };
-        self.told.extend(events);
+        self.received.extend(events);
         self.next = next;
         Ok(())
     }
@@ -158,13 +158,13 @@ impl Watch {
     /// Asks every node for the events. A node loses its events when it restores a snapshot, but
     /// other nodes may still have them. Returns `None` if only an unreachable or lagging node could
     /// have them.
-    async fn ask_the_others(
+    async fn search_all_nodes(
         &mut self,
         query: &Query,
         mut oldest: Revision,
     ) -> Result<Option<(Vec<Event>, Cursor)>, WatchError> {
         self.forgot.clear();
-        let mut all_heard = true;
+        let mut all_answered = true;
         for node in self.client.nodes() {
             let answer = self.client.query_at(node, query).await;
             match answer.and_then(changes) {
@@ -173,17 +173,17 @@ impl Watch {
                 }
                 // The node did not answer, or has not applied the log beyond `self.next` yet. It
                 // may remember the events, or receive them later.
-                Ok(Changes::Events { .. }) | Err(_) => all_heard = false,
+                Ok(Changes::Events { .. }) | Err(_) => all_answered = false,
                 Ok(Changes::Compacted { oldest: other }) => {
                     self.forgot.push(node);
                     oldest = oldest.min(other);
                 }
             }
         }
-        if all_heard || self.unheard >= UNHEARD_MAX {
+        if all_answered || self.failed_searches >= SEARCHES_MAX {
             return Err(WatchError::Compacted { oldest });
         }
-        self.unheard += 1;
+        self.failed_searches += 1;
         Ok(None)
     }
 

@@ -14,7 +14,7 @@ use super::bucket::Bucket;
 use super::inspect::{summary_json, summary_text};
 use super::seconds;
 use super::view::ask_all;
-use crate::connect::{connect, patient};
+use crate::connect::{connect, with_call_timeout};
 use crate::failure::Failure;
 use crate::output::print_line;
 use crate::stdio::tell;
@@ -92,7 +92,7 @@ async fn ask_the_cluster(args: &BackupArgs) -> Result<Vec<Status>, Failure> {
     let Some(cluster) = args.cluster.clone().or_else(|| addresses(members)) else {
         return Ok(Vec::new());
     };
-    let answers = ask_all(&connect(&cluster, patient(args.timeout))?).await;
+    let answers = ask_all(&connect(&cluster, with_call_timeout(args.timeout))?).await;
     // Another cluster may listen at these addresses. Incarnations are random, so such a cluster
     // shares none with the data directory.
     let is_related = |status: &Status| {

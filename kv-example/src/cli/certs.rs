@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use self::authority::Authority;
 use super::{host, name};
-use crate::connect::{host_of, is_every_address};
+use crate::connect::{host_of, is_wildcard_address};
 use crate::failure::Failure;
 use crate::output::{print_line, table};
 
@@ -42,8 +42,8 @@ pub(super) struct CertsArgs {
     /// The name of the cluster in the certificates [default: a hash of --cluster at the first run]
     #[arg(long, value_name = "NAME", value_parser = name)]
     name: Option<String>,
-    /// Another host name or IP address of the nodes in --cluster, such as that of a load balancer; may
-    /// be repeated
+    /// Another host name or IP address of the nodes in --cluster, such as that of a load balancer;
+    /// may be repeated
     #[arg(long, value_name = "HOST", value_parser = host, requires = "cluster")]
     host: Vec<String>,
     /// Create a certificate for this client too; may be repeated
@@ -55,8 +55,8 @@ pub(super) struct CertsArgs {
     /// Replace all keys and certificates, except those of the authority and of revoked folders
     #[arg(long)]
     renew: bool,
-    /// Revoke all certificates that this folder has ever had, such as node3; may be repeated. To give
-    /// its owner a new certificate later, delete the folder and name the owner again
+    /// Revoke all certificates that this folder has ever had, such as node3; may be repeated. To
+    /// give its owner a new certificate later, delete the folder and name the owner again
     #[arg(long, value_name = "FOLDER")]
     revoke: Vec<String>,
     /// Print a JSON array with one object per folder
@@ -95,7 +95,7 @@ fn update(args: &CertsArgs) -> Result<Vec<[String; 3]>, String> {
     }
     if let Some(cluster) = cluster {
         for (id, address) in cluster.addresses() {
-            let own = host(host_of(address)).ok().filter(|_| !is_every_address(address));
+            let own = host(host_of(address)).ok().filter(|_| !is_wildcard_address(address));
             let own = own.ok_or_else(|| format!("no certificate can name {address}; use the address at which others reach node {id}"))?;
             let hosts = args.host.iter().cloned().chain([own]).collect();
             authority.enrol(out, &format!("node{id}"), &format!("node/{id}"), hosts)?;

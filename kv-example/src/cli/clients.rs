@@ -20,7 +20,7 @@ use crate::text::{self, ExportError, Import, ImportError, Imported, Survey};
 const PAGE_KEYS: u32 = 1000;
 
 /// The time limit for closing a session. A session that is not closed expires by itself.
-const CLOSING: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn clerk(args: &ClusterArgs) -> Result<Clerk, Failure> {
     connect(&args.cluster, for_command(args.timeout)).map(Clerk::new)
@@ -132,7 +132,7 @@ pub(super) async fn delete(args: DeleteArgs) -> Result<(), Failure> {
 /// Closes the session of a clerk, if it has one. A session that is not closed in time expires by
 /// itself.
 pub(super) async fn close(clerk: &Clerk) {
-    let _ = tokio::time::timeout(CLOSING, clerk.close()).await;
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, clerk.close()).await;
 }
 
 async fn delete_with(clerk: &Clerk, key: &str, version: Option<u64>) -> Result<(), Failure> {

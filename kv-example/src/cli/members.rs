@@ -22,10 +22,10 @@ use crate::stdio;
 use crate::store::Store;
 
 /// The time limit for a node to identify itself. A node that takes longer counts as unreachable.
-const ASKED_FOR: Duration = Duration::from_secs(5);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The interval at which the progress of a new node is read.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -177,7 +177,7 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
     let AddArgs { cluster, id, address, learner, timeout, json } = args;
     let (id, client, ends_at) =
         (NodeId(id), connect(&cluster, for_command(timeout))?, Instant::now() + timeout);
-    let member = match who_listens(&client, &cluster, id, &address, ends_at).await? {
+    let member = match identify_node(&client, &cluster, id, &address, ends_at).await? {
         Some(identity) => Member::of_incarnation(id, identity.incarnation, &*address),
         // The node runs with `--auto` and has no data yet. It creates its data directory once the
         // configuration contains its id and its address.
@@ -212,7 +212,7 @@ fn left(ends_at: Instant) -> Duration {
 /// expected cluster. Takes no longer than until `ends_at`.
 ///
 /// Returns `None` if the expected node runs with `--auto`, and has no data yet.
-async fn who_listens(
+async fn identify_node(
     client: &Client<Store>,
     cluster: &Cluster,
     id: NodeId,
@@ -220,8 +220,8 @@ async fn who_listens(
     ends_at: Instant,
 ) -> Result<Option<Identity>, Failure> {
     let connector = client.connector();
-    let patience = || left(ends_at).min(ASKED_FOR);
-    let identity = match connector.identify(address, patience()).await {
+    let time_limit = || left(ends_at).min(IDENTIFY_TIMEOUT);
+    let identity = match connector.identify(address, time_limit()).await {
         Ok(identity) => identity,
         // A node without data refuses the handshake. Only the text of the refusal distinguishes
         // this case from other errors.
@@ -245,12 +245,12 @@ async fn who_listens(
     // one of the node, so skip the check if nothing answers there.
     let joined = match connector.cluster_id() {
         Some(pinned) => Ok(pinned),
-        None => cluster_to_join(connector.as_ref(), cluster, id, patience()).await,
+        None => cluster_to_join(connector.as_ref(), cluster, id, time_limit()).await,
     };
     let joined = match joined {
         Err(JoinError::NobodyToAsk { .. }) => {
             let nobody = NodeId(0);
-            match cluster_to_join(connector.as_ref(), cluster, nobody, patience()).await {
+            match cluster_to_join(connector.as_ref(), cluster, nobody, time_limit()).await {
                 Err(JoinError::NoAnswer { .. }) => return Ok(Some(identity)),
                 joined => joined,
             }
@@ -269,7 +269,7 @@ async fn who_listens(
 
 /// Waits for one interval, then shows how much of the log a node has.
 async fn show_progress(client: &Client<Store>, id: NodeId, bar: &ProgressBar) {
-    tokio::time::sleep(LOOK_EVERY).await;
+    tokio::time::sleep(POLL_INTERVAL).await;
     if bar.is_hidden() {
         return future::pending().await;
     }

@@ -144,7 +144,7 @@ async fn open(data: &Path, accept_loss: bool) -> Result<Recovery, Failure> {
         return Recovery::open_accepting_loss(data, fs, runtime).await.map_err(Failure::caused);
     }
     match Recovery::open(data, fs, runtime).await {
-        Err(damage) if is_in_the_data(&damage) => Err(Failure::environment(format!(
+        Err(damage) if is_removable_damage(&damage) => Err(Failure::environment(format!(
             "{}. Recover another node, or use --accept-loss to keep only the data before the damage",
             Failure::caused(damage)
         ))),
@@ -153,7 +153,7 @@ async fn open(data: &Path, accept_loss: bool) -> Result<Recovery, Failure> {
 }
 
 /// Returns whether the error reports damage that `--accept-loss` can remove.
-fn is_in_the_data(error: &StorageError) -> bool {
+fn is_removable_damage(error: &StorageError) -> bool {
     matches!(error, StorageError::Damaged { path, .. } if !path.ends_with("identity"))
 }
 

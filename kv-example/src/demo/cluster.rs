@@ -35,13 +35,13 @@ struct DemoNode {
     raft: Raft<Observed>,
     store: Arc<Mutex<Store>>,
     /// The runtime of the node. Dropping it kills the node.
-    _ground: Ground,
+    _runtime: NodeRuntime,
 }
 
 /// A tokio runtime that does not wait for its tasks when it is dropped.
-struct Ground(Option<tokio::runtime::Runtime>);
+struct NodeRuntime(Option<tokio::runtime::Runtime>);
 
-impl Drop for Ground {
+impl Drop for NodeRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -89,9 +89,9 @@ impl DemoCluster {
             .build()
             .map_err(|error| Failure::environment(format!("cannot start threads: {error}")))?;
         let starting = runtime.spawn(async move { node::start(&options, machine).await });
-        let ground = Ground(Some(runtime));
+        let node_runtime = NodeRuntime(Some(runtime));
         let raft = starting.await.map_err(Failure::environment)??;
-        self.nodes.insert(id, DemoNode { raft, store, _ground: ground });
+        self.nodes.insert(id, DemoNode { raft, store, _runtime: node_runtime });
         Ok(())
     }
 
@@ -100,12 +100,12 @@ impl DemoCluster {
     }
 
     /// Waits for a leader among the running nodes, and returns its id.
-    pub(super) async fn leader(&self, patience: Duration) -> Result<NodeId, Failure> {
+    pub(super) async fn leader(&self, timeout: Duration) -> Result<NodeId, Failure> {
         let leader = || {
             let leaders = self.statuses().filter(|status| status.role == Role::Leader);
             leaders.max_by_key(|status| status.term).map(|status| status.id)
         };
-        until(patience, "no node leads", leader).await
+        until(timeout, "no node leads", leader).await
     }
 
     /// Kills a node. It sends nothing more, but a write in progress may still complete.
@@ -114,8 +114,8 @@ impl DemoCluster {
     }
 
     /// Restarts a node from its data.
-    pub(super) async fn restart(&mut self, id: NodeId, patience: Duration) -> Result<(), Failure> {
-        let deadline = Instant::now() + patience;
+    pub(super) async fn restart(&mut self, id: NodeId, timeout: Duration) -> Result<(), Failure> {
+        let deadline = Instant::now() + timeout;
         loop {
             // A write that was in progress during the kill may still hold the lock on the
             // directory.
@@ -129,10 +129,10 @@ impl DemoCluster {
 
     /// Waits until all running nodes have applied every entry that was committed before the call.
     /// Returns the index of the last of these entries.
-    pub(super) async fn catch_up(&self, patience: Duration) -> Result<LogIndex, Failure> {
+    pub(super) async fn catch_up(&self, timeout: Duration) -> Result<LogIndex, Failure> {
         let target = self.statuses().map(|status| status.commit).max().unwrap_or(LogIndex::ZERO);
         let caught_up = || self.statuses().all(|status| status.applied >= target).then_some(target);
-        until(patience, "a node does not catch up", caught_up).await
+        until(timeout, "a node does not catch up", caught_up).await
     }
 
     /// Returns a copy of the state of each node.
@@ -153,20 +153,20 @@ impl DemoCluster {
     }
 }
 
-/// Checks `condition` repeatedly until it returns a value, for at most `patience`.
+/// Checks `condition` repeatedly until it returns a value, for at most `timeout`.
 async fn until<T>(
-    patience: Duration,
+    timeout: Duration,
     problem: &str,
     condition: impl Fn() -> Option<T>,
 ) -> Result<T, Failure> {
-    let deadline = Instant::now() + patience;
+    let deadline = Instant::now() + timeout;
     loop {
         if let Some(value) = condition() {
             return Ok(value);
         }
         if Instant::now() >= deadline {
-            let patience = patience.as_secs();
-            return Err(Failure::environment(format!("{problem} within {patience} s")));
+            let timeout = timeout.as_secs();
+            return Err(Failure::environment(format!("{problem} within {timeout} s")));
         }
         tokio::time::sleep(POLL).await;
     }

@@ -8,13 +8,13 @@ use futures::StreamExt;
 use tokio::time::{Instant, timeout_at};
 
 use super::error::HttpError;
-use super::room::{Budget, Room};
-use super::{BODY_PAUSE_MAX, Node, paid_for};
+use super::memory_budget::{Budget, Reservation};
+use super::{BODY_PAUSE_MAX, Node, transfer_time_max};
 
 /// The body of a request, and the memory reserved for it.
 pub(super) struct Read {
     pub(super) bytes: Bytes,
-    _room: Room,
+    _reservation: Reservation,
 }
 
 /// Reads a body of at most `bytes_max`. This function reserves memory for the bytes that have
@@ -42,7 +42,7 @@ pub(super) async fn read(
         Ok(read) => Ok(read),
         Err(Unread::TooLarge) => Err(too_large()),
         Err(Unread::BrokenOff(error)) => Err(HttpError::bad("body-broken-off", error)),
-        Err(Unread::NoRoom(error)) => Err(error),
+        Err(Unread::NoMemory(error)) => Err(error),
         Err(Unread::TooSlow) => {
             let message = "the body arrives too slowly";
             Err(HttpError::new(StatusCode::REQUEST_TIMEOUT, "body-too-slow", message))
@@ -55,7 +55,7 @@ enum Unread {
     TooLarge,
     TooSlow,
     BrokenOff(axum::Error),
-    NoRoom(HttpError),
+    NoMemory(HttpError),
 }
 
 async fn collect(
@@ -64,11 +64,11 @@ async fn collect(
     budget: &Budget,
 ) -> Result<Read, Unread> {
     let begun = Instant::now();
-    let (mut bytes, mut room) = (Vec::new(), budget.take(0).map_err(Unread::NoRoom)?);
+    let (mut bytes, mut reservation) = (Vec::new(), budget.take(0).map_err(Unread::NoMemory)?);
     loop {
         let part = match timeout_at(give_up_at(begun, bytes.len()), body.next()).await {
             Ok(Some(part)) => part.map_err(Unread::BrokenOff)?,
-            Ok(None) => return Ok(Read { bytes: bytes.into(), _room: room }),
+            Ok(None) => return Ok(Read { bytes: bytes.into(), _reservation: reservation }),
             Err(_) => return Err(Unread::TooSlow),
         };
         let len = bytes.len() + part.len();
@@ -78,8 +78,8 @@ async fn collect(
         if len > bytes.capacity() {
             // The capacity doubles each time, so that the body is copied only a few times.
             let capacity = len.max(2 * bytes.capacity()).min(len_max);
-            let more = budget.take(capacity.saturating_sub(room.bytes()));
-            room.grow(more.map_err(Unread::NoRoom)?);
+            let more = budget.take(capacity.saturating_sub(reservation.bytes()));
+            reservation.grow(more.map_err(Unread::NoMemory)?);
             bytes.reserve_exact(capacity - bytes.len());
         }
         bytes.extend_from_slice(&part);
@@ -90,5 +90,5 @@ async fn collect(
 /// arrived so far.
 fn give_up_at(begun: Instant, bytes: usize) -> Instant {
     let pause_ends = Instant::now() + BODY_PAUSE_MAX;
-    pause_ends.min(begun + BODY_PAUSE_MAX + paid_for(bytes))
+    pause_ends.min(begun + BODY_PAUSE_MAX + transfer_time_max(bytes))
 }

@@ -19,14 +19,14 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
 use super::error::HttpError;
-use super::guard::{Guard, Stream, Visitor};
+use super::guard::{Guard, Peer, Stream};
 use super::held::holding;
 use super::lingering::{Arrival, linger};
-use super::{FAREWELL, HEAD_BYTES_MAX, HEAD_TIMEOUT, HEADERS_MAX};
+use super::{HEAD_BYTES_MAX, HEAD_TIMEOUT, HEADERS_MAX, STOP_TIMEOUT};
 
 /// The pause after a failed accept. If the process has run out of file descriptors, an immediate
 /// retry would fail again.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A refused connection stays open until its client has read the error response. This is the
 /// maximum number of such connections. Further ones are closed at once, and their clients may see a
@@ -97,7 +97,7 @@ impl Connections {
                 accepted = listener.accept() => accepted,
             };
             let Ok((stream, _)) = accepted else {
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };
             match self.enter() {
@@ -184,14 +184,14 @@ struct CountedConnection {
 impl CountedConnection {
     async fn serve(self, stream: TcpStream, router: Router, mut stopping: watch::Receiver<bool>) {
         let _ = stream.set_nodelay(true);
-        let greeted = tokio::select! {
+        let accepted = tokio::select! {
             biased;
-            greeted = timeout(HEAD_TIMEOUT, self.connections.guard.greet(stream)) => greeted,
+            accepted = timeout(HEAD_TIMEOUT, self.connections.guard.handshake(stream)) => accepted,
             () = self.connection.to_be_closed.notified() => return,
             _ = stopping.wait_for(|stop| *stop) => return,
         };
-        let Ok(Some((mut stream, visitor))) = greeted else { return };
-        let is_read = self.answer(&mut stream, &visitor, router, &mut stopping).await;
+        let Ok(Some((mut stream, peer))) = accepted else { return };
+        let is_read = self.answer(&mut stream, &peer, router, &mut stopping).await;
         if !is_read {
             // This connection is idle now, so the server may close it to make room for another one.
             tokio::select! {
@@ -205,7 +205,7 @@ impl CountedConnection {
     async fn answer(
         &self,
         stream: &mut Box<dyn Stream>,
-        visitor: &Arc<Visitor>,
+        peer: &Arc<Peer>,
         router: Router,
         stopping: &mut watch::Receiver<bool>,
     ) -> bool {
@@ -218,7 +218,7 @@ impl CountedConnection {
             // such a request, because a proxy may disagree about the end of its body.
             let is_last = request.headers().contains_key(TRANSFER_ENCODING);
             let (mut request, arrival) = Arrival::of(request);
-            request.extensions_mut().insert(Arc::clone(visitor));
+            request.extensions_mut().insert(Arc::clone(peer));
             let response = router.call(request);
             let is_read = &is_read;
             async move {
@@ -242,12 +242,12 @@ impl CountedConnection {
         let told_to_stop = async {
             let _ = stopping.wait_for(|stop| *stop).await;
         };
-        let mut revoked = std::pin::pin!(self.connections.guard.revoked(visitor));
+        let mut revoked = std::pin::pin!(self.connections.guard.revoked(peer));
         let ended = tokio::select! {
             biased;
             () = revoked.as_mut() => {
                 served.as_mut().graceful_shutdown();
-                let _ = timeout(FAREWELL, served).await;
+                let _ = timeout(STOP_TIMEOUT, served).await;
                 return true;
             }
             ended = served.as_mut() => Some(ended),

@@ -17,7 +17,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::error::HttpError;
-use super::patience::Patient;
+use super::slow_client::WriteTimeout;
 use super::tokens::{Tokens, hash};
 
 /// These paths need no role, and also work without TLS.
@@ -31,10 +31,10 @@ const WATCH: &str = "/v1/watch";
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
 /// The interval at which an open connection checks that its certificate and token are still valid.
-const REVIEW_EACH: Duration = Duration::from_secs(3);
+const REVIEW_INTERVAL: Duration = Duration::from_secs(3);
 /// Limits warnings about refused requests. Within this time, the log gets each message only once,
 /// and at most [`WARNINGS_MAX`] messages with the same error code.
-const WARN_AGAIN: Duration = Duration::from_secs(10);
+const WARN_INTERVAL: Duration = Duration::from_secs(10);
 const WARNINGS_MAX: usize = 8;
 
 /// Decides which clients may send which requests. Without TLS, it allows all requests.
@@ -55,7 +55,7 @@ struct Refusals {
 
 /// The client of one connection.
 #[derive(Default)]
-pub(super) struct Visitor {
+pub(super) struct Peer {
     from: Option<SocketAddr>,
     pub(super) is_tls: bool,
     chain: Vec<CertificateDer<'static>>,
@@ -86,18 +86,22 @@ impl Guard {
     }
 
     /// Performs the TLS handshake if the client begins one. Returns `None` if it fails.
-    pub(super) async fn greet(&self, stream: TcpStream) -> Option<(Box<dyn Stream>, Arc<Visitor>)> {
+    pub(super) async fn handshake(
+        &self,
+        stream: TcpStream,
+    ) -> Option<(Box<dyn Stream>, Arc<Peer>)> {
         let (from, mut first) = (stream.peer_addr().ok(), [0]);
         let tls = match &self.tls {
             Some(tls) if stream.peek(&mut first).await.is_ok() && first == [TLS_HANDSHAKE] => tls,
             Some(_) | None => {
                 return Some((
-                    Box::new(Patient::new(stream)),
-                    Arc::new(Visitor { from, ..Visitor::default() }),
+                    Box::new(WriteTimeout::new(stream)),
+                    Arc::new(Peer { from, ..Peer::default() }),
                 ));
             }
         };
-        let accepted = TlsAcceptor::from(tls.server_config()).accept(Patient::new(stream)).await;
+        let accepted =
+            TlsAcceptor::from(tls.server_config()).accept(WriteTimeout::new(stream)).await;
         let stream = accepted
             .inspect_err(|error| self.report("handshake", from, &error.to_string()))
             .ok()?;
@@ -106,7 +110,7 @@ impl Guard {
             .then(|| tls.authenticate(&chain).map_err(|error| error.to_string()));
         Some((
             Box::new(stream),
-            Arc::new(Visitor { from, is_tls: true, chain, owner, token: Mutex::default() }),
+            Arc::new(Peer { from, is_tls: true, chain, owner, token: Mutex::default() }),
         ))
     }
 
@@ -114,19 +118,19 @@ impl Guard {
     /// serves requests without TLS.
     pub(super) fn check(
         &self,
-        visitor: &Visitor,
+        peer: &Peer,
         request: &Request,
         accepts_plain: bool,
     ) -> Result<(), HttpError> {
         let refusal = |status, code, message: &str| {
-            self.report(code, visitor.from, message);
+            self.report(code, peer.from, message);
             HttpError::new(status, code, message)
         };
         let path = request.uri().path();
-        if self.tls.is_none() || PROBES.contains(&path) || (accepts_plain && !visitor.is_tls) {
+        if self.tls.is_none() || PROBES.contains(&path) || (accepts_plain && !peer.is_tls) {
             return Ok(());
         }
-        if !visitor.is_tls {
+        if !peer.is_tls {
             return Err(refusal(
                 StatusCode::FORBIDDEN,
                 "tls-required",
@@ -137,7 +141,7 @@ impl Guard {
             return Ok(());
         }
         let client = self
-            .authenticate(visitor, request)
+            .authenticate(peer, request)
             .map_err(|message| refusal(StatusCode::UNAUTHORIZED, "unauthenticated", &message))?;
         let needed = if request.method().is_safe() { Access::Read } else { Access::Write };
         client
@@ -147,32 +151,32 @@ impl Guard {
 
     /// Identifies the client. A token takes precedence over a certificate, because the certificate
     /// may belong to a proxy.
-    fn authenticate(&self, visitor: &Visitor, request: &Request) -> Result<Principal, String> {
+    fn authenticate(&self, peer: &Peer, request: &Request) -> Result<Principal, String> {
         let Some(hash) = token_of(request).map(hash) else {
             let missing =
                 "the request needs a client certificate, or the header Authorization: Bearer TOKEN";
-            return visitor.owner.clone().unwrap_or_else(|| Err(missing.to_owned()));
+            return peer.owner.clone().unwrap_or_else(|| Err(missing.to_owned()));
         };
         let owner = self.tokens.owner(&hash).ok_or("the bearer token is unknown or revoked")?;
-        *lock(&visitor.token) = Some(hash);
+        *lock(&peer.token) = Some(hash);
         Ok(owner)
     }
 
     /// Completes when the certificate or the token of a connection has become invalid.
-    pub(super) async fn revoked(&self, visitor: &Visitor) {
+    pub(super) async fn revoked(&self, peer: &Peer) {
         let Some(tls) = &self.tls else { return std::future::pending().await };
         let message = loop {
-            tokio::time::sleep(REVIEW_EACH).await;
-            if let Some(Ok(_)) = visitor.owner
-                && let Err(error) = tls.authenticate(&visitor.chain)
+            tokio::time::sleep(REVIEW_INTERVAL).await;
+            if let Some(Ok(_)) = peer.owner
+                && let Err(error) = tls.authenticate(&peer.chain)
             {
                 break error.to_string();
             }
-            if lock(&visitor.token).as_ref().is_some_and(|hash| self.tokens.owner(hash).is_none()) {
+            if lock(&peer.token).as_ref().is_some_and(|hash| self.tokens.owner(hash).is_none()) {
                 break "the bearer token of an open connection is revoked".to_owned();
             }
         };
-        self.report("unauthenticated", visitor.from, &message);
+        self.report("unauthenticated", peer.from, &message);
     }
 
     /// Returns the number of refusals for each code.
@@ -184,7 +188,7 @@ impl Guard {
         let mut refused = lock(&self.refused);
         let Refusals { count, warned } = refused.entry(code).or_default();
         *count += 1;
-        warned.retain(|_, at| at.elapsed() < WARN_AGAIN);
+        warned.retain(|_, at| at.elapsed() < WARN_INTERVAL);
         if warned.len() < WARNINGS_MAX && !warned.contains_key(error) {
             warned.insert(error.to_owned(), Instant::now());
             tracing::warn!(

@@ -84,13 +84,13 @@ mod tests {
     #[test]
     fn response_holds_room_until_last_slice_is_taken() {
         let source = Bytes::from(vec![7; 100_000]);
-        let (room, response) = (Arc::new(()), Response::new(Body::from(source.clone())));
-        let held = holding(holding(response, Arc::clone(&room)), ());
+        let (reservation, response) = (Arc::new(()), Response::new(Body::from(source.clone())));
+        let held = holding(holding(response, Arc::clone(&reservation)), ());
         let mut body = held.into_body();
         assert_eq!(HttpBody::size_hint(&body).exact(), Some(100_000));
         let mut lens = Vec::new();
         while !body.is_end_stream() {
-            assert_eq!(Arc::strong_count(&room), 2);
+            assert_eq!(Arc::strong_count(&reservation), 2);
             let frame = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).now_or_never();
             let data = frame.unwrap().unwrap().unwrap().into_data().unwrap();
             assert!(
@@ -103,6 +103,6 @@ mod tests {
         }
         assert_eq!(lens, [32_768, 32_768, 32_768, 1_696]);
         drop(body);
-        assert_eq!(Arc::strong_count(&room), 1);
+        assert_eq!(Arc::strong_count(&reservation), 1);
     }
 }

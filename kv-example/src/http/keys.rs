@@ -52,8 +52,8 @@ pub(super) async fn get(
             }
             // The response keeps the value in memory until it is sent, even if the key is deleted.
             // The value therefore counts against the memory budget.
-            let room = node.responses.take(versioned.value.len())?;
-            Ok(holding(value_response(versioned, tag), room))
+            let reservation = node.responses.take(versioned.value.len())?;
+            Ok(holding(value_response(versioned, tag), reservation))
         }
         Answer::Value(None) => Err(HttpError::no_key()),
         Answer::Page(_) | Answer::Changes(_) | Answer::Lease(_) | Answer::About(_) => {

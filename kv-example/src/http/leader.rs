@@ -12,7 +12,7 @@ use super::error::HttpError;
 use crate::store::{Answer, Query, Store};
 
 /// If the leader has reported no HTTP address, the node waits this long before it asks again.
-const ASKED_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A cache of the leader's HTTP address.
 pub(super) struct Leader {
@@ -46,7 +46,7 @@ impl Leader {
         let mut known = self.known.lock().await;
         if let Some(known) = &*known
             && (known.leader, known.term) == (leader, status.term)
-            && (known.http.is_some() || known.asked_at.elapsed() < ASKED_AGAIN)
+            && (known.http.is_some() || known.asked_at.elapsed() < RETRY_INTERVAL)
         {
             return known.http.clone();
         }

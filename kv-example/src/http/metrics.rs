@@ -17,7 +17,7 @@ use crate::store::{Answer, Holds, Query};
 
 /// How long to wait for the metrics of the state machine. After this time, the response contains
 /// only the other metrics, because operators need them most while a node is overloaded.
-const ASKED_FOR: Duration = Duration::from_millis(200);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The request metrics of the HTTP server.
 #[derive(Default)]
@@ -92,7 +92,7 @@ pub(super) async fn get(State(node): State<Arc<Node>>) -> Exporter {
     text.family("raft_snapshot_age_seconds", "gauge", help, age);
     // If the state machine does not answer in time, its metrics are left out.
     let asked = node.ask(Query::About, Consistency::Stale);
-    if let Ok(Ok(Answer::About(about))) = tokio::time::timeout(ASKED_FOR, asked).await {
+    if let Ok(Ok(Answer::About(about))) = tokio::time::timeout(QUERY_TIMEOUT, asked).await {
         of_store(&mut text, &about.holds);
     }
     of_http(&mut text, &node);

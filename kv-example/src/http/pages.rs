@@ -64,7 +64,7 @@ impl Node {
     fn hold_response(&self, json: &Value) -> Result<Response, HttpError> {
         let response = json_response(StatusCode::OK, json);
         let size = hyper::body::Body::size_hint(response.body()).exact().unwrap_or(0);
-        let room = self.responses.take(usize::try_from(size).unwrap_or(usize::MAX))?;
-        Ok(holding(response, room))
+        let reservation = self.responses.take(usize::try_from(size).unwrap_or(usize::MAX))?;
+        Ok(holding(response, reservation))
     }
 }

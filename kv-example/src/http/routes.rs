@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::error::HttpError;
-use super::guard::Visitor;
+use super::guard::Peer;
 use super::origins::{forbid_embedding, is_browser};
 use super::{Node, dashboard, head, keys, leases, metrics, pages, probes, transactions, watches};
 
@@ -38,7 +38,7 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .route("/metrics", get(metrics::get))
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
-        .layer(from_fn_with_state(Arc::clone(&node), around))
+        .layer(from_fn_with_state(Arc::clone(&node), middleware))
         .with_state(node);
     origins.admit_to(router)
 }
@@ -59,15 +59,15 @@ async fn no_method(method: Method, request: Request) -> Result<StatusCode, HttpE
 
 /// The middleware for every request: checks its head, its origin and its role, counts the request,
 /// and forbids caching of the response.
-async fn around(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
+async fn middleware(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
     let route = request.extensions().get::<MatchedPath>().cloned();
     let method = request.method().clone();
     let under_way = node.metrics.begin();
-    let visitor = request.extensions().get::<Arc<Visitor>>().cloned().unwrap_or_default();
+    let peer = request.extensions().get::<Arc<Peer>>().cloned().unwrap_or_default();
     let is_browser = is_browser(request.headers());
     let checked = head::check(&request)
-        .and_then(|()| node.origins.check(&request, visitor.is_tls))
-        .and_then(|()| node.connections.guard.check(&visitor, &request, node.accepts_plain));
+        .and_then(|()| node.origins.check(&request, peer.is_tls))
+        .and_then(|()| node.connections.guard.check(&peer, &request, node.accepts_plain));
     let mut response = match checked {
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),

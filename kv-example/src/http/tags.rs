@@ -21,20 +21,20 @@ impl Node {
     /// Returns the entity tag for the response to a write.
     ///
     /// The store's response contains only `version`, so this function takes the revision from the
-    /// current value of the key. If that value has another version, or `is_meant` rejects it, the
-    /// tag is the version alone. Such a tag matches no other value.
+    /// current value of the key. If that value has another version, or `is_expected` rejects it,
+    /// the tag is the version alone. Such a tag matches no other value.
     pub(super) async fn tag_after_write(
         &self,
         key: String,
         version: Version,
-        is_meant: impl FnOnce(&Versioned) -> bool,
+        is_expected: impl FnOnce(&Versioned) -> bool,
     ) -> Option<HeaderValue> {
         if version == Version::ABSENT {
             return None;
         }
         let now = self.value_with_long_tag(&key).await;
-        let meant = now.filter(|now| now.version == version && is_meant(now));
-        Some(meant.map_or_else(|| tag_of(version, None), |now| self.tag(&key, &now)))
+        let expected = now.filter(|now| now.version == version && is_expected(now));
+        Some(expected.map_or_else(|| tag_of(version, None), |now| self.tag(&key, &now)))
     }
 
     /// Returns the current value of a key if its entity tag may need a revision. Returns `None` if

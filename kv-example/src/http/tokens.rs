@@ -1,7 +1,7 @@
 //! The file of bearer tokens. Each line is `ROLE NAME sha256:HASH`.
 //!
-//! A token consists of 256 random bits, so its hash needs neither a salt nor a slow function. The node
-//! compares only hashes, so the duration of a look-up reveals nothing about a token.
+//! A token consists of 256 random bits, so its hash needs neither a salt nor a slow function. The
+//! node compares only hashes, so the duration of a look-up reveals nothing about a token.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,7 +19,7 @@ use ring::rand::{SystemRandom, generate};
 const FILE_BYTES_MAX: usize = 1 << 20;
 /// The interval at which the file is read. A change takes effect only when two reads in a row
 /// return the same content, so that a half-written file is never used.
-const READ_EACH: Duration = Duration::from_millis(250);
+const RELOAD_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The owners of the tokens, by hash.
 type Owners = BTreeMap<String, Principal>;
@@ -72,7 +72,7 @@ fn hex(bytes: &[u8]) -> String {
 fn follow(path: &Path, owners: &Weak<RwLock<Owners>>) {
     let (mut previous, mut is_used) = (read(path), false);
     loop {
-        thread::sleep(READ_EACH);
+        thread::sleep(RELOAD_INTERVAL);
         let Some(owners) = owners.upgrade() else { return };
         let text = read(path);
         if text != previous {

@@ -24,7 +24,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::condition::only;
 use super::error::HttpError;
-use super::room::Room;
+use super::memory_budget::Reservation;
 use super::routes::Parameters;
 use super::{Node, WRITE_TIMEOUT};
 use crate::connect::Consistency;
@@ -77,10 +77,10 @@ pub(super) async fn get(
     match Watch::open(node, prefix, from).await {
         Ok((first, watch)) => Ok(stream_of(first, Some(watch))),
         Err(NoWatch::Compacted { oldest }) if is_event_source => {
-            Ok(stream_of(vec![Told::Compacted(oldest)], None))
+            Ok(stream_of(vec![Item::Compacted(oldest)], None))
         }
         Err(NoWatch::Failed(error)) if is_event_source && error.is_temporary() => {
-            Ok(stream_of(vec![Told::TryAgain], None))
+            Ok(stream_of(vec![Item::TryAgain], None))
         }
         Err(NoWatch::Compacted { oldest }) => {
             let message = format!(
@@ -94,23 +94,23 @@ pub(super) async fn get(
 }
 
 /// Returns a stream of the items in `first` and of the later events of `watch`.
-fn stream_of(first: Vec<Told>, watch: Option<Watch>) -> Response {
+fn stream_of(first: Vec<Item>, watch: Option<Watch>) -> Response {
     let rest = stream::unfold(watch, async |watch| {
         let mut watch = watch?;
         match watch.ask(KEEP_ALIVE).await {
             Ok(Changes::Events { events, next }) => {
-                let told = watch.told(events, next);
-                Some((told, Some(watch)))
+                let items = watch.items(events, next);
+                Some((items, Some(watch)))
             }
-            Ok(Changes::Compacted { oldest }) => Some((vec![Told::Compacted(oldest)], None)),
+            Ok(Changes::Compacted { oldest }) => Some((vec![Item::Compacted(oldest)], None)),
             // The node is cut off, is stopping, or has too little memory for the events. The client
             // can continue at another node.
             Err(_) => None,
         }
     });
-    let told = stream::iter([first]).chain(rest).flat_map(stream::iter);
+    let items = stream::iter([first]).chain(rest).flat_map(stream::iter);
     // An event is converted to text only when the client has read the events before it.
-    Stream::new(told.map(|told| Ok::<_, Infallible>(told.into_sse()))).into_response()
+    Stream::new(items.map(|item| Ok::<_, Infallible>(item.into_sse()))).into_response()
 }
 
 /// Why a watch was not opened.
@@ -129,7 +129,7 @@ impl From<HttpError> for NoWatch {
 }
 
 /// An item of the stream.
-enum Told {
+enum Item {
     /// An event, and the position after it.
     Event(Event, Cursor),
     /// No watched key has changed up to this position. `None` if the id of an event cannot express
@@ -141,17 +141,17 @@ enum Told {
     TryAgain,
 }
 
-impl Told {
+impl Item {
     fn into_sse(self) -> Sse {
         match self {
-            Told::Event(event, place) => event_sse(&event, place),
-            Told::Nothing(None) => Sse::default().comment(""),
-            Told::Nothing(Some(place)) => Sse::default().comment("").id(id(place)),
+            Item::Event(event, place) => event_sse(&event, place),
+            Item::Nothing(None) => Sse::default().comment(""),
+            Item::Nothing(Some(place)) => Sse::default().comment("").id(id(place)),
             // The id makes an `EventSource` continue at the oldest available event.
-            Told::Compacted(oldest) => {
+            Item::Compacted(oldest) => {
                 sse("compacted", &json!({ "oldest": oldest.0 })).id(id(Cursor::from(oldest)))
             }
-            Told::TryAgain => Sse::default().retry(RETRY).comment(""),
+            Item::TryAgain => Sse::default().retry(RETRY).comment(""),
         }
     }
 }
@@ -165,20 +165,20 @@ struct Watch {
     next: Cursor,
     /// The position after the last event that the client has received. As in the id of an event,
     /// its `skip` counts only the events of watched keys.
-    told: Cursor,
+    sent: Cursor,
     /// The memory that is reserved for the latest events until the client has read all of them.
-    room: Option<Room>,
+    reservation: Option<Reservation>,
     _permit: OwnedSemaphorePermit,
 }
 
 impl Watch {
-    /// Opens a watch, and returns its first items. Without `from`, the watch starts after the current
-    /// revision.
+    /// Opens a watch, and returns its first items. Without `from`, the watch starts after the
+    /// current revision.
     async fn open(
         node: Arc<Node>,
         prefix: String,
         from: Option<Cursor>,
-    ) -> Result<(Vec<Told>, Watch), NoWatch> {
+    ) -> Result<(Vec<Item>, Watch), NoWatch> {
         let Ok(permit) = Arc::clone(&node.watches).try_acquire_owned() else {
             return Err(HttpError::unavailable("busy", "too many watches are open").into());
         };
@@ -188,38 +188,39 @@ impl Watch {
         };
         let mut watch = Watch::new(node, prefix, from, permit);
         match watch.ask(Duration::ZERO).await? {
-            Changes::Events { events, next } => Ok((watch.told(events, next), watch)),
+            Changes::Events { events, next } => Ok((watch.items(events, next), watch)),
             Changes::Compacted { oldest } => Err(NoWatch::Compacted { oldest }),
         }
     }
 
     fn new(node: Arc<Node>, prefix: String, from: Cursor, permit: OwnedSemaphorePermit) -> Watch {
         let next = Cursor::after_watched(from.revision, from.skip);
-        Watch { node, prefix, next, told: from, room: None, _permit: permit }
+        Watch { node, prefix, next, sent: from, reservation: None, _permit: permit }
     }
 
     /// Asks the store for changes, and reserves memory for them. If there is too little memory, the
     /// changes are dropped, and the query is repeated once there is enough.
     async fn ask(&mut self, wait: Duration) -> Result<Changes, HttpError> {
-        self.room = None;
+        self.reservation = None;
         loop {
             let changes = self.ask_the_store(wait).await?;
             let bytes = bytes_of(&changes);
-            if self.room.as_ref().is_some_and(|room| room.bytes() >= bytes) {
+            if self.reservation.as_ref().is_some_and(|reservation| reservation.bytes() >= bytes) {
                 return Ok(changes);
             }
             // The memory that was reserved is too small for the new changes, so it is released for
             // other requests.
-            self.room = None;
-            if let Ok(room) = self.node.responses.take(bytes) {
-                self.room = Some(room);
+            self.reservation = None;
+            if let Ok(reservation) = self.node.responses.take(bytes) {
+                self.reservation = Some(reservation);
                 return Ok(changes);
             }
             drop(changes);
             // Other responses use the memory. The node disconnects clients that do not read within
             // this time, which releases their memory.
-            let room = tokio::time::timeout(WRITE_TIMEOUT, self.node.responses.wait_for(bytes));
-            self.room = Some(room.await.map_err(|_| HttpError::no_memory())??);
+            let reservation =
+                tokio::time::timeout(WRITE_TIMEOUT, self.node.responses.wait_for(bytes));
+            self.reservation = Some(reservation.await.map_err(|_| HttpError::no_memory())??);
         }
     }
 
@@ -235,23 +236,23 @@ impl Watch {
     }
 
     /// Converts events to items of the stream, and updates the position.
-    fn told(&mut self, events: Vec<Event>, next: Cursor) -> Vec<Told> {
+    fn items(&mut self, events: Vec<Event>, next: Cursor) -> Vec<Item> {
         self.next = next;
-        let mut told = Vec::with_capacity(events.len() + 1);
+        let mut items = Vec::with_capacity(events.len() + 1);
         for event in events {
-            if event.revision != self.told.revision {
-                self.told = Cursor::from(event.revision);
+            if event.revision != self.sent.revision {
+                self.sent = Cursor::from(event.revision);
             }
-            self.told.skip = self.told.skip.saturating_add(1);
-            told.push(Told::Event(event, self.told));
+            self.sent.skip = self.sent.skip.saturating_add(1);
+            items.push(Item::Event(event, self.sent));
         }
-        if told.is_empty() {
+        if items.is_empty() {
             // `next.skip` counts the events of all keys, but the id of an event counts only the
             // events of watched keys. The two counts agree only at the start of a revision, where
             // both are 0. So send the position only in that case.
-            told.push(Told::Nothing(Some(next).filter(|next| next.skip == 0)));
+            items.push(Item::Nothing(Some(next).filter(|next| next.skip == 0)));
         }
-        told
+        items
     }
 }
 

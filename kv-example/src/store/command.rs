@@ -230,8 +230,8 @@ impl Command {
         one.into_iter().chain(all.iter().map(|condition| condition.version))
     }
 
-    /// Returns the same write without the requirement that the version of the key is [unique]. Returns
-    /// `None` if the write has no such requirement.
+    /// Returns the same write without the requirement that the version of the key is [unique].
+    /// Returns `None` if the write has no such requirement.
     ///
     /// [unique]: Version::unique
     pub(crate) fn with_plain_version(&self) -> Option<Command> {
@@ -257,6 +257,7 @@ impl Write {
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "CommandResult")]
 pub enum Response {
     /// The value was written.
     Written {
@@ -402,8 +403,9 @@ pub enum Change {
     },
 }
 
-/// The answer to a query.
+/// The result of a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "QueryResult")]
 pub enum Answer {
     /// The answer to [`Query::Get`]: the value, or `None` if the key does not exist.
     Value(Option<Versioned>),
@@ -419,6 +421,7 @@ pub enum Answer {
 
 /// Information about one node, which is not part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "NodeInfo")]
 pub struct About {
     /// The address at which the node serves HTTP, as `HOST:PORT`, or `None` if it does not serve
     /// HTTP.
@@ -429,6 +432,7 @@ pub struct About {
 
 /// Usage statistics: the amount of data on a node.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "Usage")]
 pub struct Holds {
     /// The number of keys.
     pub keys: u64,

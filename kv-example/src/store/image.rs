@@ -89,11 +89,11 @@ fn write_hidden(hidden: &HiddenChanges, image: &mut impl Write) -> io::Result<()
 pub(super) fn read(image: &mut dyn Read) -> io::Result<State> {
     let mut image = io::BufReader::new(image);
     if &array::<7>(&mut image)? != MAGIC {
-        return Err(senseless("this is not an image of a key/value store"));
+        return Err(inconsistent("this is not an image of a key/value store"));
     }
     let [format] = array(&mut image)?;
     if ![FORMAT, FORMAT_OF_VERSION_1].contains(&format) {
-        return Err(senseless(format!(
+        return Err(inconsistent(format!(
             "the image has format {format}, but this program reads format {FORMAT_OF_VERSION_1} and {FORMAT}: use the version that wrote the image, or a newer one"
         )));
     }
@@ -106,7 +106,7 @@ pub(super) fn read(image: &mut dyn Read) -> io::Result<State> {
         _ => (Repeats::default(), None),
     };
     if image.read(&mut [0])? != 0 {
-        return Err(senseless(format!("the image goes on after its {} keys", map.len())));
+        return Err(inconsistent(format!("the image goes on after its {} keys", map.len())));
     }
     Ok(State { map, leases, revision, time, repeats, hidden })
 }
@@ -128,7 +128,7 @@ fn read_hidden(image: &mut impl Read, revision: Revision) -> io::Result<HiddenCh
     for at in 0..number(image)? {
         let changed = Revision(number(image)?);
         if changed < last || changed > revision {
-            return Err(senseless(format!("change {at} of the image is out of order")));
+            return Err(inconsistent(format!("change {at} of the image is out of order")));
         }
         last = changed;
         let key_bytes = u32::from_le_bytes(array(image)?);
@@ -139,7 +139,7 @@ fn read_hidden(image: &mut impl Read, revision: Revision) -> io::Result<HiddenCh
 
 fn read_key(image: &mut impl Read, key_bytes: u32) -> io::Result<Arc<str>> {
     let key = String::from_utf8(bytes(image, key_bytes)?);
-    key.map(Arc::from).map_err(|_| senseless("a key of the image is not UTF-8"))
+    key.map(Arc::from).map_err(|_| inconsistent("a key of the image is not UTF-8"))
 }
 
 fn read_leases(image: &mut impl Read) -> io::Result<Leases> {
@@ -148,7 +148,7 @@ fn read_leases(image: &mut impl Read) -> io::Result<Leases> {
         let id = LeaseId(number(image)?);
         let (ttl, ends_at) = (number(image)?, number(image)?);
         if id.0 == 0 || leases.get(id).is_some() {
-            return Err(senseless(format!("the image has lease {id} twice, or the id is 0")));
+            return Err(inconsistent(format!("the image has lease {id} twice, or the id is 0")));
         }
         leases.restore(id, Duration::from_nanos(ttl), Duration::from_nanos(ends_at));
     }
@@ -167,14 +167,14 @@ fn read_map(image: &mut impl Read, leases: &mut Leases) -> io::Result<Map> {
         let lease = Some(number(image)?).filter(|lease| *lease != 0).map(LeaseId);
         let key = read_key(image, key_bytes)?;
         if last.is_some_and(|last| last >= key) {
-            return Err(senseless(format!("key {at} of the image is out of order")));
+            return Err(inconsistent(format!("key {at} of the image is out of order")));
         }
         if version == Version::ABSENT {
-            return Err(senseless(format!("key {at} of the image has version 0")));
+            return Err(inconsistent(format!("key {at} of the image has version 0")));
         }
         if let Some(lease) = lease {
             if leases.get(lease).is_none() {
-                return Err(senseless(format!(
+                return Err(inconsistent(format!(
                     "key {at} of the image is tied to a lease that does not exist"
                 )));
             }
@@ -197,9 +197,9 @@ fn number(image: &mut impl Read) -> io::Result<u64> {
 }
 
 fn length(bytes: usize) -> io::Result<[u8; 4]> {
-    u32::try_from(bytes)
-        .map(u32::to_le_bytes)
-        .map_err(|_| senseless(format!("a key or value of {bytes} bytes does not fit the image")))
+    u32::try_from(bytes).map(u32::to_le_bytes).map_err(|_| {
+        inconsistent(format!("a key or value of {bytes} bytes does not fit the image"))
+    })
 }
 
 fn array<const N: usize>(image: &mut impl Read) -> io::Result<[u8; N]> {
@@ -221,6 +221,6 @@ fn bytes(image: &mut impl Read, len: u32) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn senseless(problem: impl Into<String>) -> io::Error {
+fn inconsistent(problem: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, problem.into())
 }

@@ -14,7 +14,7 @@ type Told = raft_sim::Told<Command>;
 
 /// The observations of the clients during a run.
 #[derive(Debug, Default)]
-pub(super) struct Kept {
+pub(super) struct Observations {
     /// The pages that clients have read, with their prefixes.
     pub(super) pages: Vec<(String, Page)>,
     pub(super) watches: Vec<Watched>,
@@ -43,7 +43,7 @@ pub(super) struct Promise {
     pub(super) until: Duration,
 }
 
-impl Kept {
+impl Observations {
     pub(super) fn count(&mut self, what: &'static str) {
         *self.counts.entry(what).or_default() += 1;
     }

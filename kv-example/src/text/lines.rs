@@ -13,6 +13,7 @@ const LINES_MAX: u64 = 9_999_999_999;
 
 /// The statistics of a text: its size, and whether it ends with a line feed.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+#[doc(alias = "Statistics")]
 pub struct Survey {
     /// The number of lines. If the text does not end with a line feed, the bytes after the last one
     /// count as a line.

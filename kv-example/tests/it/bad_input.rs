@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 
-use crate::process::{Cluster, PATIENCE, Ran, free_members, run};
+use crate::process::{Cluster, Ran, TIME_LIMIT, free_members, run};
 
 /// Returns every file below a directory, with its content.
 pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -220,7 +220,7 @@ fn node_survives_random_bytes_on_its_port() {
     let huge_frame = [0xff; 64];
     for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 200], &huge_frame] {
         let mut stream = TcpStream::connect(&address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIME_LIMIT)).unwrap();
         // The node may close the connection during the write.
         let _ = stream.write_all(bytes);
         let _ = stream.shutdown(std::net::Shutdown::Write);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 /// The time limit of each wait. It is reached only if a test fails.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIME_LIMIT: Duration = Duration::from_secs(90);
 
 /// A browser with one tab. Dropping this kills its process.
 pub(crate) struct Browser {
@@ -76,7 +76,7 @@ impl Browser {
     /// Waits until a JavaScript expression is true.
     #[track_caller]
     pub(crate) fn wait_for(&self, condition: &str) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         while self.evaluate(condition) != true {
             let shown = || self.evaluate("document.body.innerText");
             assert!(Instant::now() < deadline, "not in time: {condition}; the page: {}", shown());
@@ -98,7 +98,7 @@ impl Browser {
             call["sessionId"] = session.clone();
         }
         self.process.stdin.as_ref().unwrap().write_all(format!("{call}\0").as_bytes()).unwrap();
-        self.answers.recv_timeout(PATIENCE).expect("the browser answers")["result"].take()
+        self.answers.recv_timeout(TIME_LIMIT).expect("the browser answers")["result"].take()
     }
 }
 

@@ -10,7 +10,7 @@ use kv_example::connect::{connect, within};
 use kv_example::store::Version;
 use kv_example::text::{self, Import};
 
-use crate::process::{Cluster, PATIENCE, eventually};
+use crate::process::{Cluster, TIME_LIMIT, eventually};
 
 /// Returns different lines of many lengths.
 fn text(lines: usize) -> Vec<u8> {
@@ -103,7 +103,7 @@ fn rounds_of_kills_under_load_lose_no_write() {
     let mut cluster = Cluster::start(3, &["--snapshot-log-bytes", "50000"]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _entered = runtime.enter();
-    let client = connect(&cluster.members.parse().unwrap(), within(PATIENCE)).unwrap();
+    let client = connect(&cluster.members.parse().unwrap(), within(TIME_LIMIT)).unwrap();
     let (clerk, acknowledged) = (Arc::new(Clerk::new(client)), Arc::new(Mutex::new(Vec::new())));
     for writer in 0..16 {
         let (clerk, acknowledged) = (Arc::clone(&clerk), Arc::clone(&acknowledged));

@@ -9,7 +9,7 @@ use kv_example::clerk::{Clerk, PutError};
 use kv_example::connect::{connect, within};
 use kv_example::store::{Version, Versioned};
 
-use crate::process::PATIENCE;
+use crate::process::TIME_LIMIT;
 
 /// Clients that run until they are stopped. Each one writes its own key.
 pub(crate) struct Load {
@@ -26,7 +26,7 @@ impl Load {
         let (members, told, counted) = (members.to_owned(), Arc::clone(&stop), Arc::clone(&writes));
         let clients = std::thread::spawn(move || {
             tokio::runtime::Runtime::new().unwrap().block_on(async {
-                let client = connect(&members.parse().unwrap(), within(PATIENCE)).unwrap();
+                let client = connect(&members.parse().unwrap(), within(TIME_LIMIT)).unwrap();
                 let clients = (0..count).map(|number| {
                     let clerk = Clerk::new(client.clone());
                     run(clerk, format!("load/{number}"), Arc::clone(&told), Arc::clone(&counted))

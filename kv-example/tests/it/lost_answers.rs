@@ -16,7 +16,7 @@ use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::transport::{CallError, Connector, TcpLimits, TokioConnector};
 use raft_rsm::wire::{Request, read_request};
 
-use crate::process::{Cluster, PATIENCE};
+use crate::process::{Cluster, TIME_LIMIT};
 
 /// A connector that loses the next `answers_to_lose` answers. The node has already carried out the
 /// calls.
@@ -68,7 +68,7 @@ fn with_lossy_clerk<F: Future<Output = ()>>(test: impl FnOnce(Clerk, Arc<Lossy>)
         let inner = TokioConnector::new(members, None, TcpLimits::default(), Arc::clone(&runtime));
         let (answers_to_lose, calls) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let lossy = Arc::new(Lossy { inner, answers_to_lose, calls });
-        let client = Client::new(Arc::clone(&lossy) as _, runtime, within(PATIENCE));
+        let client = Client::new(Arc::clone(&lossy) as _, runtime, within(TIME_LIMIT));
         test(Clerk::new(client), lossy).await;
     });
 }

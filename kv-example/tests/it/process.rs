@@ -11,7 +11,7 @@ use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 /// The time limit of each wait. It is reached only if a test hangs.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(10);
 
@@ -36,10 +36,10 @@ pub(crate) struct Ran {
 
 impl Ran {
     pub(crate) fn of(command: &mut Command) -> Ran {
-        Ran::within(command, PATIENCE)
+        Ran::within(command, TIME_LIMIT)
     }
 
-    pub(crate) fn within(command: &mut Command, patience: Duration) -> Ran {
+    pub(crate) fn within(command: &mut Command, time_limit: Duration) -> Ran {
         let child = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -50,7 +50,7 @@ impl Ran {
         let (sender, receiver) = mpsc::channel();
         // A separate thread reads the output, so that the process never blocks on a full pipe.
         std::thread::spawn(move || sender.send(child.wait_with_output()));
-        match receiver.recv_timeout(patience) {
+        match receiver.recv_timeout(time_limit) {
             Ok(output) => Ran::from(output.expect("the output can be read")),
             Err(_) => {
                 let _ = signal("KILL", id);
@@ -102,7 +102,7 @@ pub(crate) fn signal(name: &str, process: u32) -> std::io::Result<()> {
 /// Waits until `condition` returns a value.
 #[track_caller]
 pub(crate) fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     loop {
         if let Some(value) = condition() {
             return value;
@@ -339,7 +339,7 @@ impl NodeProcess {
 
     fn start_as(program: &str, args: &[String], log: &Path) -> Result<NodeProcess, String> {
         let mut node = NodeProcess::spawn(program, args, log);
-        if node.is_ready_within(PATIENCE) { Ok(node) } else { Err(node.logged()) }
+        if node.is_ready_within(TIME_LIMIT) { Ok(node) } else { Err(node.logged()) }
     }
 
     /// Starts a node, and does not wait for it.
@@ -367,8 +367,8 @@ impl NodeProcess {
         self.is_ready_within(Duration::ZERO)
     }
 
-    fn is_ready_within(&mut self, patience: Duration) -> bool {
-        if let Ok(line) = self.first_line.get_mut().expect("no panic").recv_timeout(patience) {
+    fn is_ready_within(&mut self, time_limit: Duration) -> bool {
+        if let Ok(line) = self.first_line.get_mut().expect("no panic").recv_timeout(time_limit) {
             let http =
                 line.trim_end().rsplit(' ').next().filter(|_| line.contains(", serves HTTP"));
             (self.is_ready, self.http) = (line.starts_with("ready: "), http.map(str::to_owned));

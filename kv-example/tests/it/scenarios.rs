@@ -2,9 +2,9 @@
 //! clerk, on a simulated network and simulated disks. All checkers of the simulator run. The
 //! history of the clients must be linearizable for each key, including the versions.
 
+mod harness;
 mod random_clients;
 mod single_server;
 mod snapshots;
 mod speed;
 mod stranded_minority;
-mod world;

@@ -11,7 +11,7 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use crate::fence::Token;
 
 /// The time limit for each answer of the holder.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// A process that holds a lock. Dropping this kills the process.
 pub(super) struct Holder {
@@ -97,7 +97,7 @@ impl Holder {
 }
 
 async fn next(said: &mut Lines<BufReader<ChildStdout>>) -> Result<String, Failure> {
-    match tokio::time::timeout(PATIENCE, said.next_line()).await {
+    match tokio::time::timeout(TIME_LIMIT, said.next_line()).await {
         Ok(Ok(Some(line))) => Ok(line),
         Ok(Ok(None)) => Err(Failure::environment("the holder has ended")),
         Ok(Err(error)) => Err(Failure::environment(error)),

@@ -103,7 +103,8 @@ impl KeptLease {
         let (stop, stopped) = oneshot::channel();
         let (losing, lost) = oneshot::channel();
         let (ending, ended) = oneshot::channel();
-        let state = State { until: Some(begun.saturating_add(counted(ttl))), stop: Some(stop) };
+        let state =
+            State { until: Some(begun.saturating_add(reliable_time(ttl))), stop: Some(stop) };
         let life = Arc::new(Life { state: Mutex::new(state) });
         let keeper = Keeper {
             id,
@@ -244,7 +245,7 @@ impl Keeper {
         };
         // The time of each renewal is calculated from the expiry of the lease, not from the
         // previous renewal. So a late renewal does not delay the next ones.
-        let spare = counted(self.ttl) / KEPT_ALIVE_TIMES * (KEPT_ALIVE_TIMES - 1);
+        let spare = reliable_time(self.ttl) / KEPT_ALIVE_TIMES * (KEPT_ALIVE_TIMES - 1);
         let wait = left.saturating_sub(spare);
         if let Either::Left(_) = select(&mut *stopped, self.runtime.sleep(wait)).await {
             return Some(Over::Told);
@@ -260,7 +261,7 @@ impl Keeper {
         let Some(left) = self.life.left(begun) else { return Some(self.end_of_time()) };
         match within(&*self.runtime, left, self.clerk.keep_alive(self.id)).await {
             Some(Ok(ttl)) => {
-                let until = begun.saturating_add(counted(ttl));
+                let until = begun.saturating_add(reliable_time(ttl));
                 (!self.life.prolong(self.runtime.now(), until)).then(|| self.end_of_time())
             }
             Some(Err(LeaseError::NoLease)) => Some(Over::Ended),
@@ -287,7 +288,7 @@ impl Keeper {
 /// Returns how long the holder may rely on a lease of `ttl`. The caller must count this time from
 /// *before* it sent the request to grant or renew the lease, because the store may start its own
 /// count at any later moment.
-fn counted(ttl: Duration) -> Duration {
+fn reliable_time(ttl: Duration) -> Duration {
     ttl - ttl / CLOCK_DRIFT_PART
 }
 

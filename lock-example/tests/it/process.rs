@@ -20,7 +20,7 @@ use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::{Begin, Cluster, Raft};
 
 /// The time limit of each wait. It is reached only if a test hangs.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(10);
 
@@ -105,7 +105,7 @@ impl Running {
 
     #[track_caller]
     pub(crate) fn ended(self) -> Ran {
-        match self.output.recv_timeout(PATIENCE) {
+        match self.output.recv_timeout(TIME_LIMIT) {
             Ok(output) => Ran::from(output.expect("the output can be read")),
             Err(_) => {
                 signal("CONT", self.id);
@@ -154,7 +154,7 @@ pub(crate) fn terminal() -> (Stdio, OwnedFd) {
 /// Waits until `condition` returns a value.
 #[track_caller]
 pub(crate) fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     loop {
         if let Some(value) = condition() {
             return value;
@@ -253,7 +253,7 @@ impl Nodes {
     /// Calls a function with a client of the store.
     pub(crate) fn with_clerk<T>(&self, work: impl AsyncFnOnce(Clerk) -> T) -> T {
         self.runtime.block_on(async {
-            let client = connect(&self.cluster.parse().unwrap(), within(PATIENCE)).unwrap();
+            let client = connect(&self.cluster.parse().unwrap(), within(TIME_LIMIT)).unwrap();
             work(Clerk::new(client)).await
         })
     }
@@ -308,7 +308,7 @@ impl Holder {
                 let _ = sender.send(line);
             }
         });
-        let held: String = said.recv_timeout(PATIENCE).expect("the holder gets the lock");
+        let held: String = said.recv_timeout(TIME_LIMIT).expect("the holder gets the lock");
         let token = held.strip_prefix("held ").and_then(|token| token.parse().ok());
         Holder {
             child,
@@ -321,7 +321,7 @@ impl Holder {
     /// Tells the holder to write a line, and returns its answer.
     pub(crate) fn write(&mut self, line: &str) -> String {
         writeln!(self.stdin, "{line}").expect("the holder reads stdin");
-        self.said.recv_timeout(PATIENCE).expect("the holder answers")
+        self.said.recv_timeout(TIME_LIMIT).expect("the holder answers")
     }
 
     pub(crate) fn signal(&self, name: &str) {

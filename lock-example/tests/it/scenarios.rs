@@ -2,5 +2,5 @@
 //! network and simulated disks.
 
 mod fenced;
+mod harness;
 mod versioned;
-mod world;

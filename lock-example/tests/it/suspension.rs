@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use raft_rsm::Runtime;
 use raft_rsm::runtime::TokioRuntime;
 
-use crate::process::{Nodes, PATIENCE};
+use crate::process::{Nodes, TIME_LIMIT};
 
 /// The runtime of a machine that can be suspended. During a suspension, its clock keeps running,
 /// but its timers stand still.
@@ -49,8 +49,8 @@ fn holder_notices_loss_soon_after_machine_suspension() {
         // The lease is renewed every eight hours. If the keeper relied on a timer, it would notice
         // the loss only at the next renewal.
         let day = Duration::from_secs(24 * 3600);
-        let guard = locks.acquire("l", day, PATIENCE).await.unwrap();
+        let guard = locks.acquire("l", day, TIME_LIMIT).await.unwrap();
         runtime.seconds.store(day.as_secs(), Ordering::Relaxed);
-        tokio::time::timeout(PATIENCE, guard.lost()).await.expect("the lock is lost");
+        tokio::time::timeout(TIME_LIMIT, guard.lost()).await.expect("the lock is lost");
     });
 }

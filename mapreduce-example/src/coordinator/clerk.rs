@@ -11,6 +11,7 @@ use crate::task::{JobId, JobSpec};
 /// safely be repeated, so the clerk repeats a command until it gets an answer or the client's time
 /// limit has passed.
 #[derive(Clone, Debug)]
+#[doc(alias = "Client")]
 pub struct Clerk {
     client: Client<Coordinator>,
 }
@@ -37,6 +38,7 @@ pub enum ClerkError {
     Client(#[from] ClientError),
     /// The answer has an unexpected type: the client and the nodes run different versions.
     #[error("the coordinator's answer has an unexpected type: use the same version everywhere")]
+    #[doc(alias = "UnexpectedResponse")]
     Unfit,
 }
 

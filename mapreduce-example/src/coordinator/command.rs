@@ -114,6 +114,7 @@ pub enum Response {
 
 /// The instructions for a worker: which attempts to start and to stop, and whether to exit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(alias = "Instructions")]
 pub struct Orders {
     /// The attempts that the worker has to start.
     pub begin: Vec<AttemptId>,

@@ -49,7 +49,7 @@ struct JobImage {
     tasks: [Vec<Task>; 3],
     running: Vec<(AttemptId, Running)>,
     served: u64,
-    doubted: Option<Failed>,
+    unconfirmed_loss: Option<Failed>,
     failures: Vec<Failure>,
     end: Option<(End, [Progress; 3])>,
 }
@@ -72,7 +72,7 @@ pub(super) fn write(state: &State, image: &mut dyn Write) -> io::Result<()> {
             tasks: PHASES.map(|phase| of_phase(phase).iter().cloned().collect()),
             running: state.attempts.of_job(*id).collect(),
             served: job.served,
-            doubted: job.doubted,
+            unconfirmed_loss: job.unconfirmed_loss,
             failures: job.failures.iter().cloned().collect(),
             end: job.end.clone().map(|end| (end, PHASES.map(|phase| of_phase(phase).progress()))),
         };
@@ -84,7 +84,7 @@ pub(super) fn write(state: &State, image: &mut dyn Write) -> io::Result<()> {
 pub(super) fn read(image: &mut dyn Read) -> io::Result<State> {
     let mut image = io::BufReader::new(image);
     if &array::<9>(&mut image)? != MAGIC {
-        return Err(senseless("this is not a snapshot of a coordinator"));
+        return Err(inconsistent("this is not a snapshot of a coordinator"));
     }
     let [format] = array(&mut image)?;
     if format != FORMAT {
@@ -94,7 +94,7 @@ pub(super) fn read(image: &mut dyn Read) -> io::Result<State> {
                 "finish its jobs with the version that wrote it, then start this version with an empty folder"
             }
         };
-        return Err(senseless(format!(
+        return Err(inconsistent(format!(
             "the image has format {format}, this program reads format {FORMAT}: {advice}"
         )));
     }
@@ -105,19 +105,29 @@ pub(super) fn read(image: &mut dyn Read) -> io::Result<State> {
         let job: JobImage = read_record(&mut image)?;
         let id = job.id;
         if state.jobs.get_max().is_some_and(|(last, _)| *last >= id) {
-            return Err(senseless(format!("job {id} of the image is out of order")));
+            return Err(inconsistent(format!("job {id} of the image is out of order")));
         }
-        add(&mut state, job).map_err(|why| senseless(format!("job {id} of the image {why}")))?;
+        add(&mut state, job).map_err(|why| inconsistent(format!("job {id} of the image {why}")))?;
     }
     if image.read(&mut [0])? != 0 {
-        return Err(senseless(format!("the image has extra data after its {jobs} jobs")));
+        return Err(inconsistent(format!("the image has extra data after its {jobs} jobs")));
     }
     Ok(state)
 }
 
 fn add(state: &mut State, image: JobImage) -> Result<(), String> {
-    let JobImage { id, token, spec, submitted_at, tasks, running, served, doubted, failures, end } =
-        image;
+    let JobImage {
+        id,
+        token,
+        spec,
+        submitted_at,
+        tasks,
+        running,
+        served,
+        unconfirmed_loss,
+        failures,
+        end,
+    } = image;
     if state.tokens.insert(token, id).is_some() {
         return Err("has the same token as another job".to_owned());
     }
@@ -131,7 +141,7 @@ fn add(state: &mut State, image: JobImage) -> Result<(), String> {
     let mut job = Job::with_tasks(token, spec, submitted_at, tasks);
     job.failures = failures.into();
     job.served = served;
-    job.doubted = doubted;
+    job.unconfirmed_loss = unconfirmed_loss;
     match &end {
         None => state.queued.add(&job.spec),
         Some(end) => {
@@ -210,9 +220,9 @@ fn ended(
 }
 
 fn write_record<T: Serialize>(image: &mut impl Write, record: &T) -> io::Result<()> {
-    let bytes = postcard::to_allocvec(record).map_err(|error| senseless(error.to_string()))?;
+    let bytes = postcard::to_allocvec(record).map_err(|error| inconsistent(error.to_string()))?;
     let len = u32::try_from(bytes.len()).map_err(|_| {
-        senseless(format!("a job of {} bytes is too large for the image", bytes.len()))
+        inconsistent(format!("a job of {} bytes is too large for the image", bytes.len()))
     })?;
     image.write_all(&len.to_le_bytes())?;
     image.write_all(&bytes)
@@ -229,8 +239,8 @@ fn read_record<T: DeserializeOwned>(image: &mut impl Read) -> io::Result<T> {
     }
     match postcard::take_from_bytes(&bytes) {
         Ok((record, [])) => Ok(record),
-        Ok((_, more)) => Err(senseless(format!("a record has {} extra bytes", more.len()))),
-        Err(error) => Err(senseless(error.to_string())),
+        Ok((_, more)) => Err(inconsistent(format!("a record has {} extra bytes", more.len()))),
+        Err(error) => Err(inconsistent(error.to_string())),
     }
 }
 
@@ -240,6 +250,6 @@ fn array<const N: usize>(image: &mut impl Read) -> io::Result<[u8; N]> {
     Ok(array)
 }
 
-fn senseless(problem: impl Into<String>) -> io::Error {
+fn inconsistent(problem: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, problem.into())
 }

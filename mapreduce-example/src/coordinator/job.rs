@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Failure, JobState, JobSummary, Phase, WorkerId};
 use super::limits::FAILURES_KEPT;
-use super::offers::Whom;
+use super::offers::Eligible;
 use super::tasks::{Failed, Task, Tasks};
 use crate::task::{Attempt, JobId, JobSpec, TaskId};
 
@@ -34,7 +34,7 @@ pub(super) struct Job {
     /// the time. That worker may itself be broken, so the loss is confirmed only when another
     /// worker reports a loss too. The field is cleared when a reduce attempt that started after the
     /// report has read all map outputs.
-    pub(super) doubted: Option<Failed>,
+    pub(super) unconfirmed_loss: Option<Failed>,
     /// The latest failures, oldest first.
     pub(super) failures: Vector<Failure>,
     pub(super) end: Option<End>,
@@ -66,13 +66,13 @@ pub(super) struct Turn {
 pub(super) struct QueueEntries {
     /// The position of the job in the queue `State::ready`, and the workers that may get one of its
     /// pending tasks. `None` if the job has no pending task.
-    pub(super) ready: Option<(Turn, Whom)>,
+    pub(super) ready: Option<(Turn, Eligible)>,
     /// The position of the job in the queue `State::fresh`. `None` if the job has no pending task,
     /// or only tasks that have failed recently.
     pub(super) fresh: Option<Turn>,
     /// The next time at which the backoff of a failed task ends. During its backoff, a task is
     /// withheld from the worker that failed at it.
-    pub(super) rest: Option<Duration>,
+    pub(super) backoff: Option<Duration>,
     /// The first time at which a task with a single attempt becomes a straggler, so that it may get
     /// a second attempt.
     pub(super) straggler: Option<Duration>,
@@ -102,7 +102,7 @@ impl Job {
             publish,
             running: 0,
             served: 0,
-            doubted: None,
+            unconfirmed_loss: None,
             failures: Vector::new(),
             end: None,
             queue_entries: QueueEntries::default(),
@@ -164,7 +164,7 @@ impl Job {
     pub(super) fn stragglers(&self, now: Duration) -> impl Iterator<Item = TaskId> {
         let phase = self.phase();
         let tasks = self.of_phase(phase);
-        let until = tasks.patience().and_then(|patience| now.checked_sub(patience));
+        let until = tasks.straggler_threshold().and_then(|threshold| now.checked_sub(threshold));
         let late = move |(since, number)| {
             until.is_some_and(|until| since <= until).then(|| task_of(phase, number))
         };
@@ -179,17 +179,20 @@ impl Job {
         let tasks = self.of_phase(self.phase());
         let turn = Turn { running: self.running, served: self.served, job: id };
         QueueEntries {
-            ready: tasks.pending().whom().map(|whom| (turn, whom)),
+            ready: tasks.pending().eligible().map(|eligible| (turn, eligible)),
             fresh: tasks.pending().first_for_any().map(|_| turn),
-            rest: PHASES.iter().filter_map(|phase| self.of_phase(*phase).next_rest()).min(),
+            backoff: PHASES
+                .iter()
+                .filter_map(|phase| self.of_phase(*phase).next_backoff_end())
+                .min(),
             straggler: tasks.next_straggler(),
         }
     }
 
     /// Ends the backoffs that are over at `now`. During its backoff, a failed task is withheld from
     /// the worker that failed at it.
-    pub(super) fn end_rests(&mut self, now: Duration) {
-        PHASES.iter().for_each(|phase| self.of_phase_mut(*phase).end_rests(now));
+    pub(super) fn end_backoffs(&mut self, now: Duration) {
+        PHASES.iter().for_each(|phase| self.of_phase_mut(*phase).end_backoffs(now));
     }
 
     /// The attempts that produced the inputs of `task`. `None` if one of the inputs is missing,

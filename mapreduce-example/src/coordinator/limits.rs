@@ -13,6 +13,7 @@ pub const LEASE: Duration = Duration::from_secs(5);
 /// The short backoff: how long a failed task is withheld from the worker that failed at it, even if
 /// no other worker is available. Without this pause, a task whose attempts fail immediately would
 /// use up its allowed failures within moments. All replicas must use the same value.
+#[doc(alias = "backoff")]
 pub const FAILED_REST: Duration = Duration::from_secs(1);
 
 /// The long backoff: how long a failed task is withheld from the worker that failed at it, while
@@ -22,6 +23,7 @@ pub const FAILED_REST: Duration = Duration::from_secs(1);
 /// The backoff lasts many leases, so that each live worker asks for tasks during it. But it must
 /// end, for two reasons. The other workers may stay busy forever. And while the failed task waits,
 /// no slow task of the job gets a second, concurrent attempt.
+#[doc(alias = "backoff_max")]
 pub const FAILED_REST_MAX: Duration = Duration::from_secs(10 * LEASE.as_secs());
 
 /// How long a worker remains a suspect after its last failure, unless it finishes a task. A suspect

@@ -8,7 +8,7 @@ use super::command::WorkerId;
 /// The workers that may get an item, which is a task or a job. In the variants below, a worker is
 /// *available* if it runs an attempt and is not a suspect.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Whom {
+pub(super) enum Eligible {
     /// Any worker.
     Any,
     /// This worker gets the item only if no other worker is available, because it failed at the
@@ -63,41 +63,41 @@ impl<T: Ord + Copy> Offers<T> {
     }
 
     /// The workers that may get at least one of the items.
-    pub(super) fn whom(&self) -> Option<Whom> {
+    pub(super) fn eligible(&self) -> Option<Eligible> {
         if !self.any.is_empty() || self.firsts.len() > 1 {
-            return Some(Whom::Any);
+            return Some(Eligible::Any);
         }
         let (worker, barred) = self.barred.get_min()?;
         Some(match barred.rested.is_empty() {
-            true => Whom::Not(*worker),
-            false => Whom::RatherNot(*worker),
+            true => Eligible::Not(*worker),
+            false => Eligible::RatherNot(*worker),
         })
     }
 
-    pub(super) fn insert(&mut self, one: T, whom: Whom) {
+    pub(super) fn insert(&mut self, one: T, eligible: Eligible) {
         self.len += 1;
-        match whom {
-            Whom::Any => {
+        match eligible {
+            Eligible::Any => {
                 self.any.insert(one);
             }
-            Whom::RatherNot(worker) => self.change(worker, |barred| {
+            Eligible::RatherNot(worker) => self.change(worker, |barred| {
                 barred.all.insert(one);
                 barred.rested.insert(one);
             }),
-            Whom::Not(worker) => self.change(worker, |barred| {
+            Eligible::Not(worker) => self.change(worker, |barred| {
                 barred.all.insert(one);
             }),
         }
     }
 
-    /// Removes an item. `whom` must be the same as at the insertion of the item.
-    pub(super) fn remove(&mut self, one: T, whom: Whom) {
+    /// Removes an item. `eligible` must be the same as at the insertion of the item.
+    pub(super) fn remove(&mut self, one: T, eligible: Eligible) {
         self.len -= 1;
-        match whom {
-            Whom::Any => {
+        match eligible {
+            Eligible::Any => {
                 self.any.remove(&one);
             }
-            Whom::RatherNot(worker) | Whom::Not(worker) => self.change(worker, |barred| {
+            Eligible::RatherNot(worker) | Eligible::Not(worker) => self.change(worker, |barred| {
                 barred.all.remove(&one);
                 barred.rested.remove(&one);
             }),
@@ -136,16 +136,16 @@ mod tests {
 
     use super::*;
 
-    fn whom(draw: u8) -> Whom {
+    fn eligible(draw: u8) -> Eligible {
         let worker = WorkerId(u64::from(draw / 3 % 3));
-        [Whom::Any, Whom::RatherNot(worker), Whom::Not(worker)][usize::from(draw % 3)]
+        [Eligible::Any, Eligible::RatherNot(worker), Eligible::Not(worker)][usize::from(draw % 3)]
     }
 
-    fn is_for(whom: Whom, worker: WorkerId, is_alone: bool) -> bool {
-        match whom {
-            Whom::Any => true,
-            Whom::RatherNot(of) => is_alone || of != worker,
-            Whom::Not(of) => of != worker,
+    fn is_for(eligible: Eligible, worker: WorkerId, is_alone: bool) -> bool {
+        match eligible {
+            Eligible::Any => true,
+            Eligible::RatherNot(of) => is_alone || of != worker,
+            Eligible::Not(of) => of != worker,
         }
     }
 
@@ -155,16 +155,16 @@ mod tests {
             changes.into_iter().all(|(one, draw)| {
                 let one = one % 8;
                 match plain.remove(&one) {
-                    Some(whom) => offers.remove(one, whom),
+                    Some(eligible) => offers.remove(one, eligible),
                     None => {
-                        plain.insert(one, whom(draw));
-                        offers.insert(one, whom(draw));
+                        plain.insert(one, eligible(draw));
+                        offers.insert(one, eligible(draw));
                     }
                 }
                 (0..3).map(WorkerId).all(|worker| [true, false].into_iter().all(|is_alone| {
-                    let mut its = plain.iter().filter(|(_, whom)| is_for(**whom, worker, is_alone));
+                    let mut its = plain.iter().filter(|(_, eligible)| is_for(**eligible, worker, is_alone));
                     let first = its.next().map(|(one, _)| *one);
-                    let as_one = offers.whom().is_some_and(|whom| is_for(whom, worker, is_alone));
+                    let as_one = offers.eligible().is_some_and(|eligible| is_for(eligible, worker, is_alone));
                     offers.first_for(worker, is_alone) == first && as_one == first.is_some()
                 })) && offers.len() == plain.len()
             })

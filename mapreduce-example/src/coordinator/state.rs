@@ -43,7 +43,7 @@ pub(super) struct State {
     pub(super) fresh: OrdSet<Turn>,
     /// The jobs with a failed task in its backoff, ordered by the time at which the next backoff
     /// ends. During its backoff, a task is withheld from the worker that failed at it.
-    pub(super) rests: OrdSet<(Duration, JobId)>,
+    pub(super) backoffs: OrdSet<(Duration, JobId)>,
     /// The jobs with an attempt that may become a straggler, ordered by the time at which it does.
     /// A straggler is an attempt that has run for too long. Its task gets a second attempt at
     /// another worker.
@@ -73,12 +73,12 @@ impl State {
             self.lost(id.job, id.task, "with its worker");
         }
         self.suspects.advance(time);
-        while let Some((until, id)) = self.rests.get_min().copied()
+        while let Some((until, id)) = self.backoffs.get_min().copied()
             && until <= time
         {
-            self.rests.remove(&(until, id));
+            self.backoffs.remove(&(until, id));
             if let Some(job) = self.jobs.get_mut(&id) {
-                Arc::make_mut(job).end_rests(time);
+                Arc::make_mut(job).end_backoffs(time);
             }
             self.queue(id);
         }
@@ -91,9 +91,9 @@ impl State {
         // they need no timer.
         let later = (Bound::Excluded((self.time, JobId(u64::MAX))), Bound::Unbounded);
         let straggler = self.stragglers.range(later).next().map(|(due, _)| *due);
-        let rest = self.rests.get_min().map(|(until, _)| *until);
-        let suspect = self.suspects.next_rested(self.time);
-        self.attempts.next_end().into_iter().chain(straggler).chain(rest).chain(suspect).min()
+        let backoff = self.backoffs.get_min().map(|(until, _)| *until);
+        let suspect = self.suspects.next_backoff_end(self.time);
+        self.attempts.next_end().into_iter().chain(straggler).chain(backoff).chain(suspect).min()
     }
 
     pub(super) fn submit(&mut self, token: u128, spec: JobSpec) -> Response {
@@ -164,7 +164,7 @@ impl State {
         reports: Vec<Report>,
         slots: u32,
     ) -> Response {
-        self.hear(worker, reports);
+        self.handle_report(worker, reports);
         let ends_at = self.time.saturating_add(LEASE);
         let (kept, stop): (BTreeSet<AttemptId>, Vec<AttemptId>) = {
             let mut is_kept = |id: &AttemptId| {
@@ -188,7 +188,7 @@ impl State {
     }
 
     pub(super) fn leave(&mut self, worker: WorkerId, reports: Vec<Report>) -> Response {
-        self.hear(worker, reports);
+        self.handle_report(worker, reports);
         let all: Vec<AttemptId> = self.attempts.of_worker(worker).collect();
         all.into_iter().for_each(|id| self.give_back(id));
         Response::Left
@@ -204,7 +204,7 @@ impl State {
     /// that have not failed recently.
     pub(super) fn next_for(&self, worker: WorkerId) -> Option<(JobId, TaskId)> {
         let is_alone = !self.are_there_others(worker);
-        if !is_alone && self.suspects.rests(worker, self.time) {
+        if !is_alone && self.suspects.is_in_backoff(worker, self.time) {
             let id = self.fresh.get_min()?.job;
             return self.jobs.get(&id)?.next_fresh().map(|task| (id, task));
         }
@@ -296,7 +296,7 @@ impl State {
         Some(attempt)
     }
 
-    fn hear(&mut self, worker: WorkerId, reports: Vec<Report>) {
+    fn handle_report(&mut self, worker: WorkerId, reports: Vec<Report>) {
         for report in reports.into_iter().take(SLOTS_MAX) {
             let id = report.attempt();
             let held = self.attempts.get(id).copied();
@@ -336,11 +336,10 @@ impl State {
             job.of_phase_mut(phase).finish(number, finished);
             // A successful reduce attempt has read all map outputs. So it disproves any report of a
             // lost output that was made before the attempt started.
-            let has_read = |doubted: &Failed| {
-                held.is_some_and(|one| !one.is_resumed && one.since >= doubted.at)
-            };
-            if phase == Phase::Reduce && job.doubted.as_ref().is_some_and(has_read) {
-                job.doubted = None;
+            let has_read =
+                |loss: &Failed| held.is_some_and(|one| !one.is_resumed && one.since >= loss.at);
+            if phase == Phase::Reduce && job.unconfirmed_loss.as_ref().is_some_and(has_read) {
+                job.unconfirmed_loss = None;
             }
         }
         self.place(job_id, task);
@@ -414,15 +413,15 @@ impl State {
         };
         let is_needed = job.task(task).is_some_and(|task| task.may_finish(attempt));
         let is_there = of_map.finished.is_some_and(|finished| finished.attempt == lost);
-        let doubted = job.doubted;
+        let unconfirmed = job.unconfirmed_loss;
         let others_work = self.are_there_others_for(job_id, worker);
-        let is_sure = !others_work || doubted.is_some_and(|doubted| doubted.worker != worker);
+        let is_sure = !others_work || unconfirmed.is_some_and(|loss| loss.worker != worker);
         let waits =
-            doubted.is_none_or(|doubted| doubted.at.saturating_add(FAILED_REST_MAX) > self.time);
+            unconfirmed.is_none_or(|loss| loss.at.saturating_add(FAILED_REST_MAX) > self.time);
         let is_lost = is_needed && is_there;
-        let word = Failed { worker, at: self.time };
+        let report = Failed { worker, at: self.time };
         if is_lost && !is_sure {
-            self.doubt(word, id);
+            self.record_unconfirmed_loss(report, id);
         }
         self.give_back(id);
         if !is_lost || (!is_sure && waits) {
@@ -433,8 +432,8 @@ impl State {
             // Replace the first report with this one. The next report of a loss then counts as
             // confirmed if it comes from another worker, and stays unconfirmed if it comes from
             // this worker.
-            if is_sure && job.doubted.is_some() {
-                job.doubted = Some(word);
+            if is_sure && job.unconfirmed_loss.is_some() {
+                job.unconfirmed_loss = Some(report);
             }
         }
         self.place(job_id, TaskId::Map(map));
@@ -443,12 +442,12 @@ impl State {
 
     /// Records an unconfirmed loss, and withholds the reduce task from the worker that reported the
     /// loss.
-    fn doubt(&mut self, word: Failed, id: AttemptId) {
+    fn record_unconfirmed_loss(&mut self, report: Failed, id: AttemptId) {
         let holds = self.attempts.get(id).is_some();
         if let Some(job) = self.jobs.get_mut(&id.job).map(Arc::make_mut) {
-            job.doubted.get_or_insert(word);
+            job.unconfirmed_loss.get_or_insert(report);
             if holds {
-                job.reduces.fail(at(id.task).1, word);
+                job.reduces.fail(at(id.task).1, report);
             }
         }
     }
@@ -542,27 +541,27 @@ impl State {
             return;
         }
         let before = std::mem::replace(&mut Arc::make_mut(job).queue_entries, wanted);
-        let QueueEntries { ready, fresh, rest, straggler } = before;
-        if let Some((turn, whom)) = ready {
-            self.ready.remove(turn, whom);
+        let QueueEntries { ready, fresh, backoff, straggler } = before;
+        if let Some((turn, eligible)) = ready {
+            self.ready.remove(turn, eligible);
         }
         if let Some(turn) = fresh {
             self.fresh.remove(&turn);
         }
-        if let Some(until) = rest {
-            self.rests.remove(&(until, id));
+        if let Some(until) = backoff {
+            self.backoffs.remove(&(until, id));
         }
         if let Some(due) = straggler {
             self.stragglers.remove(&(due, id));
         }
-        if let Some((turn, whom)) = wanted.ready {
-            self.ready.insert(turn, whom);
+        if let Some((turn, eligible)) = wanted.ready {
+            self.ready.insert(turn, eligible);
         }
         if let Some(turn) = wanted.fresh {
             self.fresh.insert(turn);
         }
-        if let Some(until) = wanted.rest {
-            self.rests.insert((until, id));
+        if let Some(until) = wanted.backoff {
+            self.backoffs.insert((until, id));
         }
         if let Some(due) = wanted.straggler {
             self.stragglers.insert((due, id));

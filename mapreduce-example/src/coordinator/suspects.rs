@@ -46,12 +46,12 @@ impl Suspects {
 
     /// Whether this worker has failed within the last [`FAILED_REST_MAX`]. While other workers are
     /// busy, such a worker gets only tasks that have not failed recently.
-    pub(super) fn rests(&self, worker: WorkerId, now: Duration) -> bool {
+    pub(super) fn is_in_backoff(&self, worker: WorkerId, now: Duration) -> bool {
         self.by_worker.get(&worker).is_some_and(|(at, _)| at.saturating_add(FAILED_REST_MAX) > now)
     }
 
     /// The next time at which the backoff of a suspect ends, so that it may get failed tasks again.
-    pub(super) fn next_rested(&self, now: Duration) -> Option<Duration> {
+    pub(super) fn next_backoff_end(&self, now: Duration) -> Option<Duration> {
         let since = now
             .checked_sub(FAILED_REST_MAX)
             .map_or(Bound::Unbounded, |since| Bound::Excluded((since, WorkerId(u64::MAX))));

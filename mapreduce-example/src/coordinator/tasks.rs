@@ -10,7 +10,7 @@ use super::limits::{
     FAILED_REST, FAILED_REST_MAX, STRAGGLER_AFTER, STRAGGLER_FACTOR, STRAGGLER_MIN,
 };
 use super::median::Median;
-use super::offers::{Offers, Whom};
+use super::offers::{Eligible, Offers};
 use crate::task::{Attempt, Counts};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +37,7 @@ pub(super) struct Task {
     /// The workers that may get the task, if it is pending. Not stored in snapshots: a restore
     /// derives it.
     #[serde(skip)]
-    offered: Option<Whom>,
+    offered: Option<Eligible>,
 }
 
 /// A failure of a task.
@@ -70,7 +70,7 @@ pub(super) struct Tasks {
     pending: Offers<u32>,
     /// The pending tasks that are in their backoff after a failure, sorted by the time at which the
     /// backoff ends.
-    rests: OrdSet<(Duration, u32)>,
+    backoffs: OrdSet<(Duration, u32)>,
     /// The unfinished tasks with exactly one running attempt, sorted by the start of the attempt.
     alone: OrdSet<(Duration, u32)>,
     took: Median,
@@ -83,25 +83,25 @@ impl Task {
     }
 
     /// The workers that may get the task at `now`.
-    fn whom(&self, now: Duration) -> Whom {
+    fn eligible(&self, now: Duration) -> Eligible {
         match self.failed {
-            None => Whom::Any,
-            Some(failed) if failed.at.saturating_add(FAILED_REST_MAX) <= now => Whom::Any,
+            None => Eligible::Any,
+            Some(failed) if failed.at.saturating_add(FAILED_REST_MAX) <= now => Eligible::Any,
             Some(failed) if failed.at.saturating_add(FAILED_REST) <= now => {
-                Whom::RatherNot(failed.worker)
+                Eligible::RatherNot(failed.worker)
             }
-            Some(failed) => Whom::Not(failed.worker),
+            Some(failed) => Eligible::Not(failed.worker),
         }
     }
 
-    /// The time at which the backoff ends that `whom` stands for. More workers may get the task
+    /// The time at which the backoff ends that `eligible` stands for. More workers may get the task
     /// from then on.
-    fn rests_until(&self, whom: Whom) -> Option<Duration> {
+    fn backoff_until(&self, eligible: Eligible) -> Option<Duration> {
         let at = self.failed?.at;
-        match whom {
-            Whom::Any => None,
-            Whom::RatherNot(_) => Some(at.saturating_add(FAILED_REST_MAX)),
-            Whom::Not(_) => Some(at.saturating_add(FAILED_REST)),
+        match eligible {
+            Eligible::Any => None,
+            Eligible::RatherNot(_) => Some(at.saturating_add(FAILED_REST_MAX)),
+            Eligible::Not(_) => Some(at.saturating_add(FAILED_REST)),
         }
     }
 }
@@ -110,7 +110,7 @@ impl Tasks {
     pub(super) fn new(len: u32) -> Tasks {
         let all = (0..len).map(|_| Task::default()).collect();
         let mut tasks = Tasks { len, all, ..Tasks::default() };
-        (0..len).for_each(|number| tasks.offer(number, Some(Whom::Any)));
+        (0..len).for_each(|number| tasks.offer(number, Some(Eligible::Any)));
         tasks
     }
 
@@ -158,8 +158,8 @@ impl Tasks {
     }
 
     /// The next time at which the backoff of a failed task ends.
-    pub(super) fn next_rest(&self) -> Option<Duration> {
-        self.rests.get_min().map(|(until, _)| *until)
+    pub(super) fn next_backoff_end(&self) -> Option<Duration> {
+        self.backoffs.get_min().map(|(until, _)| *until)
     }
 
     /// How long an attempt may run before it is a straggler. `None` while tasks are pending,
@@ -167,14 +167,14 @@ impl Tasks {
     ///
     /// Once half of the tasks are finished, the limit follows from the median duration of the
     /// finished tasks.
-    pub(super) fn patience(&self) -> Option<Duration> {
+    pub(super) fn straggler_threshold(&self) -> Option<Duration> {
         if !self.pending.is_empty() {
             return None;
         }
         let is_near_end = self.done >= self.len - self.done;
         let median = self.took.median().filter(|_| is_near_end);
         let of_others = median.map(|took| took.saturating_mul(STRAGGLER_FACTOR).max(STRAGGLER_MIN));
-        Some(of_others.map_or(STRAGGLER_AFTER, |patience| patience.min(STRAGGLER_AFTER)))
+        Some(of_others.map_or(STRAGGLER_AFTER, |threshold| threshold.min(STRAGGLER_AFTER)))
     }
 
     /// The start and number of each task with exactly one running attempt, earliest start first.
@@ -186,7 +186,7 @@ impl Tasks {
     /// with exactly one running attempt.
     pub(super) fn next_straggler(&self) -> Option<Duration> {
         let (since, _) = self.alone.get_min()?;
-        self.patience().map(|patience| since.saturating_add(patience))
+        self.straggler_threshold().map(|threshold| since.saturating_add(threshold))
     }
 
     /// Updates the queues for a task. `running` holds the start times of its running attempts. The
@@ -205,42 +205,43 @@ impl Tasks {
             self.alone.insert((since, number));
         }
         let is_pending = !is_finished && running.is_empty();
-        let whom = is_pending.then(|| task.whom(now));
-        self.offer(number, whom);
+        let eligible = is_pending.then(|| task.eligible(now));
+        self.offer(number, eligible);
     }
 
     /// Changes which workers may get a task. `None` means that the task is not pending.
-    fn offer(&mut self, number: u32, whom: Option<Whom>) {
+    fn offer(&mut self, number: u32, eligible: Option<Eligible>) {
         let Some(task) = self.all.get_mut(index(number)) else { return };
-        let before = std::mem::replace(&mut task.offered, whom);
-        if before == whom {
+        let before = std::mem::replace(&mut task.offered, eligible);
+        if before == eligible {
             return;
         }
-        let until = |whom: Option<Whom>| whom.and_then(|whom| task.rests_until(whom));
-        let (rested, rests) = (until(before), until(whom));
+        let until =
+            |eligible: Option<Eligible>| eligible.and_then(|eligible| task.backoff_until(eligible));
+        let (old_end, new_end) = (until(before), until(eligible));
         if let Some(before) = before {
             self.pending.remove(number, before);
         }
-        if let Some(whom) = whom {
-            self.pending.insert(number, whom);
+        if let Some(eligible) = eligible {
+            self.pending.insert(number, eligible);
         }
-        if let Some(until) = rested {
-            self.rests.remove(&(until, number));
+        if let Some(until) = old_end {
+            self.backoffs.remove(&(until, number));
         }
-        if let Some(until) = rests {
-            self.rests.insert((until, number));
+        if let Some(until) = new_end {
+            self.backoffs.insert((until, number));
         }
     }
 
     /// Moves each task whose short backoff is over into its long backoff, and releases each task
     /// whose long backoff is over.
-    pub(super) fn end_rests(&mut self, now: Duration) {
-        while let Some((until, number)) = self.rests.get_min().copied()
+    pub(super) fn end_backoffs(&mut self, now: Duration) {
+        while let Some((until, number)) = self.backoffs.get_min().copied()
             && until <= now
         {
-            self.rests.remove(&(until, number));
-            let whom = self.get(number).map(|task| task.whom(now));
-            self.offer(number, whom);
+            self.backoffs.remove(&(until, number));
+            let eligible = self.get(number).map(|task| task.eligible(now));
+            self.offer(number, eligible);
         }
     }
 

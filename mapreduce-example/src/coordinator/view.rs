@@ -56,8 +56,8 @@ fn view(state: &State, id: JobId, job: &Job) -> JobView {
         .of_job(id)
         .map(|(attempt, running)| {
             let age = state.time.saturating_sub(running.since);
-            let patience = job.of_phase(at(attempt.task).0).patience();
-            let is_straggler = patience.is_some_and(|patience| patience <= age);
+            let threshold = job.of_phase(at(attempt.task).0).straggler_threshold();
+            let is_straggler = threshold.is_some_and(|threshold| threshold <= age);
             RunningView { attempt, worker: running.worker, age, is_straggler }
         })
         .collect();

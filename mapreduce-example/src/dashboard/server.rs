@@ -33,7 +33,7 @@ const BUFFER_BYTES_MAX: usize = 32 * 1024;
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// The pause after a failed accept, during which file descriptors may become free.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// A port that is bound, but does not serve requests yet.
 pub(crate) struct Server {
@@ -72,7 +72,7 @@ async fn accept(listener: TcpListener, router: Router) {
     let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_AGAIN).await;
+            tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };

@@ -140,7 +140,7 @@ fn is_utf8(bytes: &[u8]) -> bool {
 /// A line that is not UTF-8 is converted and becomes a separate part. Such lines come from damaged
 /// characters or from another source. A byte order mark at the start of a line is dropped. Such
 /// marks remain when several files are concatenated.
-pub(crate) fn legible(offset: u64, lines: &[u8]) -> impl Iterator<Item = (u64, Cow<'_, [u8]>)> {
+pub(crate) fn utf8_parts(offset: u64, lines: &[u8]) -> impl Iterator<Item = (u64, Cow<'_, [u8]>)> {
     let (mut at, mut rest) = (offset, lines);
     let between_marks = std::iter::from_fn(move || {
         let text = rest.strip_prefix(UTF_8_BOM).unwrap_or(rest);

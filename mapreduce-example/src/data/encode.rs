@@ -5,7 +5,7 @@ use postcard::ser_flavors::Flavor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::shown::shown;
+use super::format::format_key;
 use crate::task::TaskError;
 
 /// The greatest encoded size of a key, and of a value, in bytes. It is limited because a merge of
@@ -36,7 +36,7 @@ pub(crate) fn encode_pair<K: Serialize, V: Serialize>(
     if value_bytes > ENCODED_BYTES_MAX {
         return Err(TaskError::Failed(format!(
             "a value of {value_bytes} bytes for the key {}: the limit is {ENCODED_BYTES_MAX}",
-            shown(key)
+            format_key(key)
         )));
     }
     Ok(())
@@ -46,7 +46,7 @@ pub(crate) fn encode_pair<K: Serialize, V: Serialize>(
 pub(crate) fn long_key<K: Serialize>(key: &K, bytes: usize) -> TaskError {
     TaskError::Failed(format!(
         "a key of {bytes} bytes, {}: the limit is {ENCODED_BYTES_MAX}",
-        shown(key)
+        format_key(key)
     ))
 }
 

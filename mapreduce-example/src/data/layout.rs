@@ -32,7 +32,7 @@ use crate::task::{Attempt, AttemptId, JobSpec, TaskError, TaskId};
 /// The file that contains the name of the job that owns the output folder.
 const OWNER: &str = "owner";
 /// The folder for intermediate files.
-const BETWEEN: &str = "_mapreduce";
+const INTERMEDIATE: &str = "_mapreduce";
 /// The prefix of the result files.
 const PART: &str = "part-";
 /// The file with all results.
@@ -44,20 +44,20 @@ pub(super) const SUCCESS: &str = "_SUCCESS";
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     output: Location,
-    between: Location,
+    intermediate: Location,
 }
 
 impl Layout {
     pub(crate) fn new(stores: &Stores, spec: &JobSpec) -> Result<Layout, DataError> {
         let output = stores.locate(&spec.output)?;
-        let between = output.join(BETWEEN).join(&format!("{:032x}", spec.token));
-        Ok(Layout { output, between })
+        let intermediate = output.join(INTERMEDIATE).join(&format!("{:032x}", spec.token));
+        Ok(Layout { output, intermediate })
     }
 
     /// The name that identifies the job in its output folder. It is JOB in the list at the top of
     /// this file.
     pub(crate) fn job(&self) -> String {
-        self.between.file_name().to_owned()
+        self.intermediate.file_name().to_owned()
     }
 
     /// Claims the output folder for this job. Succeeds if the job owns the folder already.
@@ -83,7 +83,7 @@ impl Layout {
         // folder, published its results and released the folder. Look only for `_SUCCESS` this
         // time, because result files alone may come from another attempt of this job.
         self.refuse_results(|name| name == SUCCESS).inspect_err(|_| {
-            if let Err(error) = self.disclaim() {
+            if let Err(error) = self.release() {
                 tracing::warn!(%error, "cannot give the output folder back");
             }
         })
@@ -107,12 +107,12 @@ impl Layout {
     }
 
     /// Releases the output folder if this job owns it. Another job can then claim the folder.
-    pub(crate) fn disclaim(&self) -> Result<(), DataError> {
+    pub(crate) fn release(&self) -> Result<(), DataError> {
         if self.is_owned()? { self.owner().delete() } else { Ok(()) }
     }
 
     fn owner(&self) -> Location {
-        self.all_between().join(OWNER)
+        self.all_intermediate().join(OWNER)
     }
 
     fn read_owner(&self) -> Result<Option<Bytes>, DataError> {
@@ -138,19 +138,19 @@ impl Layout {
     }
 
     /// The folder for the intermediate files of all jobs.
-    pub(crate) fn all_between(&self) -> Location {
-        self.output.join(BETWEEN)
+    pub(crate) fn all_intermediate(&self) -> Location {
+        self.output.join(INTERMEDIATE)
     }
 
     /// The folder for the intermediate files of this job.
-    pub(crate) fn between(&self) -> &Location {
-        &self.between
+    pub(crate) fn intermediate(&self) -> &Location {
+        &self.intermediate
     }
 
     /// The file that an attempt writes last. If it exists, the output of the attempt is complete.
     pub(crate) fn attempt(&self, task: TaskId, attempt: Attempt) -> Location {
         let Attempt(attempt) = attempt;
-        self.between().join(&match task {
+        self.intermediate().join(&match task {
             TaskId::Map(number) => format!("map-{number:05}-{attempt}"),
             TaskId::Reduce(number) => format!("reduce-{number:05}-{attempt}"),
             TaskId::Publish => format!("publish-{attempt}"),
@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn claim_of_an_owned_folder_takes_one_read() {
         let signs = Arc::new(Signs::default());
-        let stores = Stores::new().heard_by(signs.clone());
+        let stores = Stores::new().with_watchdog(signs.clone());
         let dir = tempfile::tempdir().unwrap();
         let layout =
             Layout::new(&stores, &JobSpec::of_nothing(dir.path().to_str().unwrap(), 7)).unwrap();

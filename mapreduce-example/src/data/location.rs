@@ -62,7 +62,7 @@ pub struct Stores {
     local: Arc<LocalFileSystem>,
     memory: Arc<InMemory>,
     others: Arc<Mutex<BTreeMap<String, Arc<dyn ObjectStore>>>>,
-    heard_by: Option<Arc<dyn Stop>>,
+    watchdog: Option<Arc<dyn Stop>>,
 }
 
 /// The maximum number of remote stores that stay open. Any further store is opened anew for each
@@ -78,14 +78,14 @@ impl Stores {
             local: Arc::new(LocalFileSystem::new().with_fsync(true)),
             memory: Arc::new(InMemory::new()),
             others: Arc::default(),
-            heard_by: None,
+            watchdog: None,
         }
     }
 
     /// Returns a copy of these stores that reports progress to `stop`, before and after each
     /// request. So the worker does not mistake an attempt with many slow requests for a hung one.
-    pub(crate) fn heard_by(&self, stop: Arc<dyn Stop>) -> Stores {
-        Stores { heard_by: Some(stop), ..self.clone() }
+    pub(crate) fn with_watchdog(&self, stop: Arc<dyn Stop>) -> Stores {
+        Stores { watchdog: Some(stop), ..self.clone() }
     }
 
     /// Returns the location of a path or URL. This does not access the file.
@@ -122,7 +122,7 @@ impl Stores {
             })?;
             (store, limits.map_err(failed)?)
         };
-        Ok(Location { store, path, url, is_local, limits, heard_by: self.heard_by.clone() })
+        Ok(Location { store, path, url, is_local, limits, watchdog: self.watchdog.clone() })
     }
 
     fn other(&self, url: &Url, path: &Path) -> object_store::Result<Arc<dyn ObjectStore>> {
@@ -165,21 +165,21 @@ pub struct Location {
     url: Url,
     is_local: bool,
     limits: ObjectLimits,
-    heard_by: Option<Arc<dyn Stop>>,
+    watchdog: Option<Arc<dyn Stop>>,
 }
 
 impl Location {
     /// Blocks this thread until `call`, a request to the store, has completed. Reports progress to
     /// the worker before and after the request.
     pub(super) fn wait<F: Future>(&self, call: F) -> F::Output {
-        self.give_sign();
+        self.report_progress();
         let output = wait(call);
-        self.give_sign();
+        self.report_progress();
         output
     }
 
-    fn give_sign(&self) {
-        if let Some(stop) = &self.heard_by {
+    fn report_progress(&self) {
+        if let Some(stop) = &self.watchdog {
             // The call itself tells the worker that the attempt makes progress. Ignore the result,
             // because the attempt checks elsewhere whether it has to stop.
             stop.is_stopped();
@@ -451,8 +451,9 @@ fn without_parents(path: PathBuf) -> PathBuf {
     place
 }
 
-/// Whether an environment variable is a setting of a store. `object_store` would also accept general
-/// names such as `TIMEOUT`, `TOKEN` and `REGION`, which other programs use for other purposes.
+/// Whether an environment variable is a setting of a store. `object_store` would also accept
+/// general names such as `TIMEOUT`, `TOKEN` and `REGION`, which other programs use for other
+/// purposes.
 fn is_setting(name: &str) -> bool {
     let name = name.to_ascii_uppercase();
     ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|prefix| name.starts_with(prefix))

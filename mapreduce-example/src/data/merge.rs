@@ -173,9 +173,9 @@ mod tests {
 
     /// Collects the logged fields.
     #[derive(Clone, Default)]
-    struct Told(Arc<Mutex<String>>);
+    struct LoggedFields(Arc<Mutex<String>>);
 
-    impl Subscriber for Told {
+    impl Subscriber for LoggedFields {
         fn enabled(&self, _: &Metadata<'_>) -> bool {
             true
         }
@@ -197,7 +197,7 @@ mod tests {
         fn exit(&self, _: &Id) {}
     }
 
-    impl Visit for Told {
+    impl Visit for LoggedFields {
         fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
             *self.0.lock().unwrap() += &format!("{field}={value:?} ");
         }
@@ -205,13 +205,13 @@ mod tests {
 
     #[test]
     fn lost_map_output_is_logged_with_its_path() {
-        let told = Told::default();
+        let fields = LoggedFields::default();
         let place = "/out/map-00003-1".to_owned();
         let error = DataError::Damaged { place, reason: "it ends early" };
         let lost =
-            tracing::subscriber::with_default(told.clone(), || Source::failed(Some(3), error));
+            tracing::subscriber::with_default(fields.clone(), || Source::failed(Some(3), error));
         assert_eq!(lost, TaskError::LostMap(3));
-        let told = told.0.lock().unwrap();
-        assert!(told.contains("/out/map-00003-1: damaged: it ends early"), "{told}");
+        let fields = fields.0.lock().unwrap();
+        assert!(fields.contains("/out/map-00003-1: damaged: it ends early"), "{fields}");
     }
 }

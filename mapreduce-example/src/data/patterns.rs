@@ -49,10 +49,10 @@ fn is_folder(place: &Location) -> Result<bool, DataError> {
 /// The files in a folder and in all folders below it. As in Hadoop, names that begin with `.` or
 /// `_` are skipped.
 fn files_of(folder: Location) -> Result<Vec<(Location, u64)>, InputError> {
-    let is_meant = |name: &str| !name.starts_with(['.', '_']);
+    let is_wanted = |name: &str| !name.starts_with(['.', '_']);
     let (mut found, named) = (Vec::new(), folder.url().to_owned());
-    for folder in folders_below(vec![folder], &is_meant)? {
-        let names = list(&folder, &is_meant)?.objects;
+    for folder in folders_below(vec![folder], &is_wanted)? {
+        let names = list(&folder, &is_wanted)?.objects;
         let may_be_results = names.iter().any(|name| name == MERGED || name.starts_with("part-"));
         let are_results = may_be_results && folder.join(SUCCESS).head().is_ok();
         if are_results && folder.url() != named {
@@ -123,10 +123,10 @@ fn descend(
     if !is_pattern(segment) {
         return Ok(folders.into_iter().map(|folder| folder.join(segment)).collect());
     }
-    let is_meant = matcher(segment, pattern)?;
+    let is_wanted = matcher(segment, pattern)?;
     let mut below = Vec::new();
     for folder in folders {
-        below.extend(list(&folder, &is_meant)?.folders.iter().map(|name| folder.join(name)));
+        below.extend(list(&folder, &is_wanted)?.folders.iter().map(|name| folder.join(name)));
         if below.len() > SPLITS_MAX {
             return Err(InputError::TooMany);
         }
@@ -138,13 +138,13 @@ fn descend(
 /// followed, because they may lead back to a folder above.
 fn folders_below(
     mut folders: Vec<Location>,
-    is_meant: &dyn Fn(&str) -> bool,
+    is_wanted: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<Location>, InputError> {
     let mut seen: BTreeSet<String> = folders.iter().map(|folder| folder.url().to_owned()).collect();
     let mut next = 0;
     while let Some(folder) = folders.get(next).cloned() {
         next += 1;
-        for name in list(&folder, is_meant)?.folders {
+        for name in list(&folder, is_wanted)?.folders {
             let below = folder.join(&name);
             let is_link = below.local_path().is_some_and(|path| path.is_symlink());
             if !is_link && seen.insert(below.url().to_owned()) {
@@ -165,14 +165,14 @@ struct Listed {
     objects: Vec<String>,
 }
 
-fn list(folder: &Location, is_meant: &dyn Fn(&str) -> bool) -> Result<Listed, DataError> {
+fn list(folder: &Location, is_wanted: &dyn Fn(&str) -> bool) -> Result<Listed, DataError> {
     if let Some(path) = folder.local_path() {
-        return list_local(folder, &path, is_meant);
+        return list_local(folder, &path, is_wanted);
     }
     let list = folder.list()?;
     let names = |paths: Vec<object_store::path::Path>| {
         let names = paths.into_iter().filter_map(|path| Some(path.filename()?.to_owned()));
-        names.filter(|name| is_meant(name)).collect()
+        names.filter(|name| is_wanted(name)).collect()
     };
     let objects = list.objects.into_iter().map(|object| object.location).collect();
     Ok(Listed { folders: names(list.common_prefixes), objects: names(objects) })
@@ -182,7 +182,7 @@ fn list(folder: &Location, is_meant: &dyn Fn(&str) -> bool) -> Result<Listed, Da
 fn list_local(
     folder: &Location,
     path: &Path,
-    is_meant: impl Fn(&str) -> bool,
+    is_wanted: impl Fn(&str) -> bool,
 ) -> Result<Listed, DataError> {
     let mut listed = Listed::default();
     let entries = match fs::read_dir(path) {
@@ -195,7 +195,7 @@ fn list_local(
     for entry in entries {
         let entry = entry.map_err(|error| unreadable(folder, &error.to_string()))?;
         let name = entry.file_name();
-        if !is_meant(&name.to_string_lossy()) {
+        if !is_wanted(&name.to_string_lossy()) {
             continue;
         }
         // `fs::metadata` follows symbolic links, so a link to a folder counts as a folder.

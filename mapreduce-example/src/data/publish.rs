@@ -63,7 +63,7 @@ pub(crate) fn publish(
         }
     }
     // The results are complete, so a failure to clean up is no error.
-    remove_between(layout);
+    remove_intermediate(layout);
     Ok(())
 }
 
@@ -73,18 +73,18 @@ pub(crate) fn publish(
 /// An attempt that still runs may write more files afterwards. These files stay.
 pub(crate) fn abandon(stores: &Stores, spec: &JobSpec) {
     match Layout::new(stores, spec) {
-        Ok(layout) => remove_between(&layout),
+        Ok(layout) => remove_intermediate(&layout),
         Err(error) => tracing::warn!(%error, "cannot find the output folder"),
     }
 }
 
-fn remove_between(layout: &Layout) {
-    let removed = remove_folder(layout.between()).and_then(|()| layout.disclaim());
+fn remove_intermediate(layout: &Layout) {
+    let removed = remove_folder(layout.intermediate()).and_then(|()| layout.release());
     if let Err(error) = removed {
         tracing::warn!(%error, "cannot remove the intermediate files");
     }
     // The folder stays if it holds files of other jobs.
-    remove_if_empty(&layout.all_between());
+    remove_if_empty(&layout.all_intermediate());
 }
 
 /// Returns whether the folder is empty or does not exist.
@@ -171,7 +171,7 @@ mod tests {
             let [ours, theirs] = [7, 8].map(|token| Layout::new(&stores, &spec(token)).unwrap());
             let run = |layout: &Layout| layout.attempt(TaskId::Map(0), Attempt(1));
             let is_there = |place: &Location| place.head().is_ok();
-            let owner = ours.all_between().join("owner");
+            let owner = ours.all_intermediate().join("owner");
             for owns in [&ours, &theirs] {
                 owns.claim().unwrap();
                 for layout in [&ours, &theirs] {

@@ -10,9 +10,9 @@ use encoding_rs::{Encoding, WINDOWS_1252};
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use super::charset::{legacy, utf16};
+use super::compression::Compression;
 use super::lines::{LINE_BYTES_MAX, without_end_mark};
 use super::location::{DataError, Location, innermost};
-use super::packed::Packing;
 
 /// The number of bytes that are read to detect the encoding and the line ends of a text.
 const HEAD_BYTES: u64 = 64 << 10;
@@ -21,7 +21,7 @@ const HEAD_BYTES: u64 = 64 << 10;
 pub(crate) struct Whole {
     name: String,
     input_bytes: u64,
-    packing: Option<Packing>,
+    compression: Option<Compression>,
     /// The encoding, if it is not UTF-8.
     encoding: Option<&'static Encoding>,
     has_return_ends: bool,
@@ -49,7 +49,7 @@ impl Whole {
         let mut whole = Whole {
             name,
             input_bytes,
-            packing: None,
+            compression: None,
             encoding: None,
             has_return_ends: false,
             text: Box::new(stored),
@@ -58,9 +58,9 @@ impl Whole {
             at: 0,
         };
         let mut head = whole.peek()?;
-        whole.packing = Packing::of(&head);
-        if let Some(packing) = whole.packing {
-            whole.replace_text(|text| packing.unpack(text));
+        whole.compression = Compression::of(&head);
+        if let Some(compression) = whole.compression {
+            whole.replace_text(|text| compression.decompress(text));
             head = whole.peek()?;
         }
         let refused = |reason| DataError::Failed { place: whole.name.clone(), reason };
@@ -84,7 +84,7 @@ impl Whole {
     /// Whether a task can start to read in the middle of the file. This includes Windows-1252,
     /// because each line can be converted separately.
     pub(crate) fn is_divisible(&self) -> bool {
-        self.packing.is_none()
+        self.compression.is_none()
             && !self.has_return_ends
             && self.encoding.is_none_or(|encoding| encoding == WINDOWS_1252)
     }
@@ -175,12 +175,12 @@ impl Whole {
 
     fn failed(&self, error: &io::Error) -> DataError {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<DataError>());
-        let reason = match (cause, self.packing) {
+        let reason = match (cause, self.compression) {
             (Some(cause), _) => return cause.clone(),
             (None, None) => error.to_string(),
-            (None, Some(packing)) => {
-                let (packing, cause) = (packing.name(), innermost(error));
-                format!("it is packed with {packing}, and cannot be unpacked: {cause}")
+            (None, Some(compression)) => {
+                let (compression, cause) = (compression.name(), innermost(error));
+                format!("it is packed with {compression}, and cannot be unpacked: {cause}")
             }
         };
         DataError::Failed { place: self.name.clone(), reason }

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::told::{at, tried};
+use super::errors::{try_job, with_place};
 use super::{Leftovers, Task};
-use crate::data::{DataError, Location, Pieces, Run, RunWriter, Whole, legible, shown};
-use crate::job::{Emitter, Job, Pair, Piece, called};
+use crate::data::{DataError, Location, Pieces, Run, RunWriter, Whole, format_key, utf8_parts};
+use crate::job::{Emitter, Job, Pair, Piece, catch_panic};
 use crate::task::{Counts, Split, TaskError};
 
 pub(super) fn map<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Counts, TaskError> {
@@ -26,7 +26,7 @@ pub(super) fn map<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Count
         Ok(())
     };
     let mut emitter =
-        Emitter::new(job, task.limits.table_bytes_max, &mut spill).heard_by(task.stop);
+        Emitter::new(job, task.limits.table_bytes_max, &mut spill).with_watchdog(task.stop);
     for file in split.files() {
         let input = task.stores.locate(file)?;
         let name = input.name();
@@ -35,23 +35,24 @@ pub(super) fn map<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Count
         while let Some((offset, contents)) = text.next()? {
             task.check_stop()?;
             counts.records += lines(&contents);
-            for (offset, contents) in legible(offset, &contents) {
+            for (offset, contents) in utf8_parts(offset, &contents) {
                 let piece = Piece { name: &name, offset, contents: &contents };
-                let mapped = tried(|| job.map(piece, &mut emitter));
+                let mapped = try_job(|| job.map(piece, &mut emitter));
                 // If the emitter and `map` have both failed, report the error of the emitter,
                 // which happened first.
-                at(place, emitter.outcome())?;
-                at(|| format!("{}, from byte {offset} on", place()), mapped)?;
+                with_place(place, emitter.outcome())?;
+                with_place(|| format!("{}, from byte {offset} on", place()), mapped)?;
             }
         }
         counts.bytes_in += text.bytes();
     }
     let place = || split.to_string();
-    let rest = at(place, emitter.finish())?;
+    let rest = with_place(place, emitter.finish())?;
 
     let last = task.layout.attempt(task.work.id.task, task.work.id.attempt);
-    let written = called(|| write_run(job, task, rest, last, &runs));
-    let (_, bytes) = at(place, written.unwrap_or_else(|panic| Err(TaskError::Failed(panic))))?;
+    let written = catch_panic(|| write_run(job, task, rest, last, &runs));
+    let (_, bytes) =
+        with_place(place, written.unwrap_or_else(|panic| Err(TaskError::Failed(panic))))?;
     // The catalogue of the last run lists the spilled runs. So the spilled runs are now part of the
     // output, and must not be deleted.
     spilled.0.clear();
@@ -121,7 +122,7 @@ fn write_run<J: Job>(
         let number = job.partition(&key, reducers);
         let partition = usize::try_from(number).ok().and_then(|at| partitions.get_mut(at));
         let partition = partition.ok_or_else(|| {
-            let key = shown(&key);
+            let key = format_key(&key);
             TaskError::Failed(format!(
                 "the key {key} belongs to partition {number}, but there are {reducers}, counted from 0"
             ))

@@ -2,17 +2,17 @@
 
 use std::io::{BufWriter, Write};
 
-use super::told::{at, tried};
+use super::errors::{try_job, with_place};
 use super::{Leftovers, Limits, Task, write_failed};
 use crate::data::{
     COMBINED_BYTES_MAX, Location, MapOutput, Merge, ObjectWriter, RunWriter, Source, encoded_bytes,
-    shown,
+    format_key,
 };
-use crate::job::{Job, called};
+use crate::job::{Job, catch_panic};
 use crate::task::{Counts, TaskError, TaskId};
 
 /// The task checks whether it must stop each time that it has merged this many values.
-const VALUES_PER_LOOK: u32 = 1024;
+const VALUES_PER_STOP_CHECK: u32 = 1024;
 
 pub(super) fn reduce<J: Job>(job: &J, task: &Task<'_>, number: u32) -> Result<Counts, TaskError> {
     let found = sources(task, number, Lookup::CacheFirst)?;
@@ -70,7 +70,7 @@ enum Lookup {
 
 /// Finds the segments of this partition in all runs of all map tasks.
 fn sources(task: &Task<'_>, number: u32, lookup: Lookup) -> Result<Vec<Source>, TaskError> {
-    let (folder, partition) = (task.layout.between(), number as usize);
+    let (folder, partition) = (task.layout.intermediate(), number as usize);
     let mut sources = Vec::new();
     for (map, attempt) in (0..).zip(task.work.inputs.iter()) {
         task.check_stop()?;
@@ -137,7 +137,7 @@ fn merge_into<J: Job>(
     let mut count = 0_u32;
     let mut look = || {
         count = count.wrapping_add(1);
-        if count.is_multiple_of(VALUES_PER_LOOK) { task.check_stop() } else { Ok(()) }
+        if count.is_multiple_of(VALUES_PER_STOP_CHECK) { task.check_stop() } else { Ok(()) }
     };
     while let Some((key, mut value)) = merge.next()? {
         if let Some(combine) = job.combiner() {
@@ -158,8 +158,9 @@ fn merge_into<J: Job>(
                         continue;
                     }
                 }
-                called(|| combine(&mut value, more))
-                    .map_err(|panic| TaskError::Failed(format!("key {}: {panic}", shown(&key))))?;
+                catch_panic(|| combine(&mut value, more)).map_err(|panic| {
+                    TaskError::Failed(format!("key {}: {panic}", format_key(&key)))
+                })?;
                 bytes += more_bytes;
             }
         }
@@ -198,11 +199,11 @@ impl<'a, J: Job> Groups<'a, J> {
         self.records += 1;
         let mut values = Values { groups: self, key: &key, first: Some(first) };
         let job = values.groups.job;
-        let output = tried(|| job.reduce(&key, &mut values));
+        let output = try_job(|| job.reduce(&key, &mut values));
         // Skip the values that the job did not read, to reach the next key.
         values.by_ref().for_each(drop);
         self.outcome.clone()?;
-        let output = at(|| format!("key {}", shown(&key)), output)?;
+        let output = with_place(|| format!("key {}", format_key(&key)), output)?;
         Ok(Some((key, output)))
     }
 }

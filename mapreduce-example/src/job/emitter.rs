@@ -32,7 +32,7 @@ pub struct Emitter<'a, J: Job> {
     failed: Option<TaskError>,
     /// The emitter calls `is_stopped` on this value for each pair, to show that the attempt makes
     /// progress. Otherwise the worker would report a long call of `map` as hung.
-    heard_by: Option<&'a dyn Stop>,
+    watchdog: Option<&'a dyn Stop>,
 }
 
 enum Held<J: Job> {
@@ -60,20 +60,20 @@ impl<'a, J: Job> Emitter<'a, J> {
             }
             None => Held::Pairs(Vec::new()),
         };
-        Emitter { job, held, bytes: 0, bytes_max, spill, failed: None, heard_by: None }
+        Emitter { job, held, bytes: 0, bytes_max, spill, failed: None, watchdog: None }
     }
 
     /// Makes the emitter call `stop.is_stopped` for each pair, to show that the attempt makes
     /// progress.
-    pub(crate) fn heard_by(self, stop: &'a dyn Stop) -> Emitter<'a, J> {
-        Emitter { heard_by: Some(stop), ..self }
+    pub(crate) fn with_watchdog(self, stop: &'a dyn Stop) -> Emitter<'a, J> {
+        Emitter { watchdog: Some(stop), ..self }
     }
 
     /// Returns an emitter that never combines values, even if the job has a combiner.
     pub(crate) fn plain(job: &'a J, spill: Spill<'a, J>) -> Emitter<'a, J> {
         let held = Held::Pairs(Vec::new());
-        let (bytes_max, heard_by) = (usize::MAX, None);
-        Emitter { job, held, bytes: 0, bytes_max, spill, failed: None, heard_by }
+        let (bytes_max, watchdog) = (usize::MAX, None);
+        Emitter { job, held, bytes: 0, bytes_max, spill, failed: None, watchdog }
     }
 
     /// Emits `value` for `key`. If the job has a combiner and the emitter already has the key, the
@@ -87,7 +87,7 @@ impl<'a, J: Job> Emitter<'a, J> {
         let Held::Combined { table, hasher, full: _ } = &mut self.held else {
             return self.push(key.to_owned(), value);
         };
-        Self::give_sign(self.heard_by);
+        Self::report_progress(self.watchdog);
         let Some(combine) = self.job.combiner() else { return };
         let hash = hasher.hash_one(key);
         match table.find_mut(hash, |(held, _)| held.borrow() == key) {
@@ -116,8 +116,8 @@ impl<'a, J: Job> Emitter<'a, J> {
 
     /// Calls `is_stopped` to show that the attempt makes progress. The result is ignored, because
     /// the caller of `map` checks for a stop before each piece of the input.
-    fn give_sign(heard_by: Option<&dyn Stop>) {
-        if let Some(stop) = heard_by {
+    fn report_progress(watchdog: Option<&dyn Stop>) {
+        if let Some(stop) = watchdog {
             stop.is_stopped();
         }
     }
@@ -139,7 +139,7 @@ impl<'a, J: Job> Emitter<'a, J> {
     }
 
     fn push(&mut self, key: J::Key, value: J::Value) {
-        Self::give_sign(self.heard_by);
+        Self::report_progress(self.watchdog);
         if !self.admit(&key, &value) {
             return;
         }

@@ -226,6 +226,7 @@ impl Registry {
 
     /// Returns a registry with the built-in jobs of this crate.
     #[must_use]
+    #[doc(alias = "builtin")]
     pub fn shipped() -> Registry {
         let mut registry = Registry::empty();
         for kind in jobs::kinds() {

@@ -21,11 +21,11 @@ use crate::failure::Failure;
 use crate::process::{ALL_IS_DONE, Used, ready_split_off};
 
 /// How long a child may take to become ready.
-const STARTING: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pause before the restart of a child that has died twice. There is no pause after the first
 /// death. After each further death, the pause doubles, up to [`PAUSE_MAX`]. The count of deaths is
-/// reset when a task finishes, or when the child has lived for [`LONG`].
+/// reset when a task finishes, or when the child has lived for [`STABLE_AGE`].
 const PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
@@ -35,7 +35,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// coordinator hands out such a task again only when the lease of the crashed worker has expired.
 /// So the next worker may live for a whole lease before the task crashes it, and that life must
 /// still count as short.
-const LONG: Duration = Duration::from_secs(10);
+const STABLE_AGE: Duration = Duration::from_secs(10);
 
 /// The run fails if a child has more than this many short lives in a row. A worker gets a higher
 /// limit: this number plus the number of times that a task may be lost. So if a task crashes its
@@ -48,11 +48,11 @@ const PIECE_BYTES_MAX: u64 = 16 << 10;
 
 /// How long to wait for the last output of a child that has ended. The wait needs a limit, because
 /// processes that a job has started may keep the child's stdout open.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+const LAST_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait for the end of a killed child. The wait needs a limit, because a child that is
 /// blocked on a disk may never end.
-const KILLED: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The role of a child.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,13 +77,13 @@ struct Running {
     child: Child,
     begun: Instant,
     /// The child's reports. The channel closes with the child's stdout.
-    said: watch::Receiver<Said>,
+    reports: watch::Receiver<Reports>,
     is_introduced: bool,
 }
 
 /// The reports that a child has printed on its stdout for its parent, this process.
 #[derive(Copy, Clone, Debug, Default)]
-struct Said {
+struct Reports {
     /// Whether the child is ready.
     is_ready: bool,
     /// The resources that the child has used. The child reports them just before it ends.
@@ -99,7 +99,7 @@ pub(super) struct Children {
     running: BTreeMap<Role, Running>,
     /// The children that have to be started again, and when.
     missing: BTreeMap<Role, Instant>,
-    /// For each child, how many times in a row it has died before the age [`LONG`].
+    /// For each child, how many times in a row it has died before the age [`STABLE_AGE`].
     short_lives: BTreeMap<Role, u32>,
     /// How often a task may be lost with its worker before the job fails.
     losses_max: u32,
@@ -153,9 +153,9 @@ impl Children {
     }
 
     async fn are_ready(&mut self) -> Result<(), Failure> {
-        let until = Instant::now() + STARTING;
+        let until = Instant::now() + START_TIMEOUT;
         for (role, running) in &mut self.running {
-            let is_ready = running.said.wait_for(|said| said.is_ready);
+            let is_ready = running.reports.wait_for(|reports| reports.is_ready);
             match tokio::time::timeout_at(until, is_ready).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(_)) => {
@@ -188,7 +188,7 @@ impl Children {
                 done_before = done;
                 self.short_lives.clear();
             }
-            if let Err(failure) = self.start_again_who_died().await {
+            if let Err(failure) = self.restart_dead().await {
                 return failure;
             }
             tokio::time::sleep(each).await;
@@ -196,21 +196,21 @@ impl Children {
     }
 
     /// Restarts each child that has died, or that did not become ready in time.
-    async fn start_again_who_died(&mut self) -> Result<(), Failure> {
+    async fn restart_dead(&mut self) -> Result<(), Failure> {
         let mut dead = Vec::new();
         for (role, running) in &mut self.running {
             if let Ok(Some(status)) = running.child.try_wait() {
                 dead.push((*role, Some(status)));
-            } else if running.said.borrow().is_ready {
+            } else if running.reports.borrow().is_ready {
                 running.introduce(role);
-            } else if running.begun.elapsed() > STARTING {
+            } else if running.begun.elapsed() > START_TIMEOUT {
                 // Dropping the child kills it.
                 dead.push((*role, None));
             }
         }
         for (role, status) in dead {
             let Some(mut ended) = self.running.remove(&role) else { continue };
-            self.count(role, &mut ended, Instant::now() + LAST_WORDS).await;
+            self.count(role, &mut ended, Instant::now() + LAST_OUTPUT_TIMEOUT).await;
             // A worker with this exit code has exited because the job is done, which this process
             // will learn in a moment. Any other exit counts as a death, even if a signal or the
             // job's own code ended the worker.
@@ -225,7 +225,7 @@ impl Children {
             };
             tell_of_death(&role, &how);
             self.died = self.died.saturating_add(1);
-            self.is_missing(role, lived, &how)?;
+            self.schedule_restart(role, lived, &how)?;
         }
         let now = Instant::now();
         let due: Vec<Role> =
@@ -233,7 +233,7 @@ impl Children {
         for role in due {
             self.missing.remove(&role);
             if let Err(failure) = self.begin(role, false) {
-                self.is_missing(role, Duration::ZERO, &failure.to_string())?;
+                self.schedule_restart(role, Duration::ZERO, &failure.to_string())?;
             }
         }
         Ok(())
@@ -241,14 +241,14 @@ impl Children {
 
     /// Schedules the next start of a child that died after `lived`. Returns an error if the child
     /// has died too often.
-    fn is_missing(&mut self, role: Role, lived: Duration, how: &str) -> Result<(), Failure> {
+    fn schedule_restart(&mut self, role: Role, lived: Duration, how: &str) -> Result<(), Failure> {
         let short_lives = self.short_lives.entry(role).or_default();
-        *short_lives = if lived >= LONG { 0 } else { *short_lives + 1 };
+        *short_lives = if lived >= STABLE_AGE { 0 } else { *short_lives + 1 };
         let losses_max = if is_worker(&role) { self.losses_max } else { 0 };
         if *short_lives > SHORT_LIVES_MAX.saturating_add(losses_max) {
             return Err(Failure::environment(format!(
                 "{role} has died {short_lives} times in a row, each time in less than {} seconds, and no task finished in between: the last time ({how})",
-                LONG.as_secs()
+                STABLE_AGE.as_secs()
             )));
         }
         let pause = match short_lives.checked_sub(2) {
@@ -289,11 +289,11 @@ impl Children {
             let Some(mut running) = self.running.remove(role) else { continue };
             match tokio::time::timeout_at(deadline, running.child.wait()).await {
                 Ok(_) => {
-                    let until = deadline.min(Instant::now()) + LAST_WORDS;
+                    let until = deadline.min(Instant::now()) + LAST_OUTPUT_TIMEOUT;
                     self.count(*role, &mut running, until).await;
                 }
                 Err(_) => {
-                    let until = deadline + KILLED;
+                    let until = deadline + KILL_TIMEOUT;
                     // Do not wait any longer if even a killed child does not end in time.
                     drop(tokio::time::timeout_at(until, running.child.kill()).await);
                 }
@@ -304,8 +304,9 @@ impl Children {
     /// Adds the resources that an ended child has reported. A killed child reports none.
     async fn count(&mut self, role: Role, ended: &mut Running, until: Instant) {
         // If the child never reports its resources, the channel closes or the time runs out.
-        drop(tokio::time::timeout_at(until, ended.said.wait_for(|said| said.used.is_some())).await);
-        if let Some(used) = ended.said.borrow().used {
+        let reported = ended.reports.wait_for(|reports| reports.used.is_some());
+        drop(tokio::time::timeout_at(until, reported).await);
+        if let Some(used) = ended.reports.borrow().used {
             let sum = &mut self.used[usize::from(is_worker(&role))];
             *sum = sum.and(used);
         }
@@ -342,9 +343,9 @@ impl Children {
         command.process_group(0);
         let mut child = command.spawn().map_err(|error| cannot_start(&role, &error.to_string()))?;
         let stdout = child.stdout.take().ok_or_else(|| cannot_start(&role, "no pipe"))?;
-        let (sender, said) = watch::channel(Said::default());
+        let (sender, reports) = watch::channel(Reports::default());
         tokio::spawn(pass_on(BufReader::new(stdout), sender));
-        let running = Running { child, begun: Instant::now(), said, is_introduced: false };
+        let running = Running { child, begun: Instant::now(), reports, is_introduced: false };
         self.running.insert(role, running);
         Ok(())
     }
@@ -364,12 +365,12 @@ fn cannot_start(role: &Role, why: &str) -> Failure {
 }
 
 fn silent() -> String {
-    format!("not ready in {} seconds", STARTING.as_secs())
+    format!("not ready in {} seconds", START_TIMEOUT.as_secs())
 }
 
 /// Forwards the stdout of a child to stderr. Otherwise the output of its jobs would fill the pipe
-/// and block the child. Reports for this process go to `said` instead.
-async fn pass_on(mut stdout: BufReader<ChildStdout>, said: watch::Sender<Said>) {
+/// and block the child. Reports for this process go to `reports` instead.
+async fn pass_on(mut stdout: BufReader<ChildStdout>, reports: watch::Sender<Reports>) {
     let (mut stderr, mut piece) = (tokio::io::stderr(), Vec::new());
     loop {
         piece.clear();
@@ -377,18 +378,18 @@ async fn pass_on(mut stdout: BufReader<ChildStdout>, said: watch::Sender<Said>) 
             Ok(1..) => {}
             Ok(0) | Err(_) => return,
         }
-        let is_ready = said.borrow().is_ready;
+        let is_ready = reports.borrow().is_ready;
         // The report may follow other text on the same line, because a job may have printed text
         // without a line feed.
         let printed = if is_ready {
             let (printed, used) = Used::split_off(&piece);
             if used.is_some() {
-                said.send_modify(|said| said.used = used);
+                reports.send_modify(|reports| reports.used = used);
             }
             printed
         } else {
             let (printed, is_ready) = ready_split_off(&piece);
-            said.send_modify(|said| said.is_ready = is_ready);
+            reports.send_modify(|reports| reports.is_ready = is_ready);
             printed
         };
         // Ignore errors of stderr.

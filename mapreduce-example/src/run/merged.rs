@@ -65,15 +65,15 @@ pub fn merge_results(
 
 /// Tells a merge to stop.
 #[derive(Debug, Default)]
-pub(super) struct Told(AtomicBool);
+pub(super) struct StopFlag(AtomicBool);
 
-impl Told {
+impl StopFlag {
     pub(super) fn stop(&self) {
         self.0.store(true, atomic::Ordering::Relaxed);
     }
 }
 
-impl Stop for Told {
+impl Stop for StopFlag {
     fn is_stopped(&self) -> bool {
         self.0.load(atomic::Ordering::Relaxed)
     }
@@ -171,7 +171,7 @@ mod tests {
         put("part-00002", "\nb 2\nb 2\n");
         let merge = |reducers| {
             let spec = JobSpec { reducers, ..JobSpec::of_nothing("memory:///merged", 1) };
-            merge_results(&Registry::shipped(), &spec, &stores, &Told::default())
+            merge_results(&Registry::shipped(), &spec, &stores, &StopFlag::default())
         };
         let name = merge(3).unwrap();
         let merged = stores.locate(&name).unwrap().read().unwrap();

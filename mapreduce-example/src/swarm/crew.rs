@@ -31,6 +31,7 @@ const STOPPED_WITHIN: std::ops::Range<Duration> = Duration::ZERO..Duration::from
 /// A pool of simulated workers, which it starts and restarts. All clones share the same cluster and
 /// store.
 #[derive(Clone)]
+#[doc(alias = "WorkerPool")]
 pub struct Crew {
     cluster: Cluster<Coordinator>,
     store: Store,
@@ -48,6 +49,7 @@ pub struct Crew {
 
 /// A running simulated worker. A restart creates a new `Hand`.
 #[derive(Clone)]
+#[doc(alias = "SimulatedWorker")]
 pub struct Hand {
     /// The id by which the coordinator knows the worker.
     pub id: WorkerId,
@@ -104,6 +106,7 @@ impl Crew {
     /// Starts the worker with this `number`. `life` is the number of its earlier starts. The
     /// returned receiver gets the reason why the worker ended. It is cancelled if the worker's
     /// process dies.
+    #[doc(alias = "start")]
     pub fn hire(&self, number: u64, life: u64) -> (Hand, oneshot::Receiver<Ended>) {
         let executor = self.cluster.executor().clone();
         let process = executor.process();

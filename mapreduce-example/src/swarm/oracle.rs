@@ -33,14 +33,14 @@ struct Job {
     served: u64,
     /// The worker that could not read a map output, and the time of its report. Reset to `None`
     /// when a reduce attempt that started after this report has read all map outputs.
-    doubted: Option<(WorkerId, Duration)>,
+    unconfirmed_loss: Option<(WorkerId, Duration)>,
     tasks: BTreeMap<TaskId, Task>,
 }
 
 #[derive(Debug, Default)]
 struct Task {
     /// All attempts so far. The first one has the number 1.
-    attempts: Vec<One>,
+    attempts: Vec<AttemptRecord>,
     failures: u32,
     /// The worker and the time of the latest failure of this task. An unreadable input counts as a
     /// failure.
@@ -49,7 +49,7 @@ struct Task {
 }
 
 #[derive(Debug)]
-struct One {
+struct AttemptRecord {
     worker: WorkerId,
     since: Duration,
     ends_at: Duration,
@@ -105,7 +105,7 @@ impl Oracle {
                 }
             },
             Command::Work { worker, running, reports, slots } => {
-                reports.into_iter().for_each(|report| self.hear(worker, report));
+                reports.into_iter().for_each(|report| self.handle_report(worker, report));
                 let stop = self.renew(worker, &running);
                 let mut begin = Vec::new();
                 for _ in 0..slots {
@@ -114,7 +114,7 @@ impl Oracle {
                 Response::Work(Orders { begin, stop, lease: LEASE, ends: self.has_ended() })
             }
             Command::Leave { worker, reports } => {
-                reports.into_iter().for_each(|report| self.hear(worker, report));
+                reports.into_iter().for_each(|report| self.handle_report(worker, report));
                 self.renew(worker, &[]);
                 Response::Left
             }
@@ -145,14 +145,14 @@ impl Oracle {
 
     /// The next time at which the backoff of a failed task ends.
     #[cfg(test)]
-    pub(crate) fn next_rest(&self) -> Option<Duration> {
+    pub(crate) fn next_backoff_end(&self) -> Option<Duration> {
         let open = self.jobs.values().filter(|job| job.end.is_none());
         let tasks = open.flat_map(|job| job.tasks.values());
         let waiting = tasks.filter(|task| task.finished().is_none() && task.running() == 0);
         let failed = waiting.filter_map(|task| task.failed);
-        let rests = failed.flat_map(|(_, at)| [at + FAILED_REST, at + FAILED_REST_MAX]);
-        let rests = rests.chain(self.suspects.values().map(|(at, _)| *at + FAILED_REST_MAX));
-        rests.filter(|until| *until > self.time).min()
+        let backoffs = failed.flat_map(|(_, at)| [at + FAILED_REST, at + FAILED_REST_MAX]);
+        let backoffs = backoffs.chain(self.suspects.values().map(|(at, _)| *at + FAILED_REST_MAX));
+        backoffs.filter(|until| *until > self.time).min()
     }
 
     /// The state of a job, if the job is known.
@@ -188,11 +188,14 @@ impl Oracle {
         let reduces = (0..spec.reducers).map(TaskId::Reduce);
         let all = maps.chain(reduces).chain([TaskId::Publish]);
         let tasks = all.map(|task| (task, Task::default())).collect();
-        self.jobs.insert(id, Job { token, spec, end: None, served: id.0, doubted: None, tasks });
+        self.jobs.insert(
+            id,
+            Job { token, spec, end: None, served: id.0, unconfirmed_loss: None, tasks },
+        );
         Response::Submitted(id)
     }
 
-    fn hear(&mut self, worker: WorkerId, report: Report) {
+    fn handle_report(&mut self, worker: WorkerId, report: Report) {
         let id = report.attempt();
         let Some(one) = self.one(id) else { return };
         let (runs, since, is_its) = (one.fate == Fate::Runs, one.since, one.worker == worker);
@@ -208,7 +211,8 @@ impl Oracle {
                 if let (true, TaskId::Reduce(_)) = (runs, id.task)
                     && let Some(job) = self.jobs.get_mut(&id.job)
                 {
-                    job.doubted = job.doubted.filter(|(_, at)| !is_timed || since < *at);
+                    job.unconfirmed_loss =
+                        job.unconfirmed_loss.filter(|(_, at)| !is_timed || since < *at);
                 }
                 self.suspects.remove(&worker);
                 self.stop_all(|other| (other.job, other.task) == (id.job, id.task));
@@ -236,17 +240,18 @@ impl Oracle {
                 }
                 let is_there =
                     self.one(map).is_some_and(|one| matches!(one.fate, Fate::Finished(_)));
-                let doubted = self.jobs.get(&id.job).and_then(|job| job.doubted);
+                let unconfirmed_loss = self.jobs.get(&id.job).and_then(|job| job.unconfirmed_loss);
                 let is_sure = !self.are_there_others_for(id.job, worker)
-                    || doubted.is_some_and(|(of, _)| of != worker);
-                let has_waited = doubted.is_some_and(|(_, at)| at + FAILED_REST_MAX <= self.time);
+                    || unconfirmed_loss.is_some_and(|(of, _)| of != worker);
+                let has_waited =
+                    unconfirmed_loss.is_some_and(|(_, at)| at + FAILED_REST_MAX <= self.time);
                 if runs {
                     self.set(id, Fate::Gone);
                 }
                 if may_finish && is_there && !is_sure {
                     let word = Some((worker, self.time));
                     let Some(job) = self.jobs.get_mut(&id.job) else { return };
-                    job.doubted = job.doubted.or(word);
+                    job.unconfirmed_loss = job.unconfirmed_loss.or(word);
                     if let (true, Some(reduce)) = (runs, job.tasks.get_mut(&id.task)) {
                         reduce.failed = word;
                     }
@@ -256,7 +261,7 @@ impl Oracle {
                         self.set(AttemptId { attempt: Attempt(number), ..map }, Fate::Void);
                     }
                     if let (true, Some(job)) = (is_sure, self.jobs.get_mut(&id.job)) {
-                        job.doubted = job.doubted.and(Some((worker, self.time)));
+                        job.unconfirmed_loss = job.unconfirmed_loss.and(Some((worker, self.time)));
                     }
                     self.lost(map.job, map.task, is_sure, "with what it had written");
                 }
@@ -330,7 +335,13 @@ impl Oracle {
                 Fate::Runs if one.worker == worker => one.ends_at = ends_at,
                 // The lease had expired, and no other worker has taken over the task.
                 Fate::Gone if is_free && is_of_use => {
-                    *one = One { worker, since: now, ends_at, is_resumed: true, fate: Fate::Runs };
+                    *one = AttemptRecord {
+                        worker,
+                        since: now,
+                        ends_at,
+                        is_resumed: true,
+                        fate: Fate::Runs,
+                    };
                     task.losses = task.losses.saturating_sub(1);
                 }
                 Fate::Runs | Fate::Gone | Fate::Finished(_) | Fate::Void => continue,
@@ -346,12 +357,18 @@ impl Oracle {
     }
 
     fn hand_out(&mut self, index: u64, worker: WorkerId) -> Option<AttemptId> {
-        let backup = || if self.is_resting(worker) { None } else { self.backup(worker) };
+        let backup = || if self.is_in_backoff(worker) { None } else { self.backup(worker) };
         let (job, task) = self.pending(worker).or_else(backup)?;
         let (since, ends_at) = (self.time, self.time + LEASE);
         self.jobs.get_mut(&job)?.served = index;
         let attempts = &mut self.jobs.get_mut(&job)?.tasks.get_mut(&task)?.attempts;
-        attempts.push(One { worker, since, ends_at, is_resumed: false, fate: Fate::Runs });
+        attempts.push(AttemptRecord {
+            worker,
+            since,
+            ends_at,
+            is_resumed: false,
+            fate: Fate::Runs,
+        });
         let attempt = Attempt(u32::try_from(attempts.len()).ok()?);
         Some(AttemptId { job, task, attempt })
     }
@@ -369,12 +386,12 @@ impl Oracle {
             let has_rested = |rest| at + rest <= self.time;
             let is_alone = || !self.are_there_others(worker);
             has_rested(FAILED_REST_MAX)
-                || (of != worker && !self.is_resting(worker))
+                || (of != worker && !self.is_in_backoff(worker))
                 || (of == worker && has_rested(FAILED_REST) && is_alone())
         })
     }
 
-    fn is_resting(&self, worker: WorkerId) -> bool {
+    fn is_in_backoff(&self, worker: WorkerId) -> bool {
         let has_failed =
             self.suspects.get(&worker).is_some_and(|(at, _)| *at + FAILED_REST_MAX > self.time);
         has_failed && self.are_there_others(worker)
@@ -419,7 +436,7 @@ impl Oracle {
     fn backup(&self, worker: WorkerId) -> Option<(JobId, TaskId)> {
         let mut jobs = Vec::new();
         for (id, job) in self.jobs.iter().filter(|(_, job)| job.end.is_none()) {
-            let Some(patience) = job.patience() else { continue };
+            let Some(threshold) = job.straggler_threshold() else { continue };
             let mut alone: Vec<_> = job
                 .of_phase()
                 .filter(|(_, task)| task.finished().is_none() && task.running() == 1)
@@ -431,7 +448,7 @@ impl Oracle {
                         .failed
                         .is_some_and(|(of, at)| of == worker && at + FAILED_REST_MAX > self.time);
                     let is_for_it = one.worker != worker && !has_failed;
-                    Some((one.since + patience, number, is_for_it))
+                    Some((one.since + threshold, number, is_for_it))
                 })
                 .filter(|(late_at, ..)| *late_at <= self.time)
                 .collect();
@@ -464,7 +481,7 @@ impl Oracle {
         running.into_iter().for_each(|id| self.set(id, Fate::Gone));
     }
 
-    fn all(&self) -> impl Iterator<Item = (AttemptId, &One)> {
+    fn all(&self) -> impl Iterator<Item = (AttemptId, &AttemptRecord)> {
         self.jobs.iter().flat_map(|(job, of)| {
             of.tasks.iter().flat_map(|(task, of)| {
                 (1..).zip(&of.attempts).map(|(number, one)| {
@@ -478,7 +495,7 @@ impl Oracle {
         self.jobs.get(&id.job)?.tasks.get(&id.task)
     }
 
-    fn one(&self, id: AttemptId) -> Option<&One> {
+    fn one(&self, id: AttemptId) -> Option<&AttemptRecord> {
         self.task(id)?.attempts.get(usize::try_from(id.attempt.0).ok()?.checked_sub(1)?)
     }
 
@@ -521,7 +538,7 @@ impl Job {
         self.end.is_none() && is_needed
     }
 
-    fn patience(&self) -> Option<Duration> {
+    fn straggler_threshold(&self) -> Option<Duration> {
         let (mut all, mut done, mut took) = (0, 0, Vec::new());
         for (_, task) in self.of_phase() {
             match task.finished() {

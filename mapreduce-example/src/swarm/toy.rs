@@ -77,6 +77,7 @@ pub struct Call {
 
 /// The outcome of a call.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+#[doc(alias = "Outcome")]
 pub enum Fate {
     /// The call succeeds.
     #[default]
@@ -95,10 +96,12 @@ pub enum Fate {
 }
 
 /// A fault plan: the function that chooses the duration and the outcome of each call.
+#[doc(alias = "FaultPlan")]
 pub type Luck = Arc<dyn Fn(&Work) -> Call + Send + Sync>;
 
 /// The record of one call of an executor.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[doc(alias = "CallRecord")]
 pub struct Done {
     /// The attempt.
     pub id: AttemptId,
@@ -197,6 +200,7 @@ impl Shared {
 }
 
 /// The fake executor of one worker. It can kill and pause the process of this worker.
+#[doc(alias = "FakeExecutor")]
 pub struct Toy {
     world: World,
     process: ProcessId,

@@ -20,7 +20,7 @@ use crate::task::{Attempt, AttemptId, Counts, Executor, Stop, TaskError, TaskId,
 /// An attempt counts as hung after this many consecutive checks that find no progress. The checks
 /// are `hang_max / LOOKS` apart. The worker counts checks instead of measuring time, so that a
 /// suspension of the whole process causes no false alarm.
-const LOOKS: u32 = 10;
+const HANG_CHECKS: u32 = 10;
 
 const NO_THREAD: &str = "the worker has no thread for this attempt";
 
@@ -159,8 +159,8 @@ impl Attempts {
     /// Completes when the attempt has given no sign of life for `hang_max`.
     async fn hangs(&self, flag: &Flag) {
         let mut silent = 0;
-        while silent < LOOKS {
-            self.runtime.sleep(self.hang_max / LOOKS).await;
+        while silent < HANG_CHECKS {
+            self.runtime.sleep(self.hang_max / HANG_CHECKS).await;
             silent = if flag.take_sign() { 0 } else { silent + 1 };
         }
     }

@@ -4,7 +4,7 @@ mod damage;
 mod equality;
 mod failures;
 mod growth;
-mod hand;
+mod harness;
 mod inputs;
 mod merged;
 mod publication;

@@ -33,7 +33,7 @@ const OWN_JOBS: &str = env!("CARGO_BIN_EXE_mapreduce-own-jobs");
 
 /// How long a test waits for an event, such as a line of output, before it fails. Normally the
 /// event comes much earlier.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIME_LIMIT: Duration = Duration::from_secs(120);
 
 /// Returns the text of Shakespeare's histories, which is in the repository.
 fn book() -> String {
@@ -223,7 +223,7 @@ impl Running {
     /// Waits until stderr contains a line for which `is_it` returns a value. Returns this value.
     #[track_caller]
     fn hears<T>(&self, mut is_it: impl FnMut(&str) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         let (mut lines, mut read) = (self.stderr.lines.lock().unwrap(), 0);
         loop {
             while let Some(line) = lines.0.get(read) {
@@ -272,7 +272,7 @@ impl Running {
             pipe.read_to_string(&mut stdout).unwrap();
         }
         let code = self.child.wait().unwrap().code();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         let mut lines = self.stderr.lines.lock().unwrap();
         while !lines.1 && Instant::now() < deadline {
             lines = self.stderr.more.wait_timeout(lines, Duration::from_secs(1)).unwrap().0;

@@ -3,5 +3,5 @@
 //! substitute: it processes numbers in memory instead of files.
 
 mod faults;
+mod harness;
 mod work;
-mod world;

@@ -156,8 +156,8 @@ fn revisions(events: &[Event]) -> Vec<u64> {
     events.iter().map(|event| event.revision.0).collect()
 }
 
-fn is_compacted(told: &Result<Vec<Event>, WatchError>) -> bool {
-    matches!(told, Err(WatchError::Compacted { oldest }) if *oldest == Revision(EVENTS + 1))
+fn is_compacted(received: &Result<Vec<Event>, WatchError>) -> bool {
+    matches!(received, Err(WatchError::Compacted { oldest }) if *oldest == Revision(EVENTS + 1))
 }
 
 #[test]
@@ -165,8 +165,8 @@ fn watch_finds_events_despite_lagging_node() {
     let stage = Stage::default().with(1, forgetful(), true).with(2, remembering(2), false);
     let stage = Arc::new(stage.with(3, remembering(EVENTS), false));
     let mut watch = stage.watch(1);
-    let told = block_on(async { [watch.next_batch().await, watch.next_batch().await] });
-    let [first, second] = told.map(|told| revisions(&told.unwrap()));
+    let received = block_on(async { [watch.next_batch().await, watch.next_batch().await] });
+    let [first, second] = received.map(|received| revisions(&received.unwrap()));
     // Node 2 lags behind and has only the first events. The watch must get the others from node 3.
     assert_eq!((first, second), (vec![1, 2], vec![3, 4, 5]));
     assert!(stage.now() < Duration::from_secs(1), "{:?}", stage.now());
@@ -176,8 +176,8 @@ fn watch_finds_events_despite_lagging_node() {
 fn watch_fails_at_once_if_all_nodes_forgot_events() {
     let stage = Stage::default().with(1, forgetful(), true).with(2, forgetful(), false);
     let stage = Arc::new(stage);
-    let told = block_on(stage.watch(1).next_batch());
-    assert!(is_compacted(&told), "{told:?}");
+    let received = block_on(stage.watch(1).next_batch());
+    assert!(is_compacted(&received), "{received:?}");
     assert!(stage.now() < Duration::from_secs(1), "{:?}", stage.now());
 }
 
@@ -187,8 +187,8 @@ fn watch_gives_up_on_dead_or_lagging_node_after_seconds() {
     let dead = Stage::default().with(1, forgetful(), true).with(2, Store::default(), false);
     for stage in [lags, dead.up_from(2, Duration::MAX)] {
         let stage = Arc::new(stage);
-        let told = block_on(stage.watch(1).next_batch());
-        assert!(is_compacted(&told), "{told:?}");
+        let received = block_on(stage.watch(1).next_batch());
+        assert!(is_compacted(&received), "{received:?}");
         let seconds = Duration::from_secs(3)..Duration::from_secs(10);
         assert!(seconds.contains(&stage.now()), "{:?}", stage.now());
         assert!(stage.state().questions < 40, "{}", stage.state().questions);
@@ -199,8 +199,8 @@ fn watch_gives_up_on_dead_or_lagging_node_after_seconds() {
 fn watch_waits_for_unreachable_node_that_has_events() {
     let stage = Stage::default().with(1, forgetful(), true).with(2, remembering(EVENTS), false);
     let stage = Arc::new(stage.up_from(2, Duration::from_secs(3)));
-    let told = block_on(stage.watch(1).next_batch());
-    assert_eq!(revisions(&told.unwrap()), [1, 2, 3, 4, 5]);
+    let received = block_on(stage.watch(1).next_batch());
+    assert_eq!(revisions(&received.unwrap()), [1, 2, 3, 4, 5]);
 }
 
 #[test]
@@ -208,9 +208,9 @@ fn watch_resets_failed_rounds_after_success() {
     let stage = Stage::default().with(1, forgetful(), true).with(2, remembering(EVENTS), false);
     let stage = Arc::new(stage.with(3, Store::default(), false));
     let mut watch = stage.watch(1);
-    watch.unheard = UNHEARD_MAX;
+    watch.failed_searches = SEARCHES_MAX;
     block_on(watch.next_batch()).unwrap();
-    assert_eq!(watch.unheard, 0);
+    assert_eq!(watch.failed_searches, 0);
 }
 
 #[test]

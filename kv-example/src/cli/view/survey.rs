@@ -11,7 +11,7 @@ use raft_rsm::raft_core::{NodeId, Role};
 use raft_rsm::{ClientError, Cluster, ClusterId, Identity, Status};
 
 use super::{Statuses, ask_all, foundings, freshest};
-use crate::connect::{connect, connect_to, patient};
+use crate::connect::{connect, connect_to, with_call_timeout};
 use crate::failure::Failure;
 
 /// The answers of the listed nodes, and of the members that they name.
@@ -35,7 +35,7 @@ pub(crate) struct Warning {
 impl Survey {
     /// Asks the nodes in `list`, and waits up to `timeout` for each answer.
     pub(crate) async fn of(list: &Cluster, timeout: Duration) -> Result<Survey, Failure> {
-        let client = connect(list, patient(timeout))?;
+        let client = connect(list, with_call_timeout(timeout))?;
         let connector = client.connector();
         let identify = |(id, address)| async move {
             (id, address, connector.identify(address, timeout).await)
@@ -73,7 +73,11 @@ impl Survey {
         let mut asked = Vec::new();
         for (id, _) in list.addresses() {
             let cluster = self.found.get(&id).map(|(_, found)| found.cluster);
-            let client = connect_to(list, cluster.or(clusters.first().copied()), patient(timeout))?;
+            let client = connect_to(
+                list,
+                cluster.or(clusters.first().copied()),
+                with_call_timeout(timeout),
+            )?;
             asked.push(async move { (id, client.status(id).await) });
         }
         self.statuses = join_all(asked).await.into_iter().collect();

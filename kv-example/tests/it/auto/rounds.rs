@@ -10,7 +10,7 @@ use raft_sim::Random;
 
 use super::nodes::Nodes;
 use crate::load::Load;
-use crate::process::{PATIENCE, eventually};
+use crate::process::{TIME_LIMIT, eventually};
 
 /// A little longer than the interval at which a node without data polls the other nodes.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
@@ -56,7 +56,7 @@ impl Round<'_> {
             return Some(*self.random.choose(ids));
         }
         let mut files: Vec<_> = ids.iter().map(|id| self.count_files(*id)).collect();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         while Instant::now() < deadline && !ids.iter().all(|id| self.nodes.node(*id).is_ready()) {
             for (&id, files) in ids.iter().zip(&mut files) {
                 let now = self.count_files(id);
@@ -152,8 +152,8 @@ impl Round<'_> {
     }
 }
 
-/// `AUTO_ROUNDS` sets the number of rounds. `AUTO_SEED` repeats the random choices of a run, but not
-/// the timing of its processes.
+/// `AUTO_ROUNDS` sets the number of rounds. `AUTO_SEED` repeats the random choices of a run, but
+/// not the timing of its processes.
 fn run_rounds(count: usize) {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();

@@ -10,7 +10,7 @@ use kv_example::connect::{connect, within};
 use kv_example::store::{Transaction, Write};
 
 use super::{Chaos, KEYS, ONCE, READERS_AND_WRITERS, seconds};
-use crate::process::{PATIENCE, PROGRAM, Ran};
+use crate::process::{PROGRAM, Ran, TIME_LIMIT};
 
 /// Runs `bench` for the duration of the test, and returns its report.
 pub(super) fn bench(chaos: &Chaos, history: &Path) -> serde_json::Value {
@@ -36,7 +36,7 @@ pub(super) fn bench(chaos: &Chaos, history: &Path) -> serde_json::Value {
         history.to_str().unwrap(),
         "--json",
     ]);
-    let ran = Ran::within(&mut command, PATIENCE + super::seconds());
+    let ran = Ran::within(&mut command, TIME_LIMIT + super::seconds());
     serde_json::from_slice(&ran.ok().stdout).unwrap()
 }
 
@@ -46,7 +46,7 @@ pub(super) fn write_once(chaos: &Chaos) -> Vec<String> {
     let members = chaos.cluster().members.parse().unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let writers = (0..ONCE).map(|number| {
-            let clerk = Clerk::in_session(connect(&members, within(PATIENCE)).unwrap());
+            let clerk = Clerk::in_session(connect(&members, within(TIME_LIMIT)).unwrap());
             write(chaos, clerk, number)
         });
         futures::future::join_all(writers).await.concat()

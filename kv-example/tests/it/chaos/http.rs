@@ -10,7 +10,7 @@ use raft_sim::model::register::{Reply, Request};
 
 use super::{Chaos, KEYS, Told};
 use crate::http::client::{Response, try_ask};
-use crate::process::PATIENCE;
+use crate::process::TIME_LIMIT;
 
 /// The time limit of a request. It is longer than any pause of a node.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -141,7 +141,7 @@ pub(super) fn write_once(chaos: &Chaos, number: u32) -> Vec<String> {
                 Ok(answer) if ![503, 504].contains(&answer.status) => panic!("{answer:?}"),
                 Ok(_) | Err(_) => nodes.go_on(answer.as_ref().ok()),
             }
-            assert!(begun.elapsed() < PATIENCE, "{name}: {answer:?}");
+            assert!(begun.elapsed() < TIME_LIMIT, "{name}: {answer:?}");
         }
         written.push(format!("once/{name}"));
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::process::PATIENCE;
+use crate::process::TIME_LIMIT;
 
 #[derive(Debug)]
 pub(crate) struct Response {
@@ -121,7 +121,7 @@ pub(crate) fn send(address: &str, bytes: &[u8]) -> Response {
 
 pub(crate) fn connect(address: &str) -> TcpStream {
     let stream = TcpStream::connect(address).expect("the node listens");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    stream.set_read_timeout(Some(TIME_LIMIT)).expect("a timeout");
     stream
 }
 

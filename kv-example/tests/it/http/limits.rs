@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::client::{ask, connect, get, put, read};
 use super::{cluster, leader};
-use crate::process::PATIENCE;
+use crate::process::TIME_LIMIT;
 
 /// The maximum memory of a node with ten thousand idle connections, in KiB.
 const RESIDENT_KIB_MAX: u64 = 300 * 1024;
@@ -34,7 +34,7 @@ fn incomplete_requests_time_out_and_others_are_served() {
     body.write_all(b"PUT /v1/kv/k HTTP/1.1\r\nhost: x\r\ncontent-length: 10\r\n\r\nhalf").unwrap();
     put(node, "/v1/kv/other", b"v").is(201);
     // A client cannot keep its connection open by sending the head of a request byte by byte.
-    while head.write_all(b"y").is_ok() && begun.elapsed() < PATIENCE {
+    while head.write_all(b"y").is_ok() && begun.elapsed() < TIME_LIMIT {
         let _ = slow.write_all(b"z");
         let mut answer = [0; 1];
         head.set_read_timeout(Some(std::time::Duration::from_millis(500))).unwrap();
@@ -45,17 +45,17 @@ fn incomplete_requests_time_out_and_others_are_served() {
     }
     // A client cannot keep its connection open by sending the body byte by byte either.
     slow.set_read_timeout(Some(std::time::Duration::from_millis(500))).unwrap();
-    while slow.write_all(b"z").is_ok() && begun.elapsed() < PATIENCE {
+    while slow.write_all(b"z").is_ok() && begun.elapsed() < TIME_LIMIT {
         match slow.peek(&mut [0; 1]) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Ok(_) | Err(_) => break,
         }
     }
-    slow.set_read_timeout(Some(PATIENCE)).unwrap();
+    slow.set_read_timeout(Some(TIME_LIMIT)).unwrap();
     read(&mut std::io::BufReader::new(slow)).fails(408, "body-too-slow");
     until_closed(&mut silent);
     read(&mut std::io::BufReader::new(body)).fails(408, "body-too-slow");
-    assert!(begun.elapsed() < PATIENCE / 2, "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < TIME_LIMIT / 2, "{:?}", begun.elapsed());
     get(node, "/v1/kv/k").fails(404, "no-key");
 }
 
@@ -89,7 +89,7 @@ fn ten_thousand_idle_connections_take_little_memory() {
     assert!(open.next().unwrap().parse::<u64>().unwrap() <= 1024);
     // The first connection had to make room for later ones, so the node has closed it.
     let mut first = idle.swap_remove(0);
-    first.set_read_timeout(Some(PATIENCE)).unwrap();
+    first.set_read_timeout(Some(TIME_LIMIT)).unwrap();
     until_closed(&mut first);
 
     let process = cluster.node(1).id();

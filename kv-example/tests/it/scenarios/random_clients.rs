@@ -9,8 +9,8 @@ use raft_sim::event::Crash;
 use raft_sim::network::{Conditions, Lie};
 use raft_sim::{Random, Report};
 
-use super::world::{
-    ELECTION_TIMEOUT, MS, SECOND, THRESHOLD, TestClient, World, during, play_seed, play_seeds,
+use super::harness::{
+    ELECTION_TIMEOUT, Harness, MS, SECOND, THRESHOLD, TestClient, during, play_seed, play_seeds,
 };
 
 /// The number of rounds in a scenario. Faults happen in each round.
@@ -88,7 +88,7 @@ impl Scenario {
         // On an unreliable network, clients mostly wait, so a run takes little CPU time and the
         // test can afford more seeds.
         let seeds = if self.is_unreliable { 0..5 } else { 0..2 };
-        let run = move |world| self.run(world);
+        let run = move |harness| self.run(harness);
         let reports = play_seeds(seeds, self.servers, self.threshold, run);
         reports.iter().for_each(|report| self.check_report(report));
     }
@@ -102,23 +102,23 @@ impl Scenario {
         assert!(!self.partitions || counts.elections_won > 1, "the leader was never cut off");
     }
 
-    async fn run(self, world: World) {
-        world.leader().await;
+    async fn run(self, harness: Harness) {
+        harness.leader().await;
         if self.is_unreliable {
-            world.cluster.network().set_conditions(Conditions::unreliable());
+            harness.cluster.network().set_conditions(Conditions::unreliable());
         }
         let mut puts = Puts::default();
         for round in 0..ROUNDS {
-            let work = self.round(&world, round, &mut puts);
+            let work = self.round(&harness, round, &mut puts);
             match self.threshold {
-                Some(_) => during(world.watch_logs(), work).await,
+                Some(_) => during(harness.watch_logs(), work).await,
                 None => work.await,
             }
         }
         if self.has_random_keys {
             return;
         }
-        let found = world.client(u64::MAX).get("k").await;
+        let found = harness.client(u64::MAX).get("k").await;
         let Version(version) = found.map_or(Version::ABSENT, |versioned| versioned.version);
         let is_all_well = !self.is_unreliable && !self.crashes && !self.partitions;
         if is_all_well || self.in_sessions {
@@ -128,34 +128,34 @@ impl Scenario {
         assert!(possible.contains(&version), "version {version} after {puts:?}");
     }
 
-    async fn round(self, world: &World, round: usize, puts: &mut Puts) {
-        let random = world.random.fork(&format!("round {round}"));
-        let until = world.cluster.now() + ROUND;
+    async fn round(self, harness: &Harness, round: usize, puts: &mut Puts) {
+        let random = harness.random.fork(&format!("round {round}"));
+        let until = harness.cluster.now() + ROUND;
         let clients = (0..self.clients).map(|number| {
             let client = match self.in_sessions {
-                true => world.client_in_session(number),
-                false => world.client(number),
+                true => harness.client_in_session(number),
+                false => harness.client(number),
             };
             let random = random.fork(&format!("client {number}"));
-            world.spawn(self.put_until(client, until, random))
+            harness.spawn(self.put_until(client, until, random))
         });
         let clients = join_all(clients.collect::<Vec<_>>());
         let network = async {
             if self.partitions {
-                split_at_random(world, random.fork("splits")).await
+                split_at_random(harness, random.fork("splits")).await
             } else {
                 pending().await
             }
         };
         let rest = async {
             if self.crashes {
-                world.sleep(ROUND / 2).await;
-                crash_all(world, random.fork("crashes")).await;
+                harness.sleep(ROUND / 2).await;
+                crash_all(harness, random.fork("crashes")).await;
             }
-            world.sleep(until.saturating_sub(world.cluster.now())).await;
+            harness.sleep(until.saturating_sub(harness.cluster.now())).await;
         };
         during(network, rest).await;
-        world.cluster.network().heal();
+        harness.cluster.network().heal();
         for done in clients.await {
             let Puts { done, maybe } = done.unwrap();
             puts.done += done;
@@ -172,7 +172,7 @@ impl Scenario {
     ) -> Puts {
         let mut puts = Puts::default();
         let mut believed = [Version::ABSENT; KEYS];
-        while client.world.cluster.now() < until {
+        while client.harness.cluster.now() < until {
             let number = if self.has_random_keys { random.index(KEYS) } else { 0 };
             let key = if self.has_random_keys { format!("k{number}") } else { "k".to_owned() };
             let value = format!("{:x}", random.next());
@@ -191,24 +191,24 @@ impl Scenario {
 }
 
 /// Splits the network at random every 1 to 1.2 s, after one second without a split.
-async fn split_at_random(world: &World, mut random: Random) -> Infallible {
-    world.sleep(SECOND).await;
+async fn split_at_random(harness: &Harness, mut random: Random) -> Infallible {
+    harness.sleep(SECOND).await;
     loop {
         let left: Vec<NodeId> =
-            world.cluster.ids().into_iter().filter(|_| random.chance(0.5)).collect();
-        world.split(&left);
-        world.sleep(random.duration(&(SECOND..1200 * MS))).await;
+            harness.cluster.ids().into_iter().filter(|_| random.chance(0.5)).collect();
+        harness.split(&left);
+        harness.sleep(random.duration(&(SECOND..1200 * MS))).await;
     }
 }
 
 /// Crashes all nodes at once, and restarts them a while later.
-async fn crash_all(world: &World, mut random: Random) {
+async fn crash_all(harness: &Harness, mut random: Random) {
     let crash = *random.choose(&[Crash::Killed, Crash::PowerLost]);
-    for id in world.cluster.ids() {
-        world.cluster.crash(id, crash);
+    for id in harness.cluster.ids() {
+        harness.cluster.crash(id, crash);
     }
-    world.sleep(ELECTION_TIMEOUT).await;
-    world.cluster.start_all();
+    harness.sleep(ELECTION_TIMEOUT).await;
+    harness.cluster.start_all();
 }
 
 #[test]
@@ -372,12 +372,12 @@ fn checker_finds_network_that_swaps_answers() {
         0,
         5,
         |_| (),
-        |world| async move {
-            world.cluster.network().lie(Some(Lie::AnswersOfAnotherCall));
+        |harness| async move {
+            harness.cluster.network().lie(Some(Lie::AnswersOfAnotherCall));
             // With a single key, `run` would find the fault itself: it compares the number of puts
             // with the final version of the key. With random keys, only the checker can find the
             // fault.
-            scenario(5, 5).unreliable().random_keys().run(world).await;
+            scenario(5, 5).unreliable().random_keys().run(harness).await;
         },
     );
 }
@@ -385,5 +385,5 @@ fn checker_finds_network_that_swaps_answers() {
 #[test]
 #[should_panic(expected = "the log of node")]
 fn scenario_finds_log_without_compaction() {
-    play_seed(0, 3, |_| (), |world| scenario(5, 3).snapshots().run(world));
+    play_seed(0, 3, |_| (), |harness| scenario(5, 3).snapshots().run(harness));
 }

@@ -3,12 +3,12 @@
 use kv_example::store::Version;
 use raft_sim::network::Conditions;
 
-use super::world::{Put, World, play};
+use super::harness::{Harness, Put, play};
 
 #[test]
 fn kv_single_server() {
-    play(1, None, |world| async move {
-        let client = world.client(1);
+    play(1, None, |harness| async move {
+        let client = harness.client(1);
         assert_eq!(client.put("k", "6.5840", Version::ABSENT).await, Put::Done(Version(1)));
         assert_eq!(client.expect("k", "6.5840").await, Version(1));
         // The key exists already.
@@ -26,9 +26,9 @@ fn kv_single_server() {
 #[test]
 fn kv_single_server_lost_replies() {
     const ROUNDS: u64 = 100;
-    play(1, None, |world| async move {
-        world.cluster.network().set_conditions(Conditions::unreliable());
-        let client = world.client(1);
+    play(1, None, |harness| async move {
+        harness.cluster.network().set_conditions(Conditions::unreliable());
+        let client = harness.client(1);
         let mut maybes = 0;
         for round in 0..ROUNDS {
             let mut put = client.put("k", "first", Version(round)).await;
@@ -47,13 +47,13 @@ fn kv_single_server_lost_replies() {
 
 #[test]
 fn kv_single_server_keeps_data_after_crash() {
-    play(1, None, |world: World| async move {
-        let client = world.client(1);
+    play(1, None, |harness: Harness| async move {
+        let client = harness.client(1);
         client.put("k", "v", Version::ABSENT).await;
         for crash in [raft_sim::event::Crash::Killed, raft_sim::event::Crash::PowerLost] {
-            let id = world.leader().await;
-            world.cluster.crash(id, crash);
-            world.cluster.start(id);
+            let id = harness.leader().await;
+            harness.cluster.crash(id, crash);
+            harness.cluster.start(id);
             assert_eq!(client.expect("k", "v").await, Version(1));
         }
     });

@@ -5,8 +5,8 @@ use kv_example::store::Version;
 use raft_rsm::raft_core::NodeId;
 use raft_sim::event::Site;
 
-use super::world::{
-    ELECTION_TIMEOUT, LOG_BYTES_MAX, Put, THRESHOLD, TestClient, World, during, play, sites,
+use super::harness::{
+    ELECTION_TIMEOUT, Harness, LOG_BYTES_MAX, Put, THRESHOLD, TestClient, during, play, sites,
 };
 
 /// How many keys [`kv_snapshot_rpc`] writes while a follower is cut off.
@@ -19,16 +19,16 @@ async fn create(client: &TestClient, key: &str, value: &str) {
 }
 
 /// Connects two nodes and the client with each other, and with no other node.
-fn connect_only(world: &World, client: u64, two: [NodeId; 2]) {
+fn connect_only(harness: &Harness, client: u64, two: [NodeId; 2]) {
     let third: Vec<NodeId> = ALL.into_iter().filter(|id| !two.contains(id)).collect();
-    world.split(&third);
-    world.cluster.network().separate(&[Site::Client(client)], &sites(&third));
+    harness.split(&third);
+    harness.cluster.network().separate(&[Site::Client(client)], &sites(&third));
 }
 
 #[test]
 fn kv_snapshot_rpc() {
-    let reports = play(3, Some(THRESHOLD), |world| async move {
-        during(world.watch_logs(), snapshot_rpc(&world)).await;
+    let reports = play(3, Some(THRESHOLD), |harness| async move {
+        during(harness.watch_logs(), snapshot_rpc(&harness)).await;
     });
     for report in reports {
         assert!(
@@ -39,26 +39,26 @@ fn kv_snapshot_rpc() {
     }
 }
 
-async fn snapshot_rpc(world: &World) {
-    let client = world.client(1);
-    connect_only(world, 1, [ALL[0], ALL[1]]);
+async fn snapshot_rpc(harness: &Harness) {
+    let client = harness.client(1);
+    connect_only(harness, 1, [ALL[0], ALL[1]]);
     for number in 0..KEYS {
         create(&client, &number.to_string(), &number.to_string()).await;
     }
-    world.sleep(ELECTION_TIMEOUT).await;
+    harness.sleep(ELECTION_TIMEOUT).await;
     create(&client, "b", "B").await;
-    check_logs(world);
+    check_logs(harness);
 
     // From here on, only nodes 1 and 3 are connected. So each write needs node 3, which was cut off
     // until now.
-    connect_only(world, 1, [ALL[0], ALL[2]]);
+    connect_only(harness, 1, [ALL[0], ALL[2]]);
     create(&client, "c", "C").await;
     create(&client, "d", "D").await;
     client.expect("b", "B").await;
     client.expect("1", "1").await;
     client.expect("49", "49").await;
 
-    world.cluster.network().heal();
+    harness.cluster.network().heal();
     create(&client, "e", "E").await;
     for (key, value) in [("b", "B"), ("c", "C"), ("d", "D"), ("e", "E")] {
         client.expect(key, value).await;
@@ -72,9 +72,9 @@ async fn snapshot_rpc(world: &World) {
 fn kv_snapshot_size() {
     const ROUNDS: u64 = 200;
     const SNAPSHOT_BYTES_MAX: u64 = 500;
-    play(3, Some(THRESHOLD), |world| async move {
+    play(3, Some(THRESHOLD), |harness| async move {
         let work = async {
-            let client = world.client(1);
+            let client = harness.client(1);
             for round in 0..ROUNDS {
                 for (value, version) in [("0", 2 * round), ("1", 2 * round + 1)] {
                     let put = client.put("x", value, Version(version)).await;
@@ -82,20 +82,20 @@ fn kv_snapshot_size() {
                     assert_eq!(client.expect("x", value).await, Version(version + 1));
                 }
             }
-            check_logs(&world);
+            check_logs(&harness);
             for id in ALL {
-                let status = world.cluster.status(id).unwrap();
+                let status = harness.cluster.status(id).unwrap();
                 assert!(status.snapshot.is_some());
                 assert!(status.snapshot_bytes <= SNAPSHOT_BYTES_MAX, "{status:?}");
             }
         };
-        during(world.watch_logs(), work).await;
+        during(harness.watch_logs(), work).await;
     });
 }
 
-fn check_logs(world: &World) {
+fn check_logs(harness: &Harness) {
     for id in ALL {
-        let bytes = world.cluster.status(id).unwrap().log_bytes;
+        let bytes = harness.cluster.status(id).unwrap().log_bytes;
         assert!(bytes <= LOG_BYTES_MAX, "the log of node {id} has {bytes} bytes");
     }
 }

@@ -130,7 +130,7 @@ impl Child {
     /// end.
     pub(in crate::run) fn pass_on(&mut self, signal: Signal) -> bool {
         match signal {
-            Signal::Interrupt | Signal::Quit if self.hears_terminal() => return false,
+            Signal::Interrupt | Signal::Quit if self.gets_terminal_signals() => return false,
             Signal::Interrupt => self.send(Number::INT),
             // Many programs do not end when they receive SIGHUP or SIGQUIT, but use them for other
             // purposes. So the command gets SIGTERM instead.
@@ -145,7 +145,7 @@ impl Child {
     }
 
     /// Returns whether keys such as Ctrl-C signal both the command and this process.
-    fn hears_terminal(&self) -> bool {
+    fn gets_terminal_signals(&self) -> bool {
         let is_foreground =
             |process: Process| process.terminal == 0 || process.foreground == process.group;
         // Some commands, such as `timeout`, move to a process group of their own.
@@ -170,7 +170,7 @@ impl Child {
 
     /// Stops the processes of the command. Returns when they have stopped, or after a time limit.
     pub(in crate::run) async fn stop(&mut self) {
-        if !self.hears_terminal() {
+        if !self.gets_terminal_signals() {
             self.send(Number::TSTP);
         }
         let begin = Instant::now();

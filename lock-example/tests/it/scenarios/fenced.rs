@@ -10,25 +10,25 @@ use lock_example::fenced::AcquireError;
 use raft_sim::event::{Crash, Site};
 use raft_sim::network::Conditions;
 
-use super::world::{MS, PATIENCE, SECOND, World, assert_growing, play};
+use super::harness::{Harness, MS, SECOND, TIME_LIMIT, assert_growing, play};
 
 const TTL: Duration = SECOND.saturating_mul(2);
 
 /// Clients take the lock in turn for two seconds, and check that they never hold it at the same
 /// time.
 fn contend(clients: u64, conditions: Conditions) {
-    play(1, |world: World| {
+    play(1, |harness: Harness| {
         let conditions = conditions.clone();
         async move {
-            world.leader().await;
-            world.cluster.network().set_conditions(conditions);
-            let until = world.cluster.now() + 2 * SECOND;
+            harness.leader().await;
+            harness.cluster.network().set_conditions(conditions);
+            let until = harness.cluster.now() + 2 * SECOND;
             let work = (1..=clients).map(|number| {
-                let (client, world) = (world.client(number), world.clone());
-                world.clone().spawn(async move {
+                let (client, harness) = (harness.client(number), harness.clone());
+                harness.clone().spawn(async move {
                     let (locks, mut tokens) = (client.fenced(), Vec::new());
-                    while world.cluster.now() < until {
-                        let guard = locks.acquire("l", TTL, PATIENCE).await.unwrap();
+                    while harness.cluster.now() < until {
+                        let guard = locks.acquire("l", TTL, TIME_LIMIT).await.unwrap();
                         client.use_alone().await;
                         tokens.push(guard.token());
                         guard.release().await.unwrap();
@@ -70,20 +70,20 @@ fn fenced_lock_ten_clients_unreliable() {
 /// release. This must not free the lock of the other client.
 #[test]
 fn fenced_lock_release_maybe() {
-    play(3, |world| async move {
-        let [first, second, third] = [1, 2, 3].map(|number| world.client(number));
-        let guard = first.fenced().acquire("l", TTL, PATIENCE).await.unwrap();
+    play(3, |harness| async move {
+        let [first, second, third] = [1, 2, 3].map(|number| harness.client(number));
+        let guard = first.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
         first.lossy.answers_to_lose.store(1, Ordering::SeqCst);
         let lossy = first.lossy.clone();
         let gate = lossy.gate.lock().await;
-        let releasing = world.spawn(async move { guard.release().await });
-        let seconds = second.fenced().acquire("l", TTL, PATIENCE).await.unwrap();
+        let releasing = harness.spawn(async move { guard.release().await });
+        let seconds = second.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
         drop(gate);
         releasing.await.unwrap().unwrap();
         assert_eq!(first.lossy.answers_to_lose.load(Ordering::SeqCst), 0);
-        world.sleep(3 * TTL).await;
+        harness.sleep(3 * TTL).await;
         assert!(seconds.is_held());
-        let thirds = third.fenced().try_acquire("l", TTL, PATIENCE).await.unwrap();
+        let thirds = third.fenced().try_acquire("l", TTL, TIME_LIMIT).await.unwrap();
         assert!(thirds.is_none());
     });
 }
@@ -92,17 +92,17 @@ fn fenced_lock_release_maybe() {
 /// that it holds the lock.
 #[test]
 fn fenced_lock_acquire_maybe() {
-    play(3, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client(number));
+    play(3, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client(number));
         let mut tokens = Vec::new();
         for lost in [1, 2, 5] {
             first.lossy.answers_to_lose.store(lost, Ordering::SeqCst);
-            let guard = first.fenced().acquire("l", TTL, PATIENCE).await.unwrap();
+            let guard = first.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
             tokens.push(guard.token());
-            assert!(second.fenced().try_acquire("l", TTL, PATIENCE).await.unwrap().is_none());
+            assert!(second.fenced().try_acquire("l", TTL, TIME_LIMIT).await.unwrap().is_none());
             first.lossy.answers_to_lose.store(0, Ordering::SeqCst);
             guard.release().await.unwrap();
-            let guard = second.fenced().acquire("l", TTL, PATIENCE).await.unwrap();
+            let guard = second.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
             tokens.push(guard.token());
             guard.release().await.unwrap();
         }
@@ -112,21 +112,21 @@ fn fenced_lock_acquire_maybe() {
 
 #[test]
 fn fenced_lock_serves_clients_in_queue_order() {
-    play(3, |world| async move {
-        let clients: Vec<_> = (0..8).map(|number| world.client(number)).collect();
-        let first = clients[0].fenced().acquire("l", TTL, PATIENCE).await.unwrap();
+    play(3, |harness| async move {
+        let clients: Vec<_> = (0..8).map(|number| harness.client(number)).collect();
+        let first = clients[0].fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
         let mut waiting = Vec::new();
         for client in &clients[1..] {
-            let (locks, there) = (client.fenced(), world.clone());
+            let (locks, there) = (client.fenced(), harness.clone());
             waiting.push(client.spawn(async move {
-                let guard = locks.acquire("l", TTL, PATIENCE).await.unwrap();
+                let guard = locks.acquire("l", TTL, TIME_LIMIT).await.unwrap();
                 let since = there.cluster.now();
                 there.sleep(10 * MS).await;
                 guard.release().await.unwrap();
                 (guard.token(), since)
             }));
             while clients[0].fenced().in_line("l").await.unwrap() <= waiting.len() {
-                world.sleep(MS).await;
+                harness.sleep(MS).await;
             }
         }
         first.release().await.unwrap();
@@ -138,13 +138,13 @@ fn fenced_lock_serves_clients_in_queue_order() {
 
 #[test]
 fn waiting_clients_do_not_poll_and_release_wakes_one() {
-    play(1, |world| async move {
-        let node = world.leader().await;
-        let clients: Vec<_> = (0..10).map(|number| world.client(number)).collect();
+    play(1, |harness| async move {
+        let node = harness.leader().await;
+        let clients: Vec<_> = (0..10).map(|number| harness.client(number)).collect();
         // The test counts requests. The leases are so long that none of these requests is a
         // renewal.
         let ttl = 600 * SECOND;
-        let first = clients[0].fenced().acquire("l", ttl, PATIENCE).await.unwrap();
+        let first = clients[0].fenced().acquire("l", ttl, TIME_LIMIT).await.unwrap();
         let waiting: Vec<_> = clients[1..]
             .iter()
             .map(|client| {
@@ -153,12 +153,12 @@ fn waiting_clients_do_not_poll_and_release_wakes_one() {
             })
             .collect();
         while clients[0].fenced().in_line("l").await.unwrap() < 10 {
-            world.sleep(MS).await;
+            harness.sleep(MS).await;
         }
-        world.sleep(SECOND).await;
-        let requests = || world.cluster.network().counters(node).requests;
+        harness.sleep(SECOND).await;
+        let requests = || harness.cluster.network().counters(node).requests;
         let before = requests();
-        world.sleep(20 * SECOND).await;
+        harness.sleep(20 * SECOND).await;
         // Waiting clients send requests too. They repeat their watch every few seconds, and
         // sometimes ask for the members of the cluster.
         let idle = requests() - before;
@@ -166,7 +166,7 @@ fn waiting_clients_do_not_poll_and_release_wakes_one() {
 
         let before = requests();
         first.release().await.unwrap();
-        world.sleep(500 * MS).await;
+        harness.sleep(500 * MS).await;
         // The expected requests are the release, the end of one watch, one read of the queue, and a
         // few repeated watches.
         let woken = requests() - before;
@@ -179,15 +179,15 @@ fn waiting_clients_do_not_poll_and_release_wakes_one() {
 
 #[test]
 fn lock_of_killed_holder_passes_on_after_lease_time() {
-    play(3, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client(number));
+    play(3, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client(number));
         let locks = first.fenced();
-        let guard = first.spawn(async move { locks.acquire("l", TTL, PATIENCE).await.unwrap() });
+        let guard = first.spawn(async move { locks.acquire("l", TTL, TIME_LIMIT).await.unwrap() });
         let guard = guard.await.unwrap();
-        let begun = world.cluster.now();
+        let begun = harness.cluster.now();
         first.kill();
-        let seconds = second.fenced().acquire("l", TTL, PATIENCE).await.unwrap();
-        let waited = world.cluster.now() - begun;
+        let seconds = second.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
+        let waited = harness.cluster.now() - begun;
         assert!(waited <= TTL + SECOND, "{waited:?}");
         assert!(seconds.token() > guard.token());
     });
@@ -195,14 +195,14 @@ fn lock_of_killed_holder_passes_on_after_lease_time() {
 
 #[test]
 fn paused_holder_loses_lock_and_fence_refuses_it() {
-    play(3, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client(number));
+    play(3, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client(number));
         let (locks, mut fence) = (first.fenced(), Fence::default());
-        let guard = first.spawn(async move { locks.acquire("l", TTL, PATIENCE).await.unwrap() });
+        let guard = first.spawn(async move { locks.acquire("l", TTL, TIME_LIMIT).await.unwrap() });
         let guard = guard.await.unwrap();
         fence.admit(guard.token()).unwrap();
         first.pause();
-        let seconds = second.fenced().acquire("l", TTL, PATIENCE).await.unwrap();
+        let seconds = second.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
         fence.admit(seconds.token()).unwrap();
         // The first client wakes up, and writes before it checks its lease.
         first.resume();
@@ -212,7 +212,7 @@ fn paused_holder_loses_lock_and_fence_refuses_it() {
         // The release of the first client must not free the lock of the second one.
         guard.release().await.unwrap();
         drop(guard);
-        world.sleep(2 * TTL).await;
+        harness.sleep(2 * TTL).await;
         assert!(seconds.is_held());
         fence.admit(seconds.token()).unwrap();
     });
@@ -220,15 +220,15 @@ fn paused_holder_loses_lock_and_fence_refuses_it() {
 
 #[test]
 fn isolated_holder_notices_loss_before_next_holder() {
-    play(3, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client(number));
-        let guard = first.fenced().acquire("l", TTL, PATIENCE).await.unwrap();
+    play(3, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client(number));
+        let guard = first.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
         let locks = second.fenced();
         let mut seconds =
-            second.spawn(async move { locks.acquire("l", TTL, PATIENCE).await.unwrap() });
-        world.sleep(3 * TTL).await;
+            second.spawn(async move { locks.acquire("l", TTL, TIME_LIMIT).await.unwrap() });
+        harness.sleep(3 * TTL).await;
         assert!(guard.is_held(), "the lease was lost too early");
-        world.cluster.network().isolate(Site::Client(1));
+        harness.cluster.network().isolate(Site::Client(1));
         guard.lost().await;
         assert!(!guard.is_held());
         assert!(seconds.try_recv().unwrap().is_none(), "two clients hold the lock");
@@ -241,27 +241,27 @@ fn isolated_holder_notices_loss_before_next_holder() {
 /// pauses before it tries again. It must notice the end of the lease even during such a pause.
 #[test]
 fn isolated_holder_of_long_lease_is_notified_on_time() {
-    play(3, |world| async move {
-        let client = world.client_within(1, 2 * SECOND);
-        let guard = client.fenced().acquire("l", 100 * SECOND, PATIENCE).await.unwrap();
-        world.cluster.network().isolate(Site::Client(1));
+    play(3, |harness| async move {
+        let client = harness.client_within(1, 2 * SECOND);
+        let guard = client.fenced().acquire("l", 100 * SECOND, TIME_LIMIT).await.unwrap();
+        harness.cluster.network().isolate(Site::Client(1));
         while guard.is_held() {
             assert!(guard.lost().now_or_never().is_none());
-            world.sleep(10 * MS).await;
+            harness.sleep(10 * MS).await;
         }
-        world.sleep(10 * MS).await;
+        harness.sleep(10 * MS).await;
         assert!(guard.lost().now_or_never().is_some(), "`lost` does not complete");
     });
 }
 
 #[test]
 fn release_is_retried_until_store_is_reachable() {
-    play(3, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client_within(number, 2 * SECOND));
-        let guard = first.fenced().acquire("l", 3600 * SECOND, PATIENCE).await.unwrap();
-        world.cluster.network().isolate(Site::Client(1));
+    play(3, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client_within(number, 2 * SECOND));
+        let guard = first.fenced().acquire("l", 3600 * SECOND, TIME_LIMIT).await.unwrap();
+        harness.cluster.network().isolate(Site::Client(1));
         guard.release().await.unwrap_err();
-        world.cluster.network().heal();
+        harness.cluster.network().heal();
         let seconds = second.fenced().acquire("l", TTL, 10 * SECOND).await.unwrap();
         assert!(seconds.token() > guard.token());
     });
@@ -269,15 +269,15 @@ fn release_is_retried_until_store_is_reachable() {
 
 #[test]
 fn lock_survives_crashes_of_store_leader() {
-    play(3, |world| async move {
-        let client = world.client(1);
-        let guard = client.fenced().acquire("l", 5 * SECOND, PATIENCE).await.unwrap();
+    play(3, |harness| async move {
+        let client = harness.client(1);
+        let guard = client.fenced().acquire("l", 5 * SECOND, TIME_LIMIT).await.unwrap();
         for _ in 0..3 {
-            let leader = world.leader().await;
-            world.cluster.crash(leader, Crash::PowerLost);
-            world.sleep(4 * SECOND).await;
-            world.cluster.start(leader);
-            world.sleep(4 * SECOND).await;
+            let leader = harness.leader().await;
+            harness.cluster.crash(leader, Crash::PowerLost);
+            harness.sleep(4 * SECOND).await;
+            harness.cluster.start(leader);
+            harness.sleep(4 * SECOND).await;
         }
         assert!(guard.is_held());
         assert!(guard.lost().now_or_never().is_none());
@@ -286,20 +286,20 @@ fn lock_survives_crashes_of_store_leader() {
 
 #[test]
 fn client_that_gives_up_leaves_queue() {
-    play(3, |world| async move {
-        let [first, second, third] = [1, 2, 3].map(|number| world.client(number));
-        let guard = first.fenced().acquire("l", TTL, PATIENCE).await.unwrap();
+    play(3, |harness| async move {
+        let [first, second, third] = [1, 2, 3].map(|number| harness.client(number));
+        let guard = first.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
         let locks = second.fenced();
         let gives_up = second.spawn(async move { locks.acquire("l", 600 * SECOND, SECOND).await });
         while first.fenced().in_line("l").await.unwrap() < 2 {
-            world.sleep(MS).await;
+            harness.sleep(MS).await;
         }
         let locks = third.fenced();
         let mut waits =
-            third.spawn(async move { locks.acquire("l", TTL, PATIENCE).await.unwrap() });
+            third.spawn(async move { locks.acquire("l", TTL, TIME_LIMIT).await.unwrap() });
         let refused = gives_up.await.unwrap();
         assert!(matches!(refused, Err(AcquireError::TimedOut)), "{refused:?}");
-        world.sleep(SECOND).await;
+        harness.sleep(SECOND).await;
         // The third client was woken when the second one left the queue, but the first client still
         // holds the lock.
         assert!(waits.try_recv().unwrap().is_none());
@@ -315,16 +315,16 @@ fn client_that_gives_up_leaves_queue() {
 #[test]
 fn fenced_acquire_reports_no_answer_when_isolated() {
     for ttl in [TTL, 600 * SECOND] {
-        play(3, |world| async move {
-            let [first, second] = [1, 2].map(|number| world.client(number));
-            let _guard = first.fenced().acquire("l", TTL, PATIENCE).await.unwrap();
+        play(3, |harness| async move {
+            let [first, second] = [1, 2].map(|number| harness.client(number));
+            let _guard = first.fenced().acquire("l", TTL, TIME_LIMIT).await.unwrap();
             let locks = second.fenced();
             let waiting = second.spawn(async move { locks.acquire("l", ttl, 10 * SECOND).await });
             while first.fenced().in_line("l").await.unwrap() < 2 {
-                world.sleep(MS).await;
+                harness.sleep(MS).await;
             }
-            world.sleep(SECOND).await;
-            world.cluster.network().isolate(Site::Client(2));
+            harness.sleep(SECOND).await;
+            harness.cluster.network().isolate(Site::Client(2));
             let refused = waiting.await.unwrap();
             assert!(matches!(refused, Err(AcquireError::NoAnswer)), "{refused:?}");
         });
@@ -335,15 +335,15 @@ fn fenced_acquire_reports_no_answer_when_isolated() {
 /// lock. Only the client's own lease has expired.
 #[test]
 fn try_acquire_reports_no_answer_if_own_lease_expires() {
-    play(3, |world| async move {
-        let client = world.client(1);
+    play(3, |harness| async move {
+        let client = harness.client(1);
         // Until the client's first lease has expired, each command takes effect at once, but its
         // answer is lost.
         let gate = client.lossy.gate.lock().await;
         let (locks, ttl) = (client.fenced(), 500 * MS);
         client.lossy.answers_to_lose.store(usize::MAX, Ordering::SeqCst);
-        let trying = client.spawn(async move { locks.try_acquire("l", ttl, PATIENCE).await });
-        world.sleep(3 * SECOND).await;
+        let trying = client.spawn(async move { locks.try_acquire("l", ttl, TIME_LIMIT).await });
+        harness.sleep(3 * SECOND).await;
         client.lossy.answers_to_lose.store(0, Ordering::SeqCst);
         drop(gate);
         let tried = trying.await.unwrap();
@@ -353,33 +353,33 @@ fn try_acquire_reports_no_answer_if_own_lease_expires() {
 
 #[test]
 fn dropped_guard_releases_lock_at_once() {
-    play(3, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client(number));
-        drop(first.fenced().acquire("l", 600 * SECOND, PATIENCE).await.unwrap());
+    play(3, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client(number));
+        drop(first.fenced().acquire("l", 600 * SECOND, TIME_LIMIT).await.unwrap());
         second.fenced().acquire("l", TTL, SECOND).await.unwrap();
     });
 }
 
 #[test]
 fn try_acquire_does_not_stay_in_queue() {
-    play(3, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client(number));
+    play(3, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client(number));
         let ttl = 600 * SECOND;
-        let guard = first.fenced().try_acquire("l", ttl, PATIENCE).await.unwrap().unwrap();
-        assert!(second.fenced().try_acquire("l", ttl, PATIENCE).await.unwrap().is_none());
+        let guard = first.fenced().try_acquire("l", ttl, TIME_LIMIT).await.unwrap().unwrap();
+        assert!(second.fenced().try_acquire("l", ttl, TIME_LIMIT).await.unwrap().is_none());
         assert_eq!(first.fenced().in_line("l").await.unwrap(), 1);
         guard.release().await.unwrap();
         // A repeated release changes nothing.
         guard.release().await.unwrap();
-        assert!(second.fenced().try_acquire("l", ttl, PATIENCE).await.unwrap().is_some());
+        assert!(second.fenced().try_acquire("l", ttl, TIME_LIMIT).await.unwrap().is_some());
     });
 }
 
 #[test]
 fn locks_with_common_name_prefix_are_separate() {
-    play(1, |world| async move {
-        let client = world.client(1);
-        let _a = client.fenced().acquire("a", TTL, PATIENCE).await.unwrap();
+    play(1, |harness| async move {
+        let client = harness.client(1);
+        let _a = client.fenced().acquire("a", TTL, TIME_LIMIT).await.unwrap();
         let _b = client.fenced().acquire("a/b", TTL, SECOND).await.unwrap();
         let _c = client.fenced().acquire("a/0123456789abcdef", TTL, SECOND).await.unwrap();
         assert_eq!(client.fenced().in_line("a").await.unwrap(), 1);
@@ -388,13 +388,13 @@ fn locks_with_common_name_prefix_are_separate() {
 
 #[test]
 fn acquire_refuses_invalid_name_and_ttl() {
-    play(1, |world| async move {
-        let locks = world.client(1).fenced();
-        let refused = locks.acquire("", TTL, PATIENCE).await;
+    play(1, |harness| async move {
+        let locks = harness.client(1).fenced();
+        let refused = locks.acquire("", TTL, TIME_LIMIT).await;
         assert!(matches!(refused, Err(AcquireError::Name { bytes: 0 })), "{refused:?}");
-        let refused = locks.acquire("l", Duration::ZERO, PATIENCE).await;
+        let refused = locks.acquire("l", Duration::ZERO, TIME_LIMIT).await;
         assert!(matches!(refused, Err(AcquireError::Ttl { .. })), "{refused:?}");
-        let refused = locks.acquire("l", Duration::MAX, PATIENCE).await;
+        let refused = locks.acquire("l", Duration::MAX, TIME_LIMIT).await;
         assert!(matches!(refused, Err(AcquireError::Ttl { .. })), "{refused:?}");
     });
 }

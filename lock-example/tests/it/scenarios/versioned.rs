@@ -7,23 +7,23 @@ use lock_example::versioned::AcquireError;
 use raft_sim::event::Site;
 use raft_sim::network::Conditions;
 
-use super::world::{MS, PATIENCE, SECOND, World, play};
+use super::harness::{Harness, MS, SECOND, TIME_LIMIT, play};
 
 /// Clients take the lock in turn for two seconds, and check that they never hold it at the same
 /// time.
 fn contend(clients: u64, conditions: Conditions) {
-    play(1, |world: World| {
+    play(1, |harness: Harness| {
         let conditions = conditions.clone();
         async move {
-            world.leader().await;
-            world.cluster.network().set_conditions(conditions);
-            let until = world.cluster.now() + 2 * SECOND;
+            harness.leader().await;
+            harness.cluster.network().set_conditions(conditions);
+            let until = harness.cluster.now() + 2 * SECOND;
             let work = (1..=clients).map(|number| {
-                let (client, world) = (world.client(number), world.clone());
-                world.clone().spawn(async move {
+                let (client, harness) = (harness.client(number), harness.clone());
+                harness.clone().spawn(async move {
                     let (mut lock, mut turns) = (client.versioned(), 0);
-                    while world.cluster.now() < until {
-                        match lock.acquire(PATIENCE).await {
+                    while harness.cluster.now() < until {
+                        match lock.acquire(TIME_LIMIT).await {
                             Ok(()) => {}
                             Err(error) => panic!("client {number}: {error}"),
                         }
@@ -64,20 +64,20 @@ fn lock_ten_clients_unreliable() {
 /// release. This must not free the lock of the other client.
 #[test]
 fn lock_release_maybe() {
-    play(3, |world| async move {
-        let [first, second, third] = [1, 2, 3].map(|number| world.client(number));
+    play(3, |harness| async move {
+        let [first, second, third] = [1, 2, 3].map(|number| harness.client(number));
         let mut lock = first.versioned();
-        lock.acquire(PATIENCE).await.unwrap();
+        lock.acquire(TIME_LIMIT).await.unwrap();
 
         first.lossy.answers_to_lose.store(1, Ordering::SeqCst);
         let lossy = first.lossy.clone();
         let gate = lossy.gate.lock().await;
-        let releasing = world.spawn(async move {
+        let releasing = harness.spawn(async move {
             lock.release().await.unwrap();
             lock
         });
         let mut seconds = second.versioned();
-        seconds.acquire(PATIENCE).await.unwrap();
+        seconds.acquire(TIME_LIMIT).await.unwrap();
         // Only after this does the first client notice the lost answer and repeat its release.
         drop(gate);
         let mut lock = releasing.await.unwrap();
@@ -88,7 +88,7 @@ fn lock_release_maybe() {
         let refused = thirds.acquire(SECOND).await;
         assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
         seconds.release().await.unwrap();
-        thirds.acquire(PATIENCE).await.unwrap();
+        thirds.acquire(TIME_LIMIT).await.unwrap();
     });
 }
 
@@ -97,26 +97,26 @@ fn lock_release_maybe() {
 #[test]
 fn unanswered_release_then_acquire_finds_lock_taken() {
     for gives_up in [false, true] {
-        play(3, |world| async move {
-            let (first, second) = (world.client_within(1, SECOND), world.client(2));
+        play(3, |harness| async move {
+            let (first, second) = (harness.client_within(1, SECOND), harness.client(2));
             let (mut lock, mut seconds) = (first.versioned(), second.versioned());
-            lock.acquire(PATIENCE).await.unwrap();
+            lock.acquire(TIME_LIMIT).await.unwrap();
             // The release takes effect, but all answers to it are lost.
             first.lossy.answers_to_lose.store(usize::MAX, Ordering::SeqCst);
-            let patience = if gives_up { 300 * MS } else { PATIENCE };
-            match select(Box::pin(lock.release()), Box::pin(world.sleep(patience))).await {
+            let time_limit = if gives_up { 300 * MS } else { TIME_LIMIT };
+            match select(Box::pin(lock.release()), Box::pin(harness.sleep(time_limit))).await {
                 Either::Left((released, _)) => drop(released.unwrap_err()),
                 Either::Right(_) => assert!(gives_up),
             }
             assert!(!lock.is_held() && lock.is_unsettled());
             first.lossy.answers_to_lose.store(0, Ordering::SeqCst);
 
-            seconds.acquire(PATIENCE).await.unwrap();
+            seconds.acquire(TIME_LIMIT).await.unwrap();
             let refused = lock.acquire(SECOND).await;
             assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
             assert!(!lock.is_held());
             seconds.release().await.unwrap();
-            lock.acquire(PATIENCE).await.unwrap();
+            lock.acquire(TIME_LIMIT).await.unwrap();
             let refused = seconds.acquire(SECOND).await;
             assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
         });
@@ -126,20 +126,20 @@ fn unanswered_release_then_acquire_finds_lock_taken() {
 /// The release never arrives. The next acquire first completes it, and then takes the lock again.
 #[test]
 fn unanswered_release_then_acquire_takes_free_lock() {
-    play(3, |world| async move {
-        let (first, second) = (world.client_within(1, SECOND), world.client(2));
+    play(3, |harness| async move {
+        let (first, second) = (harness.client_within(1, SECOND), harness.client(2));
         let (mut lock, mut seconds) = (first.versioned(), second.versioned());
-        lock.acquire(PATIENCE).await.unwrap();
-        world.cluster.network().isolate(Site::Client(1));
+        lock.acquire(TIME_LIMIT).await.unwrap();
+        harness.cluster.network().isolate(Site::Client(1));
         lock.release().await.unwrap_err();
         let unknown = lock.acquire(SECOND).await;
         assert!(matches!(unknown, Err(AcquireError::Maybe)), "{unknown:?}");
-        world.cluster.network().heal();
-        lock.acquire(PATIENCE).await.unwrap();
+        harness.cluster.network().heal();
+        lock.acquire(TIME_LIMIT).await.unwrap();
         let refused = seconds.acquire(SECOND).await;
         assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
         lock.release().await.unwrap();
-        seconds.acquire(PATIENCE).await.unwrap();
+        seconds.acquire(TIME_LIMIT).await.unwrap();
     });
 }
 
@@ -147,13 +147,13 @@ fn unanswered_release_then_acquire_takes_free_lock() {
 /// still taken, and must not report `Taken`.
 #[test]
 fn versioned_acquire_reports_no_answer_when_isolated() {
-    play(3, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client(number));
+    play(3, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client(number));
         let (mut lock, mut seconds) = (first.versioned(), second.versioned());
-        lock.acquire(PATIENCE).await.unwrap();
+        lock.acquire(TIME_LIMIT).await.unwrap();
         let waiting = second.spawn(async move { seconds.acquire(10 * SECOND).await });
-        world.sleep(5 * SECOND).await;
-        world.cluster.network().isolate(Site::Client(2));
+        harness.sleep(5 * SECOND).await;
+        harness.cluster.network().isolate(Site::Client(2));
         let refused = waiting.await.unwrap();
         assert!(matches!(refused, Err(AcquireError::NoAnswer)), "{refused:?}");
     });
@@ -162,17 +162,17 @@ fn versioned_acquire_reports_no_answer_when_isolated() {
 /// The answer to an acquire is lost. The client still finds out that it holds the lock.
 #[test]
 fn lock_acquire_maybe() {
-    play(3, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client(number));
+    play(3, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client(number));
         let (mut lock, mut seconds) = (first.versioned(), second.versioned());
         for lost in [1, 2, 5] {
             first.lossy.answers_to_lose.store(lost, Ordering::SeqCst);
-            lock.acquire(PATIENCE).await.unwrap();
+            lock.acquire(TIME_LIMIT).await.unwrap();
             assert_eq!(first.lossy.answers_to_lose.load(Ordering::SeqCst), 0);
             let refused = seconds.acquire(100 * MS).await;
             assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
             lock.release().await.unwrap();
-            seconds.acquire(PATIENCE).await.unwrap();
+            seconds.acquire(TIME_LIMIT).await.unwrap();
             seconds.release().await.unwrap();
         }
     });
@@ -182,8 +182,8 @@ fn lock_acquire_maybe() {
 /// can release it.
 #[test]
 fn acquire_that_times_out_may_hold_lock() {
-    play(3, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client(number));
+    play(3, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client(number));
         let (mut lock, mut seconds) = (first.versioned(), second.versioned());
         first.lossy.answers_to_lose.store(1, Ordering::SeqCst);
         let gate = first.lossy.gate.lock().await;
@@ -195,7 +195,7 @@ fn acquire_that_times_out_may_hold_lock() {
         assert!(matches!(refused, Err(AcquireError::Taken)), "{refused:?}");
         lock.release().await.unwrap();
         assert!(!lock.is_unsettled());
-        seconds.acquire(PATIENCE).await.unwrap();
+        seconds.acquire(TIME_LIMIT).await.unwrap();
     });
 }
 
@@ -203,23 +203,23 @@ fn acquire_that_times_out_may_hold_lock() {
 /// only after that. The request must not take the lock, because the client would never release it.
 #[test]
 fn late_acquire_request_does_not_take_free_lock() {
-    play(1, |world| async move {
-        let [first, second] = [1, 2].map(|number| world.client(number));
+    play(1, |harness| async move {
+        let [first, second] = [1, 2].map(|number| harness.client(number));
         // From here on, half of the client's requests are delayed by 0.5 to 2 s.
         let mut slow = Conditions::reliable();
         slow.in_order = false;
         slow.requests.hold = 0.5;
         slow.requests.hold_time = raft_sim::network::Delay::Uniform(500 * MS..2 * SECOND);
-        let id = world.leader().await;
+        let id = harness.leader().await;
         let (from, to) = (Site::Client(1), Site::Node(id));
-        world.cluster.network().set_link_conditions(from, to, Some(slow));
+        harness.cluster.network().set_link_conditions(from, to, Some(slow));
         let (mut lock, mut seconds) = (first.versioned(), second.versioned());
         for _ in 0..30 {
             // This fails if a delayed request exceeds the time limit. The test allows both results.
             let _ = lock.acquire(150 * MS).await;
             lock.release().await.unwrap();
-            world.sleep(3 * SECOND).await;
-            seconds.acquire(PATIENCE).await.expect("the lock is free");
+            harness.sleep(3 * SECOND).await;
+            seconds.acquire(TIME_LIMIT).await.expect("the lock is free");
             seconds.release().await.unwrap();
         }
     });

@@ -34,7 +34,7 @@ impl Arbitrary for Step {
 
 /// The jobs and attempts that the workers and the submitters know.
 #[derive(Default)]
-struct World {
+struct Known {
     jobs: Vec<JobId>,
     /// The latest attempts that were handed out, each with its worker. An attempt stays here after
     /// a report, so that a worker may report it several times.
@@ -42,7 +42,7 @@ struct World {
     all_given: BTreeSet<AttemptId>,
 }
 
-impl World {
+impl Known {
     fn command(&mut self, step: &Step) -> Command {
         let mut draws = step.draws.iter().copied();
         let mut draw = |below: u8| draws.next().unwrap_or(0) % below;
@@ -154,7 +154,8 @@ fn check_table(table: &Table, oracle: &Oracle) {
     assert!(held && all == running.len(), "other attempts run: {running:?}");
     // `first_end` is the earliest time at which a lease expires or a backoff ends. `due` may be
     // earlier only if an attempt becomes a straggler before then.
-    let first_end = running.values().map(|(_, ends_at)| *ends_at).chain(oracle.next_rest()).min();
+    let first_end =
+        running.values().map(|(_, ends_at)| *ends_at).chain(oracle.next_backoff_end()).min();
     let due = coordinator.due();
     match (due, first_end) {
         (Some(due), Some(end)) => {
@@ -170,10 +171,10 @@ fn check_table(table: &Table, oracle: &Oracle) {
 }
 
 fn play(steps: Vec<Step>) -> bool {
-    let (mut table, mut oracle, mut world) =
-        (Table::default(), Oracle::default(), World::default());
+    let (mut table, mut oracle, mut known) =
+        (Table::default(), Oracle::default(), Known::default());
     for step in steps {
-        let command = world.command(&step);
+        let command = known.command(&step);
         table.time += Duration::from_millis(500 * step.waits);
         oracle.advance(table.time);
         table.wait(Duration::ZERO);
@@ -191,7 +192,7 @@ fn play(steps: Vec<Step>) -> bool {
         }
         check_orders(&oracle, worker, &response);
         check_table(&table, &oracle);
-        world.told(step.worker, &response);
+        known.told(step.worker, &response);
     }
     true
 }

@@ -9,12 +9,12 @@ use mapreduce_example::execute::Limits;
 use mapreduce_example::task::TaskError;
 use tempfile::{TempDir, tempdir};
 
-use super::hand::{Hand, JobRequest, TINY, histories, sorted};
+use super::harness::{Harness, JobRequest, TINY, histories, sorted};
 
 /// A job whose three map tasks are done.
 struct Mapped {
     dir: TempDir,
-    hand: Hand,
+    harness: Harness,
 }
 
 fn mapped(limits: Limits) -> Mapped {
@@ -30,12 +30,12 @@ fn mapped(limits: Limits) -> Mapped {
         reducers: 2,
         split_bytes_max: 3000,
     };
-    let hand = Hand::new(&Stores::new(), &asked, limits);
-    assert_eq!(hand.maps(), 3);
+    let harness = Harness::new(&Stores::new(), &asked, limits);
+    assert_eq!(harness.maps(), 3);
     for number in 0..3 {
-        hand.map(number, 1).unwrap();
+        harness.map(number, 1).unwrap();
     }
-    Mapped { dir, hand }
+    Mapped { dir, harness }
 }
 
 impl Mapped {
@@ -53,15 +53,15 @@ impl Mapped {
 
     fn reduce_all(&self) -> Result<(), TaskError> {
         for number in 0..2 {
-            self.hand.reduce(number, 1, &[1, 1, 1])?;
+            self.harness.reduce(number, 1, &[1, 1, 1])?;
         }
         Ok(())
     }
 
     fn finish_and_compare(&self) {
         self.reduce_all().unwrap();
-        self.hand.publish(&[1, 1]).unwrap();
-        assert_eq!(sorted(&self.hand.parts()), sorted(&self.hand.expected()));
+        self.harness.publish(&[1, 1]).unwrap();
+        assert_eq!(sorted(&self.harness.parts()), sorted(&self.harness.expected()));
     }
 }
 
@@ -77,7 +77,7 @@ fn damaged_run_is_reported_lost_and_can_be_rebuilt() {
         fs::write(run, rotten).unwrap();
         assert_eq!(mapped.reduce_all(), Err(TaskError::LostMap(1)), "byte {at}");
     }
-    mapped.hand.map(1, 1).unwrap();
+    mapped.harness.map(1, 1).unwrap();
     mapped.finish_and_compare();
 }
 
@@ -125,7 +125,7 @@ fn missing_run_is_reported_lost() {
 #[test]
 fn repeated_map_attempt_keeps_results_correct() {
     let mapped = mapped(TINY);
-    mapped.hand.map(1, 1).unwrap();
-    mapped.hand.map(0, 2).unwrap();
+    mapped.harness.map(1, 1).unwrap();
+    mapped.harness.map(0, 2).unwrap();
     mapped.finish_and_compare();
 }

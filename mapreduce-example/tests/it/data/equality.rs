@@ -6,7 +6,7 @@ use mapreduce_example::execute::Limits;
 use quickcheck::quickcheck;
 use tempfile::tempdir;
 
-use super::hand::{Hand, JobRequest, TINY, histories, sorted};
+use super::harness::{Harness, JobRequest, TINY, histories, sorted};
 
 /// A job, its arguments, and its number of reducers.
 type Case = (&'static str, &'static [(&'static str, &'static str)], u32);
@@ -38,17 +38,17 @@ fn results_equal_sequential_run_on_real_text() {
             split_bytes_max: 20_000,
         };
         let limits = Limits { table_bytes_max: 50_000, read_bytes: 4000, fan_in_max: 4 };
-        let hand = Hand::new(&Stores::new(), &asked, limits);
-        assert_eq!(hand.maps(), 16);
-        let counts = hand.run();
+        let harness = Harness::new(&Stores::new(), &asked, limits);
+        assert_eq!(harness.maps(), 16);
+        let counts = harness.run();
         assert!(counts.records > 8000, "{job} has mapped {} lines", counts.records);
-        assert_same(&hand, job);
-        assert!(!hand.parts().is_empty(), "{job} has no results");
+        assert_same(&harness, job);
+        assert!(!harness.parts().is_empty(), "{job} has no results");
     }
 }
 
-fn assert_same(hand: &Hand, job: &str) {
-    let (found, expected) = (hand.parts(), hand.expected());
+fn assert_same(harness: &Harness, job: &str) {
+    let (found, expected) = (harness.parts(), harness.expected());
     let is_same = match job {
         // For these jobs, the concatenated result files must already be in the correct order.
         "sort" | "top-n" => found == expected,
@@ -113,11 +113,11 @@ quickcheck! {
                     read_bytes: u64::from(read_bytes) + 1,
                     ..TINY
                 };
-                let hand = Hand::new(&stores, &asked, limits);
-                hand.run();
-                assert_same(&hand, job);
+                let harness = Harness::new(&stores, &asked, limits);
+                harness.run();
+                assert_same(&harness, job);
                 // The merged file must have the order that the job defines.
-                if hand.merged() != hand.expected() {
+                if harness.merged() != harness.expected() {
                     return false;
                 }
             }
@@ -140,9 +140,9 @@ fn large_map_output_is_spilled_and_merged_in_passes() {
         reducers: 2,
         split_bytes_max: 30_000,
     };
-    let hand = Hand::new(&Stores::new(), &asked, TINY);
-    for number in 0..hand.maps() {
-        hand.map(number, 1).unwrap();
+    let harness = Harness::new(&Stores::new(), &asked, TINY);
+    for number in 0..harness.maps() {
+        harness.map(number, 1).unwrap();
     }
     let between = output.join("_mapreduce/00000000000000000000000000000007");
     let names = || {
@@ -151,7 +151,7 @@ fn large_map_output_is_spilled_and_merged_in_passes() {
     };
     let runs = names().len();
     assert!(runs > 3 * 3 * 3, "too few runs for four merge passes: {runs}");
-    hand.run_reduces();
+    harness.run_reduces();
     assert!(!between.exists(), "intermediate files remain");
-    assert_same(&hand, "word-count");
+    assert_same(&harness, "word-count");
 }

@@ -12,7 +12,7 @@ use mapreduce_example::job::{Emitter, Job, Kind, Piece, Registry};
 use mapreduce_example::task::{Stop, TaskError, TaskId};
 use tempfile::tempdir;
 
-use super::hand::{Hand, JobRequest, TINY, histories};
+use super::harness::{Harness, JobRequest, TINY, histories};
 
 /// A job that fails on certain inputs, such as the text `panic`. The text selects the kind of
 /// failure.
@@ -58,7 +58,7 @@ impl Job for Clumsy {
     }
 }
 
-fn clumsy(dir: &Path, line: &str) -> Hand {
+fn clumsy(dir: &Path, line: &str) -> Harness {
     let mut registry = Registry::empty();
     registry.add(Kind::new("clumsy", "fails", |_| Ok(Clumsy)));
     let input = dir.join("input");
@@ -72,7 +72,7 @@ fn clumsy(dir: &Path, line: &str) -> Hand {
         reducers: 1,
         split_bytes_max: 1000,
     };
-    Hand::with_registry(registry, &Stores::new(), &asked, Limits::default())
+    Harness::with_registry(registry, &Stores::new(), &asked, Limits::default())
 }
 
 fn assert_failed<T: std::fmt::Debug>(outcome: Result<T, TaskError>, words: &[&str]) {
@@ -114,9 +114,9 @@ fn reduce_error_or_panic_names_key() {
         ("err in reduce", "key \"err in reduce\": it would not"),
         ("err in line", "the results cannot be written: key \"err in line\": it would not"),
     ] {
-        let hand = clumsy(dir.path(), line);
-        hand.map(0, 1).unwrap();
-        let outcome = hand.reduce(0, 1, &[1]);
+        let harness = clumsy(dir.path(), line);
+        harness.map(0, 1).unwrap();
+        let outcome = harness.reduce(0, 1, &[1]);
         assert_failed(outcome, &["job 7, reduce task 0, attempt 1 (clumsy)", word]);
         assert!(
             !dir.path()
@@ -129,38 +129,38 @@ fn reduce_error_or_panic_names_key() {
 #[test]
 fn missing_or_truncated_input_fails_task() {
     let dir = tempdir().unwrap();
-    let hand = clumsy(dir.path(), "a line");
+    let harness = clumsy(dir.path(), "a line");
     let input = dir.path().join("input");
     fs::write(&input, "short").unwrap();
     let name = input.display().to_string();
-    assert_failed(hand.map(0, 1), &[&name, "has become shorter: 5 bytes"]);
+    assert_failed(harness.map(0, 1), &[&name, "has become shorter: 5 bytes"]);
     fs::remove_file(&input).unwrap();
-    assert_failed(hand.map(0, 1), &[&name, "there is no such file"]);
+    assert_failed(harness.map(0, 1), &[&name, "there is no such file"]);
 }
 
 #[test]
 fn unwritable_output_fails_task() {
     let dir = tempdir().unwrap();
-    let hand = clumsy(dir.path(), "a line");
+    let harness = clumsy(dir.path(), "a line");
     // The path of the output folder is a file, so even root cannot write there.
     let output = dir.path().join("out");
     fs::write(&output, "in the way").unwrap();
-    assert_failed(hand.map(0, 1), &["job 7, map task 0", &output.display().to_string()]);
+    assert_failed(harness.map(0, 1), &["job 7, map task 0", &output.display().to_string()]);
 }
 
 #[test]
 fn unknown_split_partition_or_job_fails_task() {
     let dir = tempdir().unwrap();
-    let hand = clumsy(dir.path(), "a line");
-    assert_failed(hand.map(1, 1), &["there is no such split"]);
-    hand.map(0, 1).unwrap();
+    let harness = clumsy(dir.path(), "a line");
+    assert_failed(harness.map(1, 1), &["there is no such split"]);
+    harness.map(0, 1).unwrap();
     // The job has only one partition, so the map output does not contain partition 5. The reduce
     // task must report this output as lost.
-    assert_eq!(hand.reduce(5, 1, &[1]), Err(TaskError::LostMap(0)));
-    let mut unknown = (*hand.spec).clone();
+    assert_eq!(harness.reduce(5, 1, &[1]), Err(TaskError::LostMap(0)));
+    let mut unknown = (*harness.spec).clone();
     unknown.job = "nonsense".to_owned();
-    let hand = Hand { spec: Arc::new(unknown), ..hand };
-    assert_failed(hand.map(0, 1), &["there is no job \"nonsense\": the jobs are clumsy"]);
+    let harness = Harness { spec: Arc::new(unknown), ..harness };
+    assert_failed(harness.map(0, 1), &["there is no job \"nonsense\": the jobs are clumsy"]);
 }
 
 /// Tells the task to stop after this number of calls of `is_stopped`.
@@ -187,9 +187,9 @@ fn stopped_task_leaves_no_output() {
         reducers: 1,
         split_bytes_max: 10_000,
     };
-    let hand = Hand::new(&Stores::new(), &asked, TINY);
+    let harness = Harness::new(&Stores::new(), &asked, TINY);
     let between =
-        hand.stores.locate("memory:///out/_mapreduce/00000000000000000000000000000007").unwrap();
+        harness.stores.locate("memory:///out/_mapreduce/00000000000000000000000000000007").unwrap();
     let left = || between.list().unwrap().objects.len();
     for (task, inputs, name) in
         [(TaskId::Map(0), &[][..], "map-00000-1"), (TaskId::Reduce(0), &[1], "reduce-00000-1")]
@@ -197,7 +197,7 @@ fn stopped_task_leaves_no_output() {
         let (mut stopped, before) = (0, left());
         for looks in 0.. {
             let stop = Arc::new(After(AtomicU32::new(looks)));
-            match hand.execute_until(task, 1, inputs, stop) {
+            match harness.execute_until(task, 1, inputs, stop) {
                 Err(error) => assert_eq!(error, TaskError::Stopped),
                 Ok(_) => break,
             }

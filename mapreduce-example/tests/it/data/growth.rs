@@ -9,7 +9,7 @@ use mapreduce_example::execute::Limits;
 use mapreduce_example::job::{Combine, Emitter, Job, Kind, Piece, Registry};
 use tempfile::tempdir;
 
-use super::hand::{Hand, JobRequest};
+use super::harness::{Harness, JobRequest};
 
 const VALUE_BYTES: usize = 10_000;
 
@@ -65,10 +65,10 @@ fn run(lines: usize, limits: Limits) {
         reducers: 1,
         split_bytes_max: 1 << 20,
     };
-    let hand = Hand::with_registry(registry, &Stores::new(), &asked, limits);
-    assert_eq!(hand.maps(), 1);
-    hand.run();
-    assert_eq!(hand.parts(), format!("all {}\n", lines * VALUE_BYTES).as_bytes());
+    let harness = Harness::with_registry(registry, &Stores::new(), &asked, limits);
+    assert_eq!(harness.maps(), 1);
+    harness.run();
+    assert_eq!(harness.parts(), format!("all {}\n", lines * VALUE_BYTES).as_bytes());
 }
 
 #[test]

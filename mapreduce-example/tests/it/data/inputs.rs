@@ -12,7 +12,7 @@ use mapreduce_example::execute::Limits;
 use mapreduce_example::task::Split;
 use tempfile::tempdir;
 
-use super::hand::{Hand, JobRequest};
+use super::harness::{Harness, JobRequest};
 
 fn files(dir: &Path) {
     for (name, bytes) in [
@@ -126,10 +126,10 @@ fn many_small_files_share_splits() {
         reducers: 3,
         split_bytes_max: 1 << 20,
     };
-    let hand = Hand::new(&Stores::new(), &asked, Limits::default());
-    assert!((64..130).contains(&hand.maps()), "{} splits", hand.maps());
-    assert_eq!(hand.run().records, 1_000_999);
-    assert!(hand.parts() == hand.expected());
+    let harness = Harness::new(&Stores::new(), &asked, Limits::default());
+    assert!((64..130).contains(&harness.maps()), "{} splits", harness.maps());
+    assert_eq!(harness.run().records, 1_000_999);
+    assert!(harness.parts() == harness.expected());
 }
 
 #[test]

@@ -11,7 +11,7 @@ use mapreduce_example::run::merge_results;
 use mapreduce_example::task::{JobSpec, Stop, TaskError};
 use tempfile::tempdir;
 
-use super::hand::{Hand, JobRequest, histories};
+use super::harness::{Harness, JobRequest, histories};
 
 /// Names of input files. In a result line, a separator follows the name. Some names are prefixes of
 /// others, such as `a` and `a b`. The space sorts before the separator, so a comparison of whole
@@ -41,9 +41,9 @@ fn is_in_order(job: &str, arguments: &[(&str, &str)], reducers: u32) {
         reducers,
         split_bytes_max: 1_000,
     };
-    let hand = Hand::new(&Stores::new(), &asked, Limits::default());
-    hand.run();
-    let (merged, expected) = (hand.merged(), hand.expected());
+    let harness = Harness::new(&Stores::new(), &asked, Limits::default());
+    harness.run();
+    let (merged, expected) = (harness.merged(), harness.expected());
     assert!(!expected.is_empty());
     assert_eq!(String::from_utf8_lossy(&merged), String::from_utf8_lossy(&expected), "{job}");
 }

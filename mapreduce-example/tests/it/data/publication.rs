@@ -10,11 +10,11 @@ use mapreduce_example::execute::Limits;
 use mapreduce_example::task::{JobId, Stop, TaskError, TaskId};
 use tempfile::{TempDir, tempdir};
 
-use super::hand::{Hand, JobRequest, histories, sorted};
+use super::harness::{Harness, JobRequest, histories, sorted};
 
 /// Creates a job whose two reduce tasks are done. The second one succeeded in its second attempt,
 /// so the publication needs the attempts `[1, 2]`.
-fn reduced(output: Option<&str>) -> (TempDir, Hand) {
+fn reduced(output: Option<&str>) -> (TempDir, Harness) {
     let dir = tempdir().unwrap();
     let input = dir.path().join("input");
     fs::write(&input, histories(5000)).unwrap();
@@ -27,11 +27,11 @@ fn reduced(output: Option<&str>) -> (TempDir, Hand) {
         reducers: 2,
         split_bytes_max: 10_000,
     };
-    let hand = Hand::new(&Stores::new(), &asked, Limits::default());
-    hand.map(0, 1).unwrap();
-    hand.reduce(0, 1, &[1]).unwrap();
-    hand.reduce(1, 2, &[1]).unwrap();
-    (dir, hand)
+    let harness = Harness::new(&Stores::new(), &asked, Limits::default());
+    harness.map(0, 1).unwrap();
+    harness.reduce(0, 1, &[1]).unwrap();
+    harness.reduce(1, 2, &[1]).unwrap();
+    (dir, harness)
 }
 
 fn names(folder: &Path) -> Vec<String> {
@@ -46,17 +46,17 @@ const PUBLISHED: [&str; 3] = ["_SUCCESS", "part-00000", "part-00001"];
 
 #[test]
 fn publication_can_be_repeated_and_leaves_only_results() {
-    let (dir, hand) = reduced(None);
+    let (dir, harness) = reduced(None);
     for _ in 0..3 {
-        hand.publish(&[1, 2]).unwrap();
+        harness.publish(&[1, 2]).unwrap();
         assert_eq!(names(&dir.path().join("out")), PUBLISHED);
-        assert_eq!(sorted(&hand.parts()), sorted(&hand.expected()));
+        assert_eq!(sorted(&harness.parts()), sorted(&harness.expected()));
     }
 }
 
 #[test]
 fn interrupted_publication_can_be_completed() {
-    let (dir, hand) = reduced(None);
+    let (dir, harness) = reduced(None);
     let output = dir.path().join("out");
     // Create the state after an interruption: the first result file already has its final name, as
     // a hard link.
@@ -65,7 +65,7 @@ fn interrupted_publication_can_be_completed() {
         output.join("part-00000"),
     )
     .unwrap();
-    hand.publish(&[1, 2]).unwrap();
+    harness.publish(&[1, 2]).unwrap();
     assert_eq!(names(&output), PUBLISHED);
 
     // Create the state after an interruption during the cleanup: the results are published, but
@@ -73,41 +73,41 @@ fn interrupted_publication_can_be_completed() {
     fs::create_dir_all(output.join("_mapreduce/00000000000000000000000000000007")).unwrap();
     fs::write(output.join("_mapreduce/00000000000000000000000000000007/map-00000-1"), "old")
         .unwrap();
-    hand.publish(&[1, 2]).unwrap();
+    harness.publish(&[1, 2]).unwrap();
     assert_eq!(names(&output), PUBLISHED);
-    assert_eq!(sorted(&hand.parts()), sorted(&hand.expected()));
+    assert_eq!(sorted(&harness.parts()), sorted(&harness.expected()));
 }
 
 #[test]
 fn concurrent_publications_succeed() {
     for _ in 0..20 {
-        let (dir, hand) = reduced(None);
+        let (dir, harness) = reduced(None);
         std::thread::scope(|scope| {
-            let publish = || scope.spawn(|| hand.publish(&[1, 2]));
+            let publish = || scope.spawn(|| harness.publish(&[1, 2]));
             let all = [publish(), publish(), publish()];
             for one in all {
                 one.join().unwrap().unwrap();
             }
         });
         assert_eq!(names(&dir.path().join("out")), PUBLISHED);
-        assert_eq!(sorted(&hand.parts()), sorted(&hand.expected()));
+        assert_eq!(sorted(&harness.parts()), sorted(&harness.expected()));
     }
 }
 
 #[test]
 fn publication_fails_for_missing_or_existing_file() {
-    let (dir, hand) = reduced(None);
+    let (dir, harness) = reduced(None);
     let output = dir.path().join("out");
-    let failed = |hand: &Hand| match hand.publish(&[1, 2]) {
+    let failed = |harness: &Harness| match harness.publish(&[1, 2]) {
         Err(TaskError::Failed(text)) => text,
         other => panic!("the task did not fail: {other:?}"),
     };
     fs::write(output.join("part-00001"), "somebody else's").unwrap();
-    assert!(failed(&hand).contains("part-00001: it is there already"), "{}", failed(&hand));
+    assert!(failed(&harness).contains("part-00001: it is there already"), "{}", failed(&harness));
     fs::remove_file(output.join("part-00001")).unwrap();
     fs::remove_file(output.join("_mapreduce/00000000000000000000000000000007/reduce-00001-2"))
         .unwrap();
-    let text = failed(&hand);
+    let text = failed(&harness);
     assert!(text.contains("job 7, publication, attempt 1 (word-count)"), "{text}");
     assert!(text.contains("reduce-00001-2: there is no such file"), "{text}");
     assert!(!output.join("_SUCCESS").exists());
@@ -115,11 +115,11 @@ fn publication_fails_for_missing_or_existing_file() {
 
 #[test]
 fn publication_keeps_files_of_another_job() {
-    let (dir, hand) = reduced(None);
+    let (dir, harness) = reduced(None);
     let theirs = dir.path().join("out/_mapreduce/8/map-00000-1");
     fs::create_dir_all(theirs.parent().unwrap()).unwrap();
     fs::write(&theirs, "theirs").unwrap();
-    hand.publish(&[1, 2]).unwrap();
+    harness.publish(&[1, 2]).unwrap();
     assert_eq!(fs::read(&theirs).unwrap(), b"theirs");
 }
 
@@ -134,19 +134,19 @@ impl Stop for Once {
 
 #[test]
 fn stopped_publication_writes_no_success_file() {
-    let (dir, hand) = reduced(None);
+    let (dir, harness) = reduced(None);
     let output = dir.path().join("out");
-    let publish = |stop| hand.execute_until(TaskId::Publish, 1, &[1, 2], Arc::new(Once(stop)));
+    let publish = |stop| harness.execute_until(TaskId::Publish, 1, &[1, 2], Arc::new(Once(stop)));
     assert_eq!(publish(dir.path().join("input")), Err(TaskError::Stopped));
     assert_eq!(names(&output), ["_mapreduce"]);
     assert_eq!(publish(output.join("part-00000")), Err(TaskError::Stopped));
     assert_eq!(names(&output), ["_mapreduce", "part-00000"]);
     // Stop as soon as the last result file has its final name. The publication must then not write
     // the success file.
-    let (dir, hand) = reduced(None);
+    let (dir, harness) = reduced(None);
     let output = dir.path().join("out");
     let last = Arc::new(Once(output.join("part-00001")));
-    assert_eq!(hand.execute_until(TaskId::Publish, 1, &[1, 2], last), Err(TaskError::Stopped));
+    assert_eq!(harness.execute_until(TaskId::Publish, 1, &[1, 2], last), Err(TaskError::Stopped));
     assert_eq!(names(&output), ["_mapreduce", "part-00000", "part-00001"]);
 }
 
@@ -166,10 +166,10 @@ impl Stop for Taken {
 #[test]
 fn publication_fails_when_folder_changes_owner() {
     for part in ["part-00000", "part-00001"] {
-        let (dir, hand) = reduced(None);
+        let (dir, harness) = reduced(None);
         let output = dir.path().join("out");
         let stop = Arc::new(Taken(output.join(part)));
-        match hand.execute_until(TaskId::Publish, 1, &[1, 2], stop) {
+        match harness.execute_until(TaskId::Publish, 1, &[1, 2], stop) {
             Err(TaskError::Failed(text)) => assert!(text.contains("is not this job's"), "{text}"),
             other => panic!("the task did not fail: {other:?}"),
         }
@@ -181,11 +181,11 @@ fn publication_fails_when_folder_changes_owner() {
 #[test]
 fn second_job_keeps_results_of_first_job() {
     for output in [None, Some("memory:///before/out")] {
-        let (_dir, hand) = reduced(output);
-        hand.publish(&[1, 2]).unwrap();
-        let mut second = (*hand.spec).clone();
+        let (_dir, harness) = reduced(output);
+        harness.publish(&[1, 2]).unwrap();
+        let mut second = (*harness.spec).clone();
         second.token = 8;
-        let second = Hand { spec: Arc::new(second), ..hand };
+        let second = Harness { spec: Arc::new(second), ..harness };
         let before = second.parts();
         for outcome in [second.map(0, 1), second.reduce(0, 1, &[1])] {
             match outcome {
@@ -205,11 +205,11 @@ fn second_job_keeps_results_of_first_job() {
 
 #[test]
 fn publication_works_in_object_store() {
-    let (_dir, hand) = reduced(Some("memory:///some/out"));
-    hand.publish(&[1, 2]).unwrap();
-    hand.publish(&[1, 2]).unwrap();
-    assert_eq!(sorted(&hand.parts()), sorted(&hand.expected()));
-    let output = hand.stores.locate("memory:///some/out").unwrap();
+    let (_dir, harness) = reduced(Some("memory:///some/out"));
+    harness.publish(&[1, 2]).unwrap();
+    harness.publish(&[1, 2]).unwrap();
+    assert_eq!(sorted(&harness.parts()), sorted(&harness.expected()));
+    let output = harness.stores.locate("memory:///some/out").unwrap();
     assert!(
         output.join("_mapreduce").join(&format!("{:032x}", 7)).join("map-00000-1").read().is_err()
     );
@@ -217,9 +217,9 @@ fn publication_works_in_object_store() {
         &output.join("_SUCCESS").read().unwrap()[..],
         format!("job {:032x}, attempts 1 2\n", 7).as_bytes()
     );
-    assert_eq!(hand.job, JobId(7));
-    clear(&hand.stores, "memory:///some/out").unwrap();
-    assert!(is_empty(&hand.stores, "memory:///some/out").unwrap());
+    assert_eq!(harness.job, JobId(7));
+    clear(&harness.stores, "memory:///some/out").unwrap();
+    assert!(is_empty(&harness.stores, "memory:///some/out").unwrap());
 }
 
 #[test]

@@ -6,7 +6,7 @@ use mapreduce_example::job::Registry;
 use mapreduce_example::task::JobSpec;
 use tempfile::tempdir;
 
-use super::hand::{arguments, histories};
+use super::harness::{arguments, histories};
 
 fn refusal(job: &str, given: &[(&str, &str)]) -> String {
     Registry::shipped().check(job, &arguments(given)).unwrap_err().to_string()

@@ -9,11 +9,11 @@ use mapreduce_example::execute::{DataExecutor, Limits};
 use mapreduce_example::task::{TaskError, TaskId};
 use tempfile::{TempDir, tempdir};
 
-use super::hand::{Hand, JobRequest};
+use super::harness::{Harness, JobRequest};
 use super::signs::Signs;
 
 /// Runs the map tasks of a sort. Each of them has one line for each reduce task.
-fn mapped(maps: usize, reducers: u32, is_local: bool) -> (TempDir, Hand) {
+fn mapped(maps: usize, reducers: u32, is_local: bool) -> (TempDir, Harness) {
     let dir = tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let split: String = (0..reducers).map(|number| format!("{number:03}\n")).collect();
@@ -29,28 +29,28 @@ fn mapped(maps: usize, reducers: u32, is_local: bool) -> (TempDir, Hand) {
         reducers,
         split_bytes_max: split.len() as u64,
     };
-    let hand = Hand::new(&Stores::new(), &asked, Limits::default());
-    assert_eq!(hand.maps() as usize, maps);
-    for number in 0..hand.maps() {
-        hand.map(number, 1).unwrap();
+    let harness = Harness::new(&Stores::new(), &asked, Limits::default());
+    assert_eq!(harness.maps() as usize, maps);
+    for number in 0..harness.maps() {
+        harness.map(number, 1).unwrap();
     }
-    (dir, hand)
+    (dir, harness)
 }
 
 /// Returns the number of requests of each reduce task.
 fn requests(maps: usize, reducers: u32) -> Vec<usize> {
-    let (_dir, hand) = mapped(maps, reducers, false);
+    let (_dir, harness) = mapped(maps, reducers, false);
     let of_task = |number| {
         let signs = Arc::new(Signs::default());
-        hand.execute_until(TaskId::Reduce(number), 1, &vec![1; maps], signs.clone()).unwrap();
+        harness.execute_until(TaskId::Reduce(number), 1, &vec![1; maps], signs.clone()).unwrap();
         // Derive the number of requests from the calls of `is_stopped`. Each request makes two
         // calls. The task also makes one call for each map output, one for each value, and four
         // more.
         (signs.0.load(Ordering::Relaxed) - 2 * maps - 4) / 2
     };
     let requests = (0..reducers).map(of_task).collect();
-    hand.publish(&vec![1; reducers as usize]).unwrap();
-    assert!(hand.parts() == hand.expected());
+    harness.publish(&vec![1; reducers as usize]).unwrap();
+    assert!(harness.parts() == harness.expected());
     requests
 }
 
@@ -79,28 +79,28 @@ fn later_reduce_tasks_open_each_map_output_once() {
 #[test]
 fn replaced_map_output_is_read_with_its_new_catalogue() {
     for is_local in [false, true] {
-        let (_dir, mut hand) = mapped(2, 50, is_local);
-        hand.reduce(0, 1, &[1, 1]).unwrap();
+        let (_dir, mut harness) = mapped(2, 50, is_local);
+        harness.reduce(0, 1, &[1, 1]).unwrap();
         let limits = Limits { table_bytes_max: 2000, ..Limits::default() };
-        let other = DataExecutor::new(hand.registry.clone(), hand.stores.clone(), limits);
-        let first = std::mem::replace(&mut hand.executor, other);
-        hand.map(0, 1).unwrap();
-        hand.map(1, 1).unwrap();
-        hand.executor = first;
-        hand.run_reduces();
-        assert_eq!(hand.parts(), hand.expected());
+        let other = DataExecutor::new(harness.registry.clone(), harness.stores.clone(), limits);
+        let first = std::mem::replace(&mut harness.executor, other);
+        harness.map(0, 1).unwrap();
+        harness.map(1, 1).unwrap();
+        harness.executor = first;
+        harness.run_reduces();
+        assert_eq!(harness.parts(), harness.expected());
     }
 }
 
 #[test]
 fn map_output_with_cached_catalogue_is_reported_lost() {
-    let (dir, hand) = mapped(2, 2, true);
-    hand.reduce(0, 1, &[1, 1]).unwrap();
-    let run = format!("out/_mapreduce/{:032x}/map-00001-1", hand.spec.token);
+    let (dir, harness) = mapped(2, 2, true);
+    harness.reduce(0, 1, &[1, 1]).unwrap();
+    let run = format!("out/_mapreduce/{:032x}/map-00001-1", harness.spec.token);
     fs::remove_file(dir.path().join(run)).unwrap();
-    assert_eq!(hand.reduce(1, 1, &[1, 1]), Err(TaskError::LostMap(1)));
-    hand.map(1, 2).unwrap();
-    hand.reduce(1, 2, &[1, 2]).unwrap();
-    hand.publish(&[1, 2]).unwrap();
-    assert_eq!(hand.parts(), hand.expected());
+    assert_eq!(harness.reduce(1, 1, &[1, 1]), Err(TaskError::LostMap(1)));
+    harness.map(1, 2).unwrap();
+    harness.reduce(1, 2, &[1, 2]).unwrap();
+    harness.publish(&[1, 2]).unwrap();
+    assert_eq!(harness.parts(), harness.expected());
 }

@@ -11,7 +11,7 @@ use mapreduce_example::execute::Limits;
 use mapreduce_example::job::{Combine, Emitter, Job, Kind, Piece, Registry};
 use mapreduce_example::task::{Stop, TaskId};
 
-use super::hand::{Hand, JobRequest};
+use super::harness::{Harness, JobRequest};
 
 #[derive(Default)]
 pub(super) struct Signs(pub(super) AtomicUsize);
@@ -80,10 +80,10 @@ fn signs(how: How) -> (usize, Vec<usize>, usize) {
         reducers: 40,
         split_bytes_max: 1 << 20,
     };
-    let hand = Hand::with_registry(registry, &Stores::new(), &asked, Limits::default());
+    let harness = Harness::with_registry(registry, &Stores::new(), &asked, Limits::default());
     let signs = |task, inputs: &[u32]| {
         let signs = Arc::new(Signs::default());
-        hand.execute_until(task, 1, inputs, signs.clone()).unwrap();
+        harness.execute_until(task, 1, inputs, signs.clone()).unwrap();
         signs.0.load(Ordering::Relaxed)
     };
     let map = signs(TaskId::Map(0), &[]);

@@ -11,7 +11,7 @@ use mapreduce_example::execute::Limits;
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use tempfile::tempdir;
 
-use super::hand::{Hand, JobRequest, TINY};
+use super::harness::{Harness, JobRequest, TINY};
 
 const TEXT: &str =
     "Zürich hat viele Cafés – das stimmt.\n\nDie Größe des Cafés\nist “groß”\nzebra\n\n";
@@ -35,10 +35,10 @@ fn run(
         reducers: 1,
         split_bytes_max,
     };
-    let hand = Hand::new(&Stores::new(), &asked, limits);
-    hand.run();
-    assert_eq!(hand.merged(), hand.expected());
-    (String::from_utf8(hand.merged()).unwrap(), hand.maps())
+    let harness = Harness::new(&Stores::new(), &asked, limits);
+    harness.run();
+    assert_eq!(harness.merged(), harness.expected());
+    (String::from_utf8(harness.merged()).unwrap(), harness.maps())
 }
 
 #[track_caller]
@@ -254,8 +254,8 @@ fn damaged_packed_file_fails_its_task() {
             reducers: 1,
             split_bytes_max: 1 << 20,
         };
-        let hand = Hand::new(&Stores::new(), &asked, Limits::default());
-        let text = hand.map(0, 1).unwrap_err().to_string();
+        let harness = Harness::new(&Stores::new(), &asked, Limits::default());
+        let text = harness.map(0, 1).unwrap_err().to_string();
         let words = format!("{name}: it is packed with {name}, and cannot be unpacked");
         assert!(text.contains(&words), "{text}");
     }

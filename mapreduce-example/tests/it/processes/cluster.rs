@@ -10,12 +10,12 @@ use futures::executor::block_on;
 use mapreduce_example::ground::worker_client;
 use raft_rsm::raft_core::{NodeId, Role};
 
-use super::{Folder, PATIENCE, PROGRAM, Running};
+use super::{Folder, PROGRAM, Running, TIME_LIMIT};
 
-/// Calls `look` repeatedly until it returns a value. Panics after `PATIENCE`.
+/// Calls `look` repeatedly until it returns a value. Panics after `TIME_LIMIT`.
 #[track_caller]
 pub(super) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     loop {
         if let Some(found) = look() {
             return found;

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use super::cluster::{Cluster, eventually};
-use super::{Folder, OWN_JOBS, PATIENCE, Running, run};
+use super::{Folder, OWN_JOBS, Running, TIME_LIMIT, run};
 use crate::chromium::Browser;
 
 fn page_address(process: &Running) -> String {
@@ -15,7 +15,7 @@ fn page_address(process: &Running) -> String {
 /// Returns the whole response. It is empty if the server closes the connection.
 fn get(address: &str, path: &str, host: &str) -> String {
     let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIME_LIMIT)).unwrap();
     let _ = write!(stream, "GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     let _ = stream.read_to_string(&mut response);
     response

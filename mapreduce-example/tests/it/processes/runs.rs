@@ -55,7 +55,7 @@ fn run_supports_grep_top_n_and_sort() {
     runs("sort", &[], &["--reducers", "4", "--coordinators", "3"]);
 }
 
-/// The input is a folder with a packed file and a file in UTF-16.
+/// The input is a folder with a compressed file and a file in UTF-16.
 #[test]
 fn run_reads_folder_of_mixed_files() {
     let folder = Folder::of_the_book(1, 1);

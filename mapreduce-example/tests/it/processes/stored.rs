@@ -9,7 +9,7 @@ use mapreduce_example::ground::worker_client;
 use raft_rsm::raft_core::NodeId;
 use serde_json::Value;
 
-use super::PATIENCE;
+use super::TIME_LIMIT;
 use super::cluster::Cluster;
 
 /// Clears the fields that change with time. The stored attempts have no workers any more, so their
@@ -64,7 +64,7 @@ fn coordinator_opens_complete_data_of_each_release() {
         assert_is_complete(&cluster, &jobs);
         // The node has now rewritten the data in its current formats.
         let (_runtime, client) = worker_client(&cluster.text().parse().unwrap());
-        block_on(client.snapshot(NodeId(node), PATIENCE)).unwrap();
+        block_on(client.snapshot(NodeId(node), TIME_LIMIT)).unwrap();
         cluster.kill_leader();
         cluster.start_again(node);
         assert_is_complete(&cluster, &jobs);

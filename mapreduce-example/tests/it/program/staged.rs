@@ -42,7 +42,7 @@ struct Staged {
 const KEYS: usize = 10;
 
 /// The maximum time that a call waits for the test to release it. After this time, the call fails.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIME_LIMIT: Duration = Duration::from_secs(120);
 const LOOK_EACH: Duration = Duration::from_millis(10);
 /// The maximum duration of a pause that the argument `crashes` causes.
 const HANG_MILLISECONDS_MAX: u64 = 3_000;
@@ -107,7 +107,7 @@ impl Staged {
         self.mark(what).map_err(|error| format!("{}: {error}", self.stage.display()))?;
         let (held, begun) = (self.stage.join("held").join(what), Instant::now());
         while fs::exists(&held).unwrap_or(true) {
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > TIME_LIMIT {
                 return Err(format!("{what} is held for ever"));
             }
             thread::sleep(LOOK_EACH);

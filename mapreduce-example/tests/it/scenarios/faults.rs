@@ -10,60 +10,60 @@ use mapreduce_example::task::{Attempt, TaskId, Work};
 use mapreduce_example::worker::Ended;
 use raft_sim::event::Crash;
 
-use super::world::{MS, PATIENCE, SECOND, World, drawing, is_map, play, takes};
+use super::harness::{Harness, MS, SECOND, TIME_LIMIT, drawing, is_map, play, takes};
 
 /// Each attempt at a map or reduce task crashes its worker with a probability of 1/3, or pauses it
 /// for up to ten seconds with the same probability.
 #[test]
 fn job_survives_random_crashes_and_hangs() {
-    play(3, |world| async move {
-        let luck = drawing(world.random.fork("luck"), |random, work| {
+    play(3, |harness| async move {
+        let luck = drawing(harness.random.fork("luck"), |random, work| {
             let pause = random.duration(&(Duration::ZERO..10 * SECOND));
             let drawn = *random.choose(&[Fate::Goes, Fate::Crashes, Fate::Hangs(pause)]);
             let fate = if work.id.task == TaskId::Publish { Fate::Goes } else { drawn };
             Call { takes: 100 * MS, fate }
         });
-        drop(world.crew(1, luck).keep(3));
+        drop(harness.crew(1, luck).keep(3));
         let spec = job(1, 8, 10, 1_000);
-        let id = world.submit(&spec).await;
-        let verdict = world.expect(id, &spec).await;
+        let id = harness.submit(&spec).await;
+        let verdict = harness.expect(id, &spec).await;
         assert!(verdict.handed_out.len() > 19, "no fault occurred");
         assert!(verdict.finished.values().all(|times| *times == 1));
     });
 }
 
 /// Kills the leader, and starts it again 3 s later.
-async fn kill_leader(world: &World) {
-    let leader = world.leader().await;
-    world.cluster.crash(leader, Crash::Killed);
-    world.sleep(3 * SECOND).await;
-    world.cluster.start(leader);
+async fn kill_leader(harness: &Harness) {
+    let leader = harness.leader().await;
+    harness.cluster.crash(leader, Crash::Killed);
+    harness.sleep(3 * SECOND).await;
+    harness.cluster.start(leader);
 }
 
 /// Kills the leader once in the map phase and once in the reduce phase.
 #[test]
 fn finished_tasks_survive_leader_crash() {
-    play(3, |world| async move {
-        drop(world.crew(1, takes(SECOND)).keep(3));
+    play(3, |harness| async move {
+        drop(harness.crew(1, takes(SECOND)).keep(3));
         let spec = job(1, 12, 12, 1);
-        let id = world.submit(&spec).await;
+        let id = harness.submit(&spec).await;
         for phase in [Phase::Map, Phase::Reduce] {
             let of_phase = |view: &mapreduce_example::coordinator::JobView| match phase {
                 Phase::Map => view.summary.maps.done,
                 Phase::Reduce | Phase::Publish => view.summary.reduces.done,
             };
-            world.until(id, |view| of_phase(view) >= 3).await;
-            assert_eq!(world.view(id).await.summary.phase, phase);
-            let done = of_phase(&world.view(id).await);
-            kill_leader(&world).await;
-            assert!(of_phase(&world.view(id).await) >= done);
+            harness.until(id, |view| of_phase(view) >= 3).await;
+            assert_eq!(harness.view(id).await.summary.phase, phase);
+            let done = of_phase(&harness.view(id).await);
+            kill_leader(&harness).await;
+            assert!(of_phase(&harness.view(id).await) >= done);
         }
-        let verdict = world.expect(id, &spec).await;
+        let verdict = harness.expect(id, &spec).await;
         // The count covers 12 map tasks and 12 reduce tasks. It omits the publish task, because
         // that task ends the job, and the checker does not count the tasks of an ended job.
         assert_eq!(verdict.finished.len(), 24);
         assert!(verdict.finished.values().all(|times| *times == 1));
-        let log = world.done(id, |_| true);
+        let log = harness.done(id, |_| true);
         let written = log.iter().filter(|done| done.written.is_some()).count();
         assert_eq!(written, 25, "a finished task ran again");
     });
@@ -72,19 +72,19 @@ fn finished_tasks_survive_leader_crash() {
 /// All coordinator nodes lose power and stay down for 60 s, which is much longer than a lease.
 #[test]
 fn finished_tasks_survive_crash_of_all_nodes() {
-    play(3, |world| async move {
-        drop(world.crew(2, takes(2 * SECOND)).keep(2));
+    play(3, |harness| async move {
+        drop(harness.crew(2, takes(2 * SECOND)).keep(2));
         let spec = job(1, 12, 4, 1);
-        let id = world.submit(&spec).await;
-        world.until(id, |view| view.summary.maps.done >= 3).await;
-        let done = world.view(id).await.summary.maps.done;
-        for node in world.cluster.ids() {
-            world.cluster.crash(node, Crash::PowerLost);
+        let id = harness.submit(&spec).await;
+        harness.until(id, |view| view.summary.maps.done >= 3).await;
+        let done = harness.view(id).await.summary.maps.done;
+        for node in harness.cluster.ids() {
+            harness.cluster.crash(node, Crash::PowerLost);
         }
-        world.sleep(60 * SECOND).await;
-        world.cluster.start_all();
-        assert!(world.view(id).await.summary.maps.done >= done);
-        let verdict = world.expect(id, &spec).await;
+        harness.sleep(60 * SECOND).await;
+        harness.cluster.start_all();
+        assert!(harness.view(id).await.summary.maps.done >= done);
+        let verdict = harness.expect(id, &spec).await;
         assert!(verdict.finished.values().all(|times| *times == 1));
     });
 }
@@ -94,18 +94,18 @@ fn finished_tasks_survive_crash_of_all_nodes() {
 #[test]
 fn worker_continues_tasks_without_coordinator() {
     for seconds in [20, 55] {
-        play(1, move |world| async move {
-            drop(world.crew(2, takes(seconds * SECOND)).keep(2));
+        play(1, move |harness| async move {
+            drop(harness.crew(2, takes(seconds * SECOND)).keep(2));
             let spec = job(1, 4, 1, 1);
-            let id = world.submit(&spec).await;
-            world.until(id, |view| view.running.len() == 4).await;
-            let leader = world.leader().await;
-            world.cluster.crash(leader, Crash::PowerLost);
-            world.sleep(40 * SECOND).await;
-            world.cluster.start(leader);
-            let verdict = world.expect(id, &spec).await;
+            let id = harness.submit(&spec).await;
+            harness.until(id, |view| view.running.len() == 4).await;
+            let leader = harness.leader().await;
+            harness.cluster.crash(leader, Crash::PowerLost);
+            harness.sleep(40 * SECOND).await;
+            harness.cluster.start(leader);
+            let verdict = harness.expect(id, &spec).await;
             assert!(verdict.finished.values().all(|times| *times == 1));
-            let maps = world.done(id, is_map);
+            let maps = harness.done(id, is_map);
             assert!(maps.iter().all(|done| done.written.is_some()), "{maps:?}");
             assert_eq!(maps.len(), 4, "a task ran twice");
         });
@@ -116,72 +116,72 @@ fn worker_continues_tasks_without_coordinator() {
 /// makes a second attempt at this task, and finishes first.
 #[test]
 fn slow_task_gets_backup_attempt() {
-    play(1, |world| async move {
+    play(1, |harness| async move {
         let luck = |work: &Work| match (work.id.task, work.id.attempt) {
             (TaskId::Map(3), Attempt(1)) => Call { takes: 300 * SECOND, fate: Fate::Goes },
             _ => Call { takes: SECOND, fate: Fate::Goes },
         };
-        drop(world.crew(1, luck).keep(2));
+        drop(harness.crew(1, luck).keep(2));
         let spec = job(1, 6, 2, 1);
-        let (id, begun) = (world.submit(&spec).await, world.now());
-        world.expect(id, &spec).await;
-        assert!(world.now() - begun < 20 * SECOND, "after {:?}", world.now() - begun);
-        let third = world.done(id, |task| task == TaskId::Map(3));
+        let (id, begun) = (harness.submit(&spec).await, harness.now());
+        harness.expect(id, &spec).await;
+        assert!(harness.now() - begun < 20 * SECOND, "after {:?}", harness.now() - begun);
+        let third = harness.done(id, |task| task == TaskId::Map(3));
         assert_eq!(third.len(), 2);
         assert!(third[0].written.is_none() && third[1].written.is_some());
         assert_ne!(third[0].worker, third[1].worker);
         // The worker of the slow attempt has only one slot, and it has run a later task. This
         // proves that it has stopped the slow attempt.
-        let reduces = world.done(id, |task| task != TaskId::Map(3) && !is_map(task));
+        let reduces = harness.done(id, |task| task != TaskId::Map(3) && !is_map(task));
         assert!(reduces.iter().any(|done| done.worker == third[0].worker));
     });
 }
 
 #[test]
 fn only_lost_map_task_runs_again() {
-    play(1, |world| async move {
+    play(1, |harness| async move {
         let luck = |work: &Work| {
             let loses = (work.id.task, work.id.attempt) == (TaskId::Reduce(1), Attempt(1));
             let fate = if loses { Fate::Loses } else { Fate::Goes };
             Call { takes: SECOND, fate }
         };
-        drop(world.crew(1, luck).keep(2));
+        drop(harness.crew(1, luck).keep(2));
         let spec = job(1, 4, 3, 1);
-        let id = world.submit(&spec).await;
-        let verdict = world.expect(id, &spec).await;
-        assert_eq!(world.store.lost(), 1);
+        let id = harness.submit(&spec).await;
+        let verdict = harness.expect(id, &spec).await;
+        assert_eq!(harness.store.lost(), 1);
         let again: Vec<_> = verdict.finished.iter().filter(|(_, times)| **times > 1).collect();
         assert!(matches!(again[..], [((_, TaskId::Map(_)), 2)]), "{again:?}");
-        assert_eq!(world.view(id).await.failures, []);
+        assert_eq!(harness.view(id).await.failures, []);
     });
 }
 
 #[test]
 fn cancelled_job_stops_and_frees_its_workers() {
-    play(3, |world| async move {
+    play(3, |harness| async move {
         let (long, short) = (job(1, 4, 1, 1), job(2, 4, 1, 1));
         let long_job = long.clone();
         let luck = move |work: &Work| match *work.spec == long_job {
             true => Call { takes: 3600 * SECOND, fate: Fate::Goes },
             false => Call { takes: 100 * MS, fate: Fate::Goes },
         };
-        drop(world.crew(2, luck).keep(2));
-        let first = world.submit(&long).await;
-        world.until(first, |view| view.running.len() == 4).await;
-        world.clerk.cancel(first).await.unwrap();
-        let cancelled = world.now();
-        assert_eq!(world.end(first).await, JobState::Cancelled);
-        let second = world.submit(&short).await;
-        world.expect(second, &short).await;
-        assert!(world.now() - cancelled < 5 * SECOND, "the workers continued the cancelled job");
-        assert!(world.done(first, |_| true).iter().all(|done| done.written.is_none()));
+        drop(harness.crew(2, luck).keep(2));
+        let first = harness.submit(&long).await;
+        harness.until(first, |view| view.running.len() == 4).await;
+        harness.clerk.cancel(first).await.unwrap();
+        let cancelled = harness.now();
+        assert_eq!(harness.end(first).await, JobState::Cancelled);
+        let second = harness.submit(&short).await;
+        harness.expect(second, &short).await;
+        assert!(harness.now() - cancelled < 5 * SECOND, "the workers continued the cancelled job");
+        assert!(harness.done(first, |_| true).iter().all(|done| done.written.is_none()));
     });
 }
 
 /// The error message of the job contains the error message of the task.
 #[test]
 fn repeated_task_failure_fails_only_its_job() {
-    play(1, |world| async move {
+    play(1, |harness| async move {
         let (bad, good) = (job(1, 3, 1, 3), job(2, 3, 1, 3));
         let bad_job = bad.clone();
         let luck = move |work: &Work| {
@@ -189,13 +189,15 @@ fn repeated_task_failure_fails_only_its_job() {
             let fate = if fails { Fate::Fails } else { Fate::Goes };
             Call { takes: 200 * MS, fate }
         };
-        drop(world.crew(1, luck).keep(2));
-        let (first, second) = (world.submit(&bad).await, world.submit(&good).await);
-        let JobState::Failed(why) = world.end(first).await else { panic!("the job did not fail") };
+        drop(harness.crew(1, luck).keep(2));
+        let (first, second) = (harness.submit(&bad).await, harness.submit(&good).await);
+        let JobState::Failed(why) = harness.end(first).await else {
+            panic!("the job did not fail")
+        };
         assert!(why.starts_with("map task 1 failed 3 times, the last time: job"), "{why}");
-        assert_eq!(world.view(first).await.failures.len(), 3);
-        assert_eq!(world.done(first, |task| task == TaskId::Map(1)).len(), 3);
-        world.expect(second, &good).await;
+        assert_eq!(harness.view(first).await.failures.len(), 3);
+        assert_eq!(harness.done(first, |task| task == TaskId::Map(1)).len(), 3);
+        harness.expect(second, &good).await;
     });
 }
 
@@ -203,13 +205,13 @@ fn repeated_task_failure_fails_only_its_job() {
 /// so the coordinator must conclude that the job is at fault.
 #[test]
 fn job_fails_quickly_when_all_calls_fail() {
-    play(1, |world| async move {
+    play(1, |harness| async move {
         let fails = |_: &Work| Call { takes: SECOND, fate: Fate::Fails };
-        drop(world.crew(1, fails).keep(3));
-        let (id, begun) = (world.submit(&job(1, 200, 1, 4)).await, world.now());
-        let JobState::Failed(why) = world.end(id).await else { panic!("the job did not fail") };
+        drop(harness.crew(1, fails).keep(3));
+        let (id, begun) = (harness.submit(&job(1, 200, 1, 4)).await, harness.now());
+        let JobState::Failed(why) = harness.end(id).await else { panic!("the job did not fail") };
         assert!(why.contains("failed 4 times"), "{why}");
-        assert!(world.now() - begun < 30 * SECOND, "after {:?}", world.now() - begun);
+        assert!(harness.now() - begun < 30 * SECOND, "after {:?}", harness.now() - begun);
     });
 }
 
@@ -217,12 +219,12 @@ fn job_fails_quickly_when_all_calls_fail() {
 /// each failed task must go to the other worker.
 #[test]
 fn broken_worker_fails_no_job() {
-    play(1, |world| async move {
-        drop(world.crew(2, takes(300 * MS)).with_broken(0).keep(2));
+    play(1, |harness| async move {
+        drop(harness.crew(2, takes(300 * MS)).with_broken(0).keep(2));
         let specs = [job(1, 12, 4, 2), job(2, 1, 1, 2)];
         for spec in &specs {
-            let id = world.submit(spec).await;
-            let verdict = world.expect(id, spec).await;
+            let id = harness.submit(spec).await;
+            let verdict = harness.expect(id, spec).await;
             assert!(verdict.failures > 0, "the broken worker got no task");
         }
     });
@@ -232,34 +234,34 @@ fn broken_worker_fails_no_job() {
 /// task fail the job, but failures of workers that are probably broken must not count.
 #[test]
 fn several_broken_workers_fail_no_job() {
-    play(1, |world| async move {
-        let crew = world.crew(1, takes(2 * SECOND));
+    play(1, |harness| async move {
+        let crew = harness.crew(1, takes(2 * SECOND));
         let spec = job(1, 8, 2, 4);
         drop(crew.keep(1));
-        let id = world.submit(&spec).await;
-        world.until_begun(id).await;
+        let id = harness.submit(&spec).await;
+        harness.until_begun(id).await;
         for number in 1..4 {
             drop(crew.clone().with_broken(number).hire(number, 0));
         }
-        let verdict = world.expect(id, &spec).await;
+        let verdict = harness.expect(id, &spec).await;
         assert!(verdict.failures > 4, "the broken workers got too few tasks");
     });
 }
 
 #[test]
 fn single_worker_retries_failed_tasks() {
-    play(1, |world| async move {
+    play(1, |harness| async move {
         let luck = |work: &Work| {
             let fate = if work.id.attempt < Attempt(3) { Fate::Fails } else { Fate::Goes };
             Call { takes: 100 * MS, fate }
         };
-        drop(world.crew(1, luck).keep(1));
+        drop(harness.crew(1, luck).keep(1));
         let spec = job(1, 2, 1, 3);
-        let (id, begun) = (world.submit(&spec).await, world.now());
-        world.expect(id, &spec).await;
+        let (id, begun) = (harness.submit(&spec).await, harness.now());
+        harness.expect(id, &spec).await;
         // In each of the three phases, tasks fail twice. After each failure, the coordinator
         // withholds the task from the worker for one second. There must be no other delays.
-        assert!(world.now() - begun < 10 * SECOND, "after {:?}", world.now() - begun);
+        assert!(harness.now() - begun < 10 * SECOND, "after {:?}", harness.now() - begun);
     });
 }
 
@@ -267,24 +269,24 @@ fn single_worker_retries_failed_tasks() {
 /// gives back the other task, and ends.
 #[test]
 fn worker_reports_hung_attempt_and_ends() {
-    play(3, |world| async move {
+    play(3, |harness| async move {
         let luck = |work: &Work| match (work.id.task, work.id.attempt) {
             (TaskId::Map(0), Attempt(1)) => Call { takes: SECOND, fate: Fate::Sticks },
             (TaskId::Map(1), Attempt(1)) => Call { takes: 3600 * SECOND, fate: Fate::Goes },
             _ => Call { takes: SECOND, fate: Fate::Goes },
         };
-        let crew = world.crew(2, luck).with_hang_max(30 * SECOND);
+        let crew = harness.crew(2, luck).with_hang_max(30 * SECOND);
         let (_, ended) = crew.hire(1, 0);
         let spec = job(1, 2, 1, 2);
-        let (id, begun) = (world.submit(&spec).await, world.now());
-        let patience = pin!(world.sleep(PATIENCE));
+        let (id, begun) = (harness.submit(&spec).await, harness.now());
+        let patience = pin!(harness.sleep(TIME_LIMIT));
         let Either::Left((Ok(Ended::Hung(hung)), _)) = select(ended, patience).await else {
             panic!("the hang was not reported")
         };
         assert_eq!((hung.task, hung.attempt), (TaskId::Map(0), Attempt(1)));
-        let after = world.now() - begun;
+        let after = harness.now() - begun;
         assert!((30 * SECOND..40 * SECOND).contains(&after), "after {after:?}");
-        let view = world.view(id).await;
+        let view = harness.view(id).await;
         let text = &view.failures[0].text;
         assert!(
             text.contains("bytes 0 to") && text.contains("hung") && view.failures.len() == 1,
@@ -292,22 +294,22 @@ fn worker_reports_hung_attempt_and_ends() {
         );
         assert_eq!(view.running, [], "the worker kept its other task");
         drop(crew.hire(2, 0));
-        world.expect(id, &spec).await;
+        harness.expect(id, &spec).await;
     });
 }
 
 /// One attempt in three hangs. The only worker then ends, and is started again.
 #[test]
 fn job_succeeds_despite_occasional_hangs() {
-    play(1, |world| async move {
-        let luck = drawing(world.random.fork("luck"), |random, _| {
+    play(1, |harness| async move {
+        let luck = drawing(harness.random.fork("luck"), |random, _| {
             let fate = *random.choose(&[Fate::Goes, Fate::Goes, Fate::Sticks]);
             Call { takes: 100 * MS, fate }
         });
-        drop(world.crew(2, luck).with_hang_max(5 * SECOND).keep(1));
+        drop(harness.crew(2, luck).with_hang_max(5 * SECOND).keep(1));
         let spec = job(1, 8, 4, 1_000);
-        let id = world.submit(&spec).await;
-        let verdict = world.expect(id, &spec).await;
+        let id = harness.submit(&spec).await;
+        let verdict = harness.expect(id, &spec).await;
         assert!(verdict.failures > 0, "no call hung");
     });
 }
@@ -316,21 +318,21 @@ fn job_succeeds_despite_occasional_hangs() {
 /// take its tasks, so it may continue them after each pause.
 #[test]
 fn paused_single_worker_keeps_its_tasks() {
-    play(1, |world| async move {
-        let crew = world.crew(2, takes(60 * SECOND));
+    play(1, |harness| async move {
+        let crew = harness.crew(2, takes(60 * SECOND));
         let (sleeper, _ended) = crew.hire(1, 0);
         let spec = job(1, 2, 1, 1);
-        let id = world.submit(&spec).await;
-        world.until_begun(id).await;
+        let id = harness.submit(&spec).await;
+        harness.until_begun(id).await;
         for _ in 0..5 {
-            world.cluster.executor().pause(sleeper.process);
-            world.sleep(7 * SECOND).await;
-            world.cluster.executor().resume(sleeper.process);
-            world.sleep(3 * SECOND).await;
+            harness.cluster.executor().pause(sleeper.process);
+            harness.sleep(7 * SECOND).await;
+            harness.cluster.executor().resume(sleeper.process);
+            harness.sleep(3 * SECOND).await;
         }
-        let verdict = world.expect(id, &spec).await;
+        let verdict = harness.expect(id, &spec).await;
         assert_eq!(verdict.handed_out.len(), 4, "a task was handed out again");
-        assert!(world.done(id, |_| true).iter().all(|done| done.written.is_some()));
+        assert!(harness.done(id, |_| true).iter().all(|done| done.written.is_some()));
     });
 }
 
@@ -338,17 +340,17 @@ fn paused_single_worker_keeps_its_tasks() {
 /// The late result of the first worker must not count.
 #[test]
 fn paused_worker_loses_its_task_to_another() {
-    play(3, |world| async move {
-        let crew = world.crew(1, takes(3 * SECOND));
+    play(3, |harness| async move {
+        let crew = harness.crew(1, takes(3 * SECOND));
         let (sleeper, _ended) = crew.hire(1, 0);
         let spec = job(1, 1, 1, 1);
-        let id = world.submit(&spec).await;
-        world.until_begun(id).await;
-        world.cluster.executor().pause(sleeper.process);
+        let id = harness.submit(&spec).await;
+        harness.until_begun(id).await;
+        harness.cluster.executor().pause(sleeper.process);
         drop(crew.hire(2, 0));
-        world.sleep(7 * SECOND).await;
-        world.cluster.executor().resume(sleeper.process);
-        let verdict = world.expect(id, &spec).await;
+        harness.sleep(7 * SECOND).await;
+        harness.cluster.executor().resume(sleeper.process);
+        let verdict = harness.expect(id, &spec).await;
         assert!(verdict.finished.values().all(|times| *times == 1));
         assert!(verdict.handed_out.len() > 3, "no task was handed out again");
     });

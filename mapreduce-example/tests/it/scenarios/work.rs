@@ -7,27 +7,27 @@ use mapreduce_example::swarm::toy::{Call, Fate, job};
 use mapreduce_example::task::{Attempt, AttemptId, TaskId};
 use mapreduce_example::worker::Ended;
 
-use super::world::{MS, SECOND, is_map, is_parallel, is_reduce, play, takes};
+use super::harness::{MS, SECOND, is_map, is_parallel, is_reduce, play, takes};
 
 #[test]
 fn two_workers_map_at_the_same_time() {
-    play(1, |world| async move {
-        drop(world.crew(1, takes(SECOND)).keep(2));
+    play(1, |harness| async move {
+        drop(harness.crew(1, takes(SECOND)).keep(2));
         let spec = job(1, 4, 1, 1);
-        let id = world.submit(&spec).await;
-        world.expect(id, &spec).await;
-        assert!(is_parallel(&world.done(id, is_map)));
+        let id = harness.submit(&spec).await;
+        harness.expect(id, &spec).await;
+        assert!(is_parallel(&harness.done(id, is_map)));
     });
 }
 
 #[test]
 fn two_workers_reduce_at_the_same_time() {
-    play(1, |world| async move {
-        drop(world.crew(1, takes(SECOND)).keep(2));
+    play(1, |harness| async move {
+        drop(harness.crew(1, takes(SECOND)).keep(2));
         let spec = job(1, 1, 4, 1);
-        let id = world.submit(&spec).await;
-        world.expect(id, &spec).await;
-        assert!(is_parallel(&world.done(id, is_reduce)));
+        let id = harness.submit(&spec).await;
+        harness.expect(id, &spec).await;
+        assert!(is_parallel(&harness.done(id, is_reduce)));
     });
 }
 
@@ -35,17 +35,17 @@ fn two_workers_reduce_at_the_same_time() {
 /// coordinator starts no second attempts.
 #[test]
 fn each_map_task_runs_once_without_faults() {
-    play(3, |world| async move {
+    play(3, |harness| async move {
         let slow = |work: &mapreduce_example::task::Work| match work.id.task {
             TaskId::Map(map) => Call { takes: (3 + map % 3) * SECOND, fate: Fate::Goes },
             TaskId::Reduce(_) | TaskId::Publish => Call::default(),
         };
-        drop(world.crew(1, slow).keep(4));
+        drop(harness.crew(1, slow).keep(4));
         let spec = job(1, 8, 10, 1);
-        let id = world.submit(&spec).await;
-        world.expect(id, &spec).await;
+        let id = harness.submit(&spec).await;
+        harness.expect(id, &spec).await;
         let mut maps: Vec<AttemptId> =
-            world.done(id, is_map).into_iter().map(|done| done.id).collect();
+            harness.done(id, is_map).into_iter().map(|done| done.id).collect();
         maps.sort_unstable();
         let once = |map| AttemptId { job: id, task: TaskId::Map(map), attempt: Attempt(1) };
         assert_eq!(maps, (0..8).map(once).collect::<Vec<_>>());
@@ -55,65 +55,65 @@ fn each_map_task_runs_once_without_faults() {
 /// The coordinator accepts no more jobs, so all workers end after this job.
 #[test]
 fn workers_end_only_after_output_is_final() {
-    play(3, |world| async move {
+    play(3, |harness| async move {
         let slow_end = |work: &mapreduce_example::task::Work| match work.id.task {
             TaskId::Reduce(0) | TaskId::Publish => Call { takes: 8 * SECOND, fate: Fate::Goes },
             TaskId::Map(_) | TaskId::Reduce(_) => Call { takes: 50 * MS, fate: Fate::Goes },
         };
-        let mut workers = world.crew(1, slow_end).keep(3);
+        let mut workers = harness.crew(1, slow_end).keep(3);
         let spec = job(1, 8, 3, 1);
-        let id = world.submit(&spec).await;
-        world.clerk.close().await.unwrap();
+        let id = harness.submit(&spec).await;
+        harness.clerk.close().await.unwrap();
         while !workers.is_empty() {
             let (ended, _, others) = select_all(workers).await;
             assert_eq!(ended, Ok(Ended::AllDone));
             assert!(
-                world.store.published(id).is_some(),
+                harness.store.published(id).is_some(),
                 "a worker has ended before the output is final"
             );
             workers = others;
         }
-        world.expect(id, &spec).await;
+        harness.expect(id, &spec).await;
     });
 }
 
 /// The small job is submitted while the large one is running.
 #[test]
 fn small_job_does_not_wait_for_large_job() {
-    play(1, |world| async move {
-        drop(world.crew(1, takes(SECOND)).keep(2));
+    play(1, |harness| async move {
+        drop(harness.crew(1, takes(SECOND)).keep(2));
         let (large, small) = (job(1, 60, 1, 1), job(2, 2, 1, 1));
-        let first = world.submit(&large).await;
-        world.sleep(5 * SECOND).await;
-        let (second, begun) = (world.submit(&small).await, world.now());
-        world.expect(second, &small).await;
+        let first = harness.submit(&large).await;
+        harness.sleep(5 * SECOND).await;
+        let (second, begun) = (harness.submit(&small).await, harness.now());
+        harness.expect(second, &small).await;
         // The coordinator alternates between the two jobs. The four tasks of the small job
         // therefore wait only for a few tasks of the large job.
-        assert!(world.now() - begun < 10 * SECOND, "after {:?}", world.now() - begun);
-        assert_eq!(world.view(first).await.state, JobState::Unfinished);
-        world.expect(first, &large).await;
+        assert!(harness.now() - begun < 10 * SECOND, "after {:?}", harness.now() - begun);
+        assert_eq!(harness.view(first).await.state, JobState::Unfinished);
+        harness.expect(first, &large).await;
     });
 }
 
 /// There are three jobs, but only one worker, which runs one task at a time.
 #[test]
 fn small_job_does_not_wait_with_one_slot() {
-    play(1, |world| async move {
-        drop(world.crew(1, takes(SECOND)).keep(1));
+    play(1, |harness| async move {
+        drop(harness.crew(1, takes(SECOND)).keep(1));
         let large = [job(1, 60, 1, 1), job(2, 60, 1, 1)];
         let mut ids = Vec::new();
         for spec in &large {
-            ids.push(world.submit(spec).await);
+            ids.push(harness.submit(spec).await);
         }
-        world.sleep(5 * SECOND).await;
-        let (small, begun) = (job(3, 2, 1, 1), world.now());
-        let id = world.submit(&small).await;
-        world.expect(id, &small).await;
+        harness.sleep(5 * SECOND).await;
+        let (small, begun) = (job(3, 2, 1, 1), harness.now());
+        let id = harness.submit(&small).await;
+        harness.expect(id, &small).await;
         // The small job has four tasks. Before each of them, the worker runs about one task of each
         // large job.
-        assert!(world.now() - begun < 20 * SECOND, "after {:?}", world.now() - begun);
+        assert!(harness.now() - begun < 20 * SECOND, "after {:?}", harness.now() - begun);
         for id in ids {
-            assert!(world.view(id).await.summary.maps.done >= 4);
+            assert!(harness.view(id).await.summary.maps.done >= 4);
         }
     });
 }
@@ -122,29 +122,29 @@ fn small_job_does_not_wait_with_one_slot() {
 /// several new ones.
 #[test]
 fn small_tasks_need_few_commands() {
-    play(1, |world| async move {
-        drop(world.crew(4, takes(MS)).keep(4));
+    play(1, |harness| async move {
+        drop(harness.crew(4, takes(MS)).keep(4));
         let spec = job(1, 600, 10, 1);
-        let id = world.submit(&spec).await;
-        let verdict = world.expect(id, &spec).await;
+        let id = harness.submit(&spec).await;
+        let verdict = harness.expect(id, &spec).await;
         assert_eq!(verdict.handed_out.len(), 611, "a task was handed out twice");
-        let commands = world.cluster.told().iter().filter(|told| told.command.is_some()).count();
+        let commands = harness.cluster.told().iter().filter(|told| told.command.is_some()).count();
         assert!(commands < 2 * 611, "{commands} commands");
     });
 }
 
 #[test]
 fn idle_workers_send_no_commands() {
-    play(1, |world| async move {
-        drop(world.crew(1, takes(MS)).keep(5));
-        world.sleep(60 * SECOND).await;
-        let commands = world.cluster.told().iter().filter(|told| told.command.is_some()).count();
+    play(1, |harness| async move {
+        drop(harness.crew(1, takes(MS)).keep(5));
+        harness.sleep(60 * SECOND).await;
+        let commands = harness.cluster.told().iter().filter(|told| told.command.is_some()).count();
         assert_eq!(commands, 5);
         // The idle workers take a new job at once.
-        let (spec, begun) = (job(1, 5, 1, 1), world.now());
-        let id = world.submit(&spec).await;
-        world.expect(id, &spec).await;
-        assert!(world.now() - begun < SECOND, "after {:?}", world.now() - begun);
+        let (spec, begun) = (job(1, 5, 1, 1), harness.now());
+        let id = harness.submit(&spec).await;
+        harness.expect(id, &spec).await;
+        assert!(harness.now() - begun < SECOND, "after {:?}", harness.now() - begun);
     });
 }
 
@@ -152,17 +152,17 @@ fn idle_workers_send_no_commands() {
 /// expires.
 #[test]
 fn stopped_worker_gives_back_tasks_at_once() {
-    play(3, |world| async move {
-        let crew = world.crew(1, takes(2 * SECOND));
+    play(3, |harness| async move {
+        let crew = harness.crew(1, takes(2 * SECOND));
         let (hand, ended) = crew.hire(1, 0);
         let spec = job(1, 1, 1, 1);
-        let id = world.submit(&spec).await;
-        world.until_begun(id).await;
+        let id = harness.submit(&spec).await;
+        harness.until_begun(id).await;
         hand.handle.stop();
         assert_eq!(ended.await, Ok(Ended::Stopped));
         let (_, second) = crew.hire(2, 0);
-        world.expect(id, &spec).await;
-        let maps = world.done(id, is_map);
+        harness.expect(id, &spec).await;
+        let maps = harness.done(id, is_map);
         assert!(
             maps[1].begun - maps[0].begun < 2 * SECOND,
             "the task waited until the lease expired"
@@ -177,22 +177,22 @@ fn stopped_worker_gives_back_tasks_at_once() {
 #[test]
 fn stopped_worker_reports_finished_tasks() {
     for step in 0..80_u32 {
-        play(1, move |world| async move {
+        play(1, move |harness| async move {
             let luck = |work: &mapreduce_example::task::Work| match work.id.task {
                 TaskId::Map(map) => Call { takes: 20 * MS + map * MS / 2, fate: Fate::Goes },
                 TaskId::Reduce(_) | TaskId::Publish => Call::default(),
             };
-            let crew = world.crew(2, luck);
+            let crew = harness.crew(2, luck);
             let (hand, ended) = crew.hire(1, 0);
             let spec = job(1, 2, 1, 1);
-            let id = world.submit(&spec).await;
-            world.until_begun(id).await;
-            world.sleep(step * MS / 4).await;
+            let id = harness.submit(&spec).await;
+            harness.until_begun(id).await;
+            harness.sleep(step * MS / 4).await;
             hand.handle.stop();
             assert_eq!(ended.await, Ok(Ended::Stopped));
             drop(crew.hire(2, 0));
-            world.expect(id, &spec).await;
-            let maps = world.done(id, is_map);
+            harness.expect(id, &spec).await;
+            let maps = harness.done(id, is_map);
             let again = maps.iter().filter(|done| done.worker == 2);
             let written = maps.iter().filter(|done| done.worker == 1 && done.written.is_some());
             assert_eq!(again.count() + written.count(), 2, "{maps:?}");
@@ -205,33 +205,33 @@ fn stopped_worker_reports_finished_tasks() {
 #[test]
 fn worker_stopped_during_request_keeps_no_tasks() {
     for milliseconds in 0..12_u32 {
-        play(1, move |world| async move {
-            let crew = world.crew(1, takes(SECOND));
+        play(1, move |harness| async move {
+            let crew = harness.crew(1, takes(SECOND));
             let spec = job(1, 1, 1, 1);
-            let id = world.submit(&spec).await;
+            let id = harness.submit(&spec).await;
             let (hand, ended) = crew.hire(1, 0);
-            world.sleep(milliseconds * MS).await;
+            harness.sleep(milliseconds * MS).await;
             hand.handle.stop();
             assert_eq!(ended.await, Ok(Ended::Stopped));
             let (_, _second) = crew.hire(2, 0);
-            let begun = world.now();
-            world.expect(id, &spec).await;
-            assert!(world.now() - begun < 4 * SECOND, "the task waited until the lease expired");
+            let begun = harness.now();
+            harness.expect(id, &spec).await;
+            assert!(harness.now() - begun < 4 * SECOND, "the task waited until the lease expired");
         });
     }
 }
 
 #[test]
 fn worker_stops_without_coordinator() {
-    play(1, |world| async move {
-        let leader = world.leader().await;
-        world.cluster.crash(leader, raft_sim::event::Crash::Killed);
-        let (hand, ended) = world.crew(1, takes(SECOND)).hire(1, 0);
-        world.sleep(60 * SECOND).await;
-        let begun = world.now();
+    play(1, |harness| async move {
+        let leader = harness.leader().await;
+        harness.cluster.crash(leader, raft_sim::event::Crash::Killed);
+        let (hand, ended) = harness.crew(1, takes(SECOND)).hire(1, 0);
+        harness.sleep(60 * SECOND).await;
+        let begun = harness.now();
         hand.handle.stop();
         assert_eq!(ended.await, Ok(Ended::Stopped));
-        assert!(world.now() - begun < 20 * SECOND);
-        world.cluster.start(leader);
+        assert!(harness.now() - begun < 20 * SECOND);
+        harness.cluster.start(leader);
     });
 }

@@ -49,7 +49,7 @@ type Seen = History<Request<String, Digest>, Reply<Digest>>;
 
 /// A cluster, and the history of its clients. Clones share both.
 #[derive(Clone)]
-pub(super) struct World {
+pub(super) struct Harness {
     pub(super) cluster: Cluster<Store>,
     /// The random numbers of the scenario.
     pub(super) random: Random,
@@ -61,7 +61,7 @@ pub(super) struct World {
 pub(super) fn play<F: Future<Output = ()> + Send + 'static>(
     servers: usize,
     threshold: Option<u64>,
-    scenario: impl Fn(World) -> F,
+    scenario: impl Fn(Harness) -> F,
 ) -> Vec<Report> {
     play_seeds(SEEDS, servers, threshold, scenario)
 }
@@ -70,7 +70,7 @@ pub(super) fn play_seeds<F: Future<Output = ()> + Send + 'static>(
     seeds: Range<u64>,
     servers: usize,
     threshold: Option<u64>,
-    scenario: impl Fn(World) -> F,
+    scenario: impl Fn(Harness) -> F,
 ) -> Vec<Report> {
     seeds
         .map(|seed| play_seed(seed, servers, |setup| compact(setup, threshold), &scenario))
@@ -81,17 +81,17 @@ pub(super) fn play_seed<F: Future<Output = ()> + Send + 'static>(
     seed: u64,
     servers: usize,
     set_up: impl Fn(&mut NodeSetup),
-    scenario: impl FnOnce(World) -> F,
+    scenario: impl FnOnce(Harness) -> F,
 ) -> Report {
     // The output is shown only if the test fails.
     println!("seed {seed}");
     let seen = Arc::new(Mutex::new(History::new()));
-    let world = Arc::clone(&seen);
+    let harness = Arc::clone(&seen);
     let report = Simulation::new(seed)
         .nodes(servers)
         .machine(Store::default)
         .scenario(set_up, |cluster| {
-            scenario(World { cluster, random: Random::new(seed).fork("scenario"), seen: world })
+            scenario(Harness { cluster, random: Random::new(seed).fork("scenario"), seen: harness })
         })
         .unwrap_or_else(|failure| panic!("{failure}"));
     let verdict = check(&Model::new(), &seen.lock().unwrap());
@@ -109,7 +109,7 @@ pub(super) fn compact(setup: &mut NodeSetup, threshold: Option<u64>) {
     }
 }
 
-impl World {
+impl Harness {
     /// Creates a client that knows all nodes. Its requests have no practical time limit.
     pub(super) fn client(&self, number: u64) -> TestClient {
         self.client_with(number, Clerk::new)
@@ -125,7 +125,7 @@ impl World {
         options.deadline = 3600 * SECOND;
         options.call_timeout = CALL_TIMEOUT;
         let clerk = clerk(self.cluster.client(number, options));
-        TestClient { number, clerk, world: self.clone() }
+        TestClient { number, clerk, harness: self.clone() }
     }
 
     pub(super) async fn sleep(&self, duration: Duration) {
@@ -198,7 +198,7 @@ pub(super) async fn during<T>(
 pub(super) struct TestClient {
     number: u64,
     clerk: Clerk,
-    pub(super) world: World,
+    pub(super) harness: Harness,
 }
 
 /// The outcome of a put.
@@ -303,11 +303,11 @@ impl TestClient {
     }
 
     fn begin(&self, request: Request<String, Digest>) -> OperationId {
-        self.world.seen().begin(self.number, request, self.world.cluster.now())
+        self.harness.seen().begin(self.number, request, self.harness.cluster.now())
     }
 
     fn end(&self, id: OperationId, outcome: Outcome) {
-        self.world.seen().end(id, outcome, self.world.cluster.now());
+        self.harness.seen().end(id, outcome, self.harness.cluster.now());
     }
 }
 

@@ -18,7 +18,7 @@ use mapreduce_example::task::{
 pub(crate) const TINY: Limits = Limits { table_bytes_max: 2000, read_bytes: 100, fan_in_max: 3 };
 
 /// A job whose tasks the test runs one by one.
-pub(crate) struct Hand {
+pub(crate) struct Harness {
     pub(crate) registry: Registry,
     pub(crate) stores: Stores,
     pub(crate) executor: DataExecutor,
@@ -34,7 +34,7 @@ impl Stop for Never {
     }
 }
 
-/// The description of a job from which a [`Hand`] is created. The inputs are patterns.
+/// The description of a job from which a [`Harness`] is created. The inputs are patterns.
 pub(crate) struct JobRequest<'a> {
     pub(crate) job: &'a str,
     pub(crate) arguments: &'a [(&'a str, &'a str)],
@@ -44,9 +44,9 @@ pub(crate) struct JobRequest<'a> {
     pub(crate) split_bytes_max: u64,
 }
 
-impl Hand {
-    pub(crate) fn new(stores: &Stores, asked: &JobRequest<'_>, limits: Limits) -> Hand {
-        Hand::with_registry(Registry::shipped(), stores, asked, limits)
+impl Harness {
+    pub(crate) fn new(stores: &Stores, asked: &JobRequest<'_>, limits: Limits) -> Harness {
+        Harness::with_registry(Registry::shipped(), stores, asked, limits)
     }
 
     pub(crate) fn with_registry(
@@ -54,7 +54,7 @@ impl Hand {
         stores: &Stores,
         asked: &JobRequest<'_>,
         limits: Limits,
-    ) -> Hand {
+    ) -> Harness {
         let inputs: Vec<String> = asked.inputs.iter().map(|input| (*input).to_owned()).collect();
         let mut spec = JobSpec {
             job: asked.job.to_owned(),
@@ -67,7 +67,7 @@ impl Hand {
         };
         registry.prepare(&mut spec, stores).unwrap();
         let executor = DataExecutor::new(registry.clone(), stores.clone(), limits);
-        Hand { registry, stores: stores.clone(), executor, spec: Arc::new(spec), job: JobId(7) }
+        Harness { registry, stores: stores.clone(), executor, spec: Arc::new(spec), job: JobId(7) }
     }
 
     pub(crate) fn maps(&self) -> u32 {

@@ -1,16 +1,16 @@
 //! Turns errors and panics of a job's code into task errors that name the task, the input or the
 //! key.
 
-use crate::job::called;
+use crate::job::catch_panic;
 use crate::task::TaskError;
 
 /// Runs job code that returns a `Result`. Turns its errors and panics into [`TaskError::Failed`].
-pub(super) fn tried<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, TaskError> {
-    called(call).flatten().map_err(TaskError::Failed)
+pub(super) fn try_job<T>(call: impl FnOnce() -> Result<T, String>) -> Result<T, TaskError> {
+    catch_panic(call).flatten().map_err(TaskError::Failed)
 }
 
 /// Prepends `place` to the message of a failure.
-pub(super) fn at<T>(
+pub(super) fn with_place<T>(
     place: impl FnOnce() -> String,
     outcome: Result<T, TaskError>,
 ) -> Result<T, TaskError> {

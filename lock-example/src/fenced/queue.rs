@@ -1,5 +1,5 @@
-//! The queue of a lock. `Line::look` tells which client holds the lock, and which key each other
-//! client has to watch.
+//! The queue of a lock. `Queue::position` tells which client holds the lock, and which key each
+//! other client has to watch.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -21,7 +21,7 @@ const SHORT_PAGE: u32 = 16;
 const LEASE_DIGITS: usize = 16;
 
 /// The queue of one lock, as one client sees it. Each queue entry is a key in the store.
-pub(super) struct Line {
+pub(super) struct Queue {
     clerk: Clerk,
     /// The prefix of all keys of the lock. Keys of other locks can begin with it too, because a
     /// lock's name may contain `/`.
@@ -54,10 +54,10 @@ pub(super) enum View {
     Behind { key: String, from: Revision },
 }
 
-impl Line {
-    pub(super) fn new(clerk: Clerk, name: &str) -> Line {
+impl Queue {
+    pub(super) fn new(clerk: Clerk, name: &str) -> Queue {
         let has_seen_others = AtomicBool::new(false);
-        Line { clerk, prefix: format!("lock/{name}/"), has_seen_others, bound: Mutex::default() }
+        Queue { clerk, prefix: format!("lock/{name}/"), has_seen_others, bound: Mutex::default() }
     }
 
     pub(super) fn has_seen_others(&self) -> bool {
@@ -75,8 +75,8 @@ impl Line {
         let conditions = vec![Condition { key: key.clone(), version: Version::ABSENT }];
         let writes = vec![Write::Put { key, value: bytes::Bytes::new(), lease: Some(lease) }];
         match self.clerk.transact(Transaction { conditions, writes }).await {
-            // After these errors, the client may be in the queue, and `look` finds out whether it
-            // is. Only this client puts this key. So if the key exists, an earlier copy of this
+            // After these errors, the client may be in the queue, and `position` finds out whether
+            // it is. Only this client puts this key. So if the key exists, an earlier copy of this
             // request has put it. If the key does not exist, the lease has expired, and a delayed
             // copy can no longer succeed.
             Ok(_) | Err(TransactError::Maybe | TransactError::ConditionFailed { .. }) => {
@@ -88,7 +88,7 @@ impl Line {
     }
 
     /// Reads the queue, and returns the position of `lease`.
-    pub(super) async fn look(&self, lease: LeaseId) -> Result<View, ClientError> {
+    pub(super) async fn position(&self, lease: LeaseId) -> Result<View, ClientError> {
         let bound = || self.bound.lock().unwrap_or_else(PoisonError::into_inner);
         let last = bound().take().filter(|(of, _)| *of == lease).map(|(_, last)| last);
         let (keys, read_at) = self.read(last).await?;
@@ -149,7 +149,7 @@ impl Line {
             // Otherwise it would miss these changes.
             read_at.get_or_insert(page.revision);
             after = page.entries.last().map(|(key, _)| key.clone());
-            let places = page.entries.into_iter().filter(|(key, _)| self.is_place(key));
+            let places = page.entries.into_iter().filter(|(key, _)| self.is_entry(key));
             keys.extend(places.map(|(key, Versioned { created, .. })| (key, created)));
             if !page.more || after.is_none() || (last.is_some() && after >= last) {
                 return Ok((keys, read_at.unwrap_or_default().next()));
@@ -157,13 +157,13 @@ impl Line {
         }
     }
 
-    fn is_place(&self, key: &str) -> bool {
-        is_place(&self.prefix, key)
+    fn is_entry(&self, key: &str) -> bool {
+        is_entry(&self.prefix, key)
     }
 }
 
 /// Returns whether `key` is a queue entry of the lock: the prefix, followed by a lease.
-fn is_place(prefix: &str, key: &str) -> bool {
+fn is_entry(prefix: &str, key: &str) -> bool {
     key.strip_prefix(prefix).is_some_and(|lease| {
         lease.len() == LEASE_DIGITS && lease.bytes().all(|byte| byte.is_ascii_hexdigit())
     })
@@ -216,16 +216,16 @@ mod tests {
 
     #[test]
     fn queue_is_ordered_by_creation_not_by_name() {
-        let line = keys(&[("a", 9), ("b", 7), ("c", 8)]);
-        assert_eq!(view("b", &line, READ_AT), View::First { created: Revision(7) });
+        let queue = keys(&[("a", 9), ("b", 7), ("c", 8)]);
+        assert_eq!(view("b", &queue, READ_AT), View::First { created: Revision(7) });
     }
 
     #[test]
     fn waiter_watches_key_just_before_its_own() {
-        let line = keys(&[("a", 9), ("b", 7), ("c", 8)]);
+        let queue = keys(&[("a", 9), ("b", 7), ("c", 8)]);
         let behind = |key: &str| View::Behind { key: key.to_owned(), from: READ_AT };
-        assert_eq!(view("a", &line, READ_AT), behind("c"));
-        assert_eq!(view("c", &line, READ_AT), behind("b"));
+        assert_eq!(view("a", &queue, READ_AT), behind("c"));
+        assert_eq!(view("c", &queue, READ_AT), behind("b"));
     }
 
     #[test]
@@ -236,8 +236,8 @@ mod tests {
 
     #[test]
     fn queue_ignores_keys_of_locks_with_same_prefix() {
-        assert!(is_place("lock/a/", "lock/a/0123456789abcdef"));
-        assert!(!is_place("lock/a/", "lock/a/b/0123456789abcdef"));
-        assert!(!is_place("lock/a/", "lock/a/0123456789abcdef/0123456789abcdef"));
+        assert!(is_entry("lock/a/", "lock/a/0123456789abcdef"));
+        assert!(!is_entry("lock/a/", "lock/a/b/0123456789abcdef"));
+        assert!(!is_entry("lock/a/", "lock/a/0123456789abcdef/0123456789abcdef"));
     }
 }

@@ -20,7 +20,7 @@ pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 /// The maximum simulated time for which a scenario waits for an event. Normally the event comes
 /// much earlier.
-pub(super) const PATIENCE: Duration = SECOND.saturating_mul(600);
+pub(super) const TIME_LIMIT: Duration = SECOND.saturating_mul(600);
 
 /// Each scenario runs with each of these seeds.
 const SEEDS: Range<u64> = 0..3;
@@ -28,7 +28,7 @@ const SEEDS: Range<u64> = 0..3;
 /// A simulated cluster, the output of its workers in `store`, and `clerk`, a client that submits
 /// jobs. Clones share the same cluster.
 #[derive(Clone)]
-pub(super) struct World {
+pub(super) struct Harness {
     pub(super) cluster: Cluster<Coordinator>,
     pub(super) store: Store,
     pub(super) clerk: Clerk,
@@ -39,7 +39,7 @@ pub(super) struct World {
 /// nodes.
 pub(super) fn play<F: Future<Output = ()> + Send + 'static>(
     coordinators: usize,
-    scenario: impl Fn(World) -> F,
+    scenario: impl Fn(Harness) -> F,
 ) {
     for seed in SEEDS {
         // The test harness prints this line if the test fails.
@@ -47,7 +47,7 @@ pub(super) fn play<F: Future<Output = ()> + Send + 'static>(
         Simulation::new(seed)
             .nodes(coordinators)
             .machine(Coordinator::default)
-            .scenario(|_| (), |cluster| scenario(World::new(seed, cluster)))
+            .scenario(|_| (), |cluster| scenario(Harness::new(seed, cluster)))
             .unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
@@ -57,13 +57,13 @@ pub(super) fn takes(duration: Duration) -> impl Fn(&Work) -> Call + Send + Sync 
     move |_| Call { takes: duration, fate: Fate::Goes }
 }
 
-impl World {
-    fn new(seed: u64, cluster: Cluster<Coordinator>) -> World {
+impl Harness {
+    fn new(seed: u64, cluster: Cluster<Coordinator>) -> Harness {
         let mut options = ClientOptions::default();
         options.deadline = 3600 * SECOND;
         let clerk = Clerk::new(cluster.client(1, options));
         let random = Random::new(seed).fork("scenario");
-        World { cluster, store: Store::default(), clerk, random }
+        Harness { cluster, store: Store::default(), clerk, random }
     }
 
     pub(super) fn crew(
@@ -100,7 +100,7 @@ impl World {
 
     /// Waits for the end of a job. Returns its final state.
     pub(super) async fn end(&self, job: JobId) -> JobState {
-        let until = self.now() + PATIENCE;
+        let until = self.now() + TIME_LIMIT;
         while self.now() < until {
             let state = self.clerk.done(job, 5 * SECOND).await.unwrap();
             let state = state.expect("the coordinator knows the job");
@@ -117,7 +117,7 @@ impl World {
 
     /// Waits until `is_so` returns true for the current state of the job.
     pub(super) async fn until(&self, job: JobId, is_so: impl Fn(&JobView) -> bool) {
-        let until = self.now() + PATIENCE;
+        let until = self.now() + TIME_LIMIT;
         while !is_so(&self.view(job).await) {
             assert!(self.now() < until, "timeout while waiting for the state of the job");
             self.sleep(50 * MS).await;
@@ -127,7 +127,7 @@ impl World {
     /// Waits until a worker has started a task of the job. The coordinator assigns the task a
     /// little earlier.
     pub(super) async fn until_begun(&self, job: JobId) {
-        let until = self.now() + PATIENCE;
+        let until = self.now() + TIME_LIMIT;
         while self.done(job, |_| true).is_empty() {
             assert!(self.now() < until, "timeout while waiting for the start of the job");
             self.sleep(10 * MS).await;

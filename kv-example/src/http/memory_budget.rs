@@ -14,7 +14,7 @@ pub(super) struct Budget {
 }
 
 /// Reserved memory. Dropping this releases the memory.
-pub(super) struct Room(OwnedSemaphorePermit);
+pub(super) struct Reservation(OwnedSemaphorePermit);
 
 impl Budget {
     pub(super) fn new(bytes_max: u32) -> Budget {
@@ -27,18 +27,18 @@ impl Budget {
     ///
     /// # Errors
     /// The memory is not available.
-    pub(super) fn take(&self, bytes: usize) -> Result<Room, HttpError> {
-        let room = Arc::clone(&self.left).try_acquire_many_owned(self.permits(bytes));
-        room.map(Room).map_err(|_| HttpError::no_memory())
+    pub(super) fn take(&self, bytes: usize) -> Result<Reservation, HttpError> {
+        let reservation = Arc::clone(&self.left).try_acquire_many_owned(self.permits(bytes));
+        reservation.map(Reservation).map_err(|_| HttpError::no_memory())
     }
 
     /// Waits until the memory is available, and reserves it.
     ///
     /// # Errors
     /// The budget is closed, which never happens.
-    pub(super) async fn wait_for(&self, bytes: usize) -> Result<Room, HttpError> {
-        let room = Arc::clone(&self.left).acquire_many_owned(self.permits(bytes)).await;
-        room.map(Room).map_err(|_| HttpError::no_memory())
+    pub(super) async fn wait_for(&self, bytes: usize) -> Result<Reservation, HttpError> {
+        let reservation = Arc::clone(&self.left).acquire_many_owned(self.permits(bytes)).await;
+        reservation.map(Reservation).map_err(|_| HttpError::no_memory())
     }
 
     /// Returns the number of permits for `bytes`: one for each byte, but at most the whole budget.
@@ -47,13 +47,13 @@ impl Budget {
     }
 }
 
-impl Room {
+impl Reservation {
     pub(super) fn bytes(&self) -> usize {
         self.0.num_permits()
     }
 
     /// Merges `more` into this reservation. Both must be from the same budget.
-    pub(super) fn grow(&mut self, more: Room) {
+    pub(super) fn grow(&mut self, more: Reservation) {
         self.0.merge(more.0);
     }
 }
@@ -63,13 +63,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dropped_room_returns_to_budget() {
+    fn dropped_reservation_returns_to_budget() {
         let budget = Budget::new(10);
-        let mut room = budget.take(4).unwrap_or_else(|_| panic!());
-        room.grow(budget.take(5).unwrap_or_else(|_| panic!()));
-        assert_eq!((room.bytes(), budget.take(2).is_err()), (9, true));
-        drop(room);
+        let mut reservation = budget.take(4).unwrap_or_else(|_| panic!());
+        reservation.grow(budget.take(5).unwrap_or_else(|_| panic!()));
+        assert_eq!((reservation.bytes(), budget.take(2).is_err()), (9, true));
+        drop(reservation);
         // A request for more than the budget gets the whole budget.
-        assert_eq!(budget.take(usize::MAX).map(|room| room.bytes()).ok(), Some(10));
+        assert_eq!(budget.take(usize::MAX).map(|reservation| reservation.bytes()).ok(), Some(10));
     }
 }

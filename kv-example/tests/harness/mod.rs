@@ -25,15 +25,15 @@ static ALLOCATED: PeakAlloc = PeakAlloc;
 const ONE: NodeId = NodeId(1);
 
 /// A node in this process, and the connection to it.
-pub(crate) struct Stand {
+pub(crate) struct Harness {
     pub(crate) raft: Raft<Store>,
     runtime: Arc<dyn Runtime>,
     connector: Arc<dyn Connector>,
 }
 
-impl Stand {
+impl Harness {
     /// Starts a node, and waits until it leads.
-    pub(crate) fn start(dir: &Path, store: Store) -> Stand {
+    pub(crate) fn start(dir: &Path, store: Store) -> Harness {
         let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());
         let network = MemoryNetwork::new(Arc::clone(&runtime), MemoryOptions::default());
         let storage = FileStorageOptions::new(dir.join("data"), ClusterId(1), ONE);
@@ -53,12 +53,12 @@ impl Stand {
             Arc::clone(&runtime),
         ))
         .unwrap();
-        let stand = Stand { raft, runtime, connector: network.connector() };
+        let harness = Harness { raft, runtime, connector: network.connector() };
         // The first write starts all threads, allocates buffers, and waits for a leader. The
         // measurement must not include this memory.
-        let first = Clerk::new(stand.client());
+        let first = Clerk::new(harness.client());
         block_on(first.put("first", Bytes::new(), Version::ABSENT)).unwrap();
-        stand
+        harness
     }
 
     pub(crate) fn client(&self) -> Client<Store> {

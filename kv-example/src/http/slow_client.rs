@@ -9,9 +9,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::{WRITE_TIMEOUT, paid_for};
+use super::{WRITE_TIMEOUT, transfer_time_max};
 
-pub(super) struct Patient<S = TcpStream> {
+pub(super) struct WriteTimeout<S = TcpStream> {
     stream: S,
     /// The total time that completed writes have waited for the client to read. Each new request
     /// resets it.
@@ -27,12 +27,12 @@ struct Waiting {
     give_up: Pin<Box<Sleep>>,
 }
 
-impl<S> Patient<S> {
-    pub(super) fn new(stream: S) -> Patient<S> {
-        Patient { stream, waited: Duration::ZERO, taken_bytes: 0, waiting: None }
+impl<S> WriteTimeout<S> {
+    pub(super) fn new(stream: S) -> WriteTimeout<S> {
+        WriteTimeout { stream, waited: Duration::ZERO, taken_bytes: 0, waiting: None }
     }
 
-    fn within_patience(
+    fn with_timeout(
         &mut self,
         cx: &mut Context<'_>,
         written: Poll<io::Result<usize>>,
@@ -46,7 +46,7 @@ impl<S> Patient<S> {
             self.taken_bytes = self.taken_bytes.saturating_add(bytes);
             return Poll::Ready(written);
         }
-        let all = (WRITE_TIMEOUT + paid_for(self.taken_bytes)).saturating_sub(self.waited);
+        let all = (WRITE_TIMEOUT + transfer_time_max(self.taken_bytes)).saturating_sub(self.waited);
         let waiting = self.waiting.get_or_insert_with(|| {
             let give_up = Box::pin(sleep_until(now + all.min(WRITE_TIMEOUT)));
             Waiting { since: now, give_up }
@@ -56,7 +56,7 @@ impl<S> Patient<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Patient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -72,14 +72,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Patient<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Patient<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.within_patience(cx, written)
+        self.with_timeout(cx, written)
     }
 
     fn poll_write_vectored(
@@ -88,7 +88,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Patient<S> {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
-        self.within_patience(cx, written)
+        self.with_timeout(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -115,11 +115,11 @@ mod tests {
     /// part of the response only when the client has taken the previous part.
     async fn lasts(bytes_a_second: usize) -> Duration {
         let (stream, mut reader) = tokio::io::duplex(1024);
-        let mut patient = Patient::new(stream);
+        let mut socket = WriteTimeout::new(stream);
         let begun = Instant::now();
         let writing = async {
             loop {
-                if let Err(error) = patient.write_all(&[0; 64 * 1024]).await {
+                if let Err(error) = socket.write_all(&[0; 64 * 1024]).await {
                     return error.kind();
                 }
             }

@@ -28,7 +28,7 @@ pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 /// The time limit of each wait. It is long enough for ten clients that take turns on an unreliable
 /// network. There, each lost answer to a watch costs five seconds.
-pub(super) const PATIENCE: Duration = SECOND.saturating_mul(120);
+pub(super) const TIME_LIMIT: Duration = SECOND.saturating_mul(120);
 
 /// The seeds with which each scenario runs.
 const SEEDS: Range<u64> = 0..3;
@@ -38,7 +38,7 @@ const CALL_TIMEOUT: Duration = MS.saturating_mul(200);
 
 /// A simulated cluster of the store. Clones share the same cluster.
 #[derive(Clone)]
-pub(super) struct World {
+pub(super) struct Harness {
     pub(super) cluster: Cluster<Store>,
     random: Random,
 }
@@ -46,7 +46,7 @@ pub(super) struct World {
 /// Runs a scenario once with each seed.
 pub(super) fn play<F: Future<Output = ()> + Send + 'static>(
     servers: usize,
-    scenario: impl Fn(World) -> F,
+    scenario: impl Fn(Harness) -> F,
 ) {
     for seed in SEEDS {
         // The output is shown only if the test fails.
@@ -56,13 +56,13 @@ pub(super) fn play<F: Future<Output = ()> + Send + 'static>(
             .machine(Store::default)
             .scenario(
                 |_| (),
-                |cluster| scenario(World { cluster, random: Random::new(seed).fork("scenario") }),
+                |cluster| scenario(Harness { cluster, random: Random::new(seed).fork("scenario") }),
             )
             .unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
 
-impl World {
+impl Harness {
     /// Creates a client in its own process. Its requests have no practical time limit.
     pub(super) fn client(&self, number: u64) -> TestClient {
         self.client_within(number, 3600 * SECOND)
@@ -86,8 +86,8 @@ impl World {
         options.deadline = deadline;
         options.call_timeout = CALL_TIMEOUT;
         let client = Client::new(Arc::clone(&lossy) as _, Arc::clone(&runtime), options);
-        let (clerk, world) = (Clerk::new(client), self.clone());
-        TestClient { number, process, clerk, runtime, lossy, world }
+        let (clerk, harness) = (Clerk::new(client), self.clone());
+        TestClient { number, process, clerk, runtime, lossy, harness }
     }
 
     pub(super) async fn sleep(&self, duration: Duration) {
@@ -134,7 +134,7 @@ pub(super) struct TestClient {
     pub(super) clerk: Clerk,
     runtime: Arc<dyn Runtime>,
     pub(super) lossy: Arc<Lossy>,
-    pub(super) world: World,
+    pub(super) harness: Harness,
 }
 
 impl TestClient {
@@ -151,27 +151,27 @@ impl TestClient {
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> oneshot::Receiver<T> {
-        self.world.spawn_in(self.process, task)
+        self.harness.spawn_in(self.process, task)
     }
 
     /// Ends the client's process, as `kill -9` does.
     pub(super) fn kill(&self) {
-        self.world.cluster.executor().kill(self.process);
+        self.harness.cluster.executor().kill(self.process);
     }
 
     pub(super) fn pause(&self) {
-        self.world.cluster.executor().pause(self.process);
+        self.harness.cluster.executor().pause(self.process);
     }
 
     pub(super) fn resume(&self) {
-        self.world.cluster.executor().resume(self.process);
+        self.harness.cluster.executor().resume(self.process);
     }
 
     /// Checks that this client alone holds the lock. The key "l0" must be empty. The client writes
     /// its number to the key, and empties it again after 10 ms.
     pub(super) async fn use_alone(&self) {
         self.write("l0", "", format!("client {}", self.number)).await;
-        self.world.sleep(10 * MS).await;
+        self.harness.sleep(10 * MS).await;
         self.write("l0", &format!("client {}", self.number), String::new()).await;
     }
 

@@ -8,7 +8,7 @@ use futures::future::{Either, select};
 use raft_sim::history::Ended;
 use raft_sim::workload::{Session, command_failed};
 
-use super::judge::{Kept, Promise, Watched};
+use super::judge::{Observations, Promise, Watched};
 use super::model::{Reply, Request};
 use super::{Clerks, Member, StoreWorkload};
 use crate::clerk::{LeaseError, TransactError, Watch, WatchError};
@@ -32,7 +32,7 @@ const DRIFT: f64 = 0.1;
 const PREFIXES: [&str; 6] = ["", "kept/", "deleted/", "together/", "lease/", "kept/1"];
 
 /// The maximum number of times that an operation repeats a request for events after an error.
-const ASKED_MAX: usize = 4;
+const RETRIES_MAX: usize = 4;
 
 /// The number of requests in a row without progress after which a watch counts as stuck. This limit
 /// applies only after all faults have ended.
@@ -143,7 +143,7 @@ impl<M> Clerks<M> {
         member: &mut Member,
     ) {
         let prefix = *session.random().choose(&PREFIXES);
-        let patience = session.random().duration(&(Duration::ZERO..1500 * MS));
+        let time_limit = session.random().duration(&(Duration::ZERO..1500 * MS));
         let (moves_on, from_the_start) =
             (session.random().chance(0.1), session.random().chance(0.3));
         let call = async {
@@ -169,7 +169,7 @@ impl<M> Clerks<M> {
             let told = {
                 let batch = batch(&mut watch);
                 futures::pin_mut!(batch);
-                match select(batch, member.runtime.sleep(patience)).await {
+                match select(batch, member.runtime.sleep(time_limit)).await {
                     Either::Left((told, _)) => Some(told),
                     Either::Right(_) => None,
                 }
@@ -181,7 +181,7 @@ impl<M> Clerks<M> {
                 }
                 None => DONE,
                 Some(Err(WatchError::Compacted { oldest })) => {
-                    self.came_too_late(member, &watch, oldest).await;
+                    self.check_compacted(member, &watch, oldest).await;
                     return DONE;
                 }
                 Some(Err(WatchError::Client(_))) => Ended::Failed,
@@ -194,7 +194,7 @@ impl<M> Clerks<M> {
 
     /// Reads the events of a watch up to the end of the log. This must succeed, since all faults
     /// have ended.
-    pub(super) async fn come_to_the_end<W: StoreWorkload>(
+    pub(super) async fn read_to_end<W: StoreWorkload>(
         &self,
         session: &mut Session<W>,
         member: &mut Member,
@@ -214,7 +214,7 @@ impl<M> Clerks<M> {
                     Ok(events) => self.kept().watches[at].saw(events, watch.cursor()),
                     Err(WatchError::Client(_)) => {}
                     Err(WatchError::Compacted { oldest }) => {
-                        self.came_too_late(member, &watch, oldest).await;
+                        self.check_compacted(member, &watch, oldest).await;
                         return DONE;
                     }
                 }
@@ -235,7 +235,7 @@ impl<M> Clerks<M> {
 
     /// Checks a watch that has failed with `Compacted`: each node that reported the next events as
     /// discarded must really have discarded them.
-    async fn came_too_late(&self, member: &Member, watch: &Watch, oldest: Revision) {
+    async fn check_compacted(&self, member: &Member, watch: &Watch, oldest: Revision) {
         self.count("watches that came too late");
         let from = watch.cursor();
         if from.revision >= oldest {
@@ -271,7 +271,7 @@ impl<M> Clerks<M> {
 /// returns that error if some nodes have discarded the events while an unreachable node may still
 /// have them.
 async fn batch(watch: &mut Watch) -> Result<Vec<Event>, WatchError> {
-    for _ in 0..ASKED_MAX {
+    for _ in 0..RETRIES_MAX {
         match watch.next_batch().await {
             Err(WatchError::Client(_)) => {}
             told @ (Ok(_) | Err(WatchError::Compacted { .. })) => return told,
@@ -281,7 +281,7 @@ async fn batch(watch: &mut Watch) -> Result<Vec<Event>, WatchError> {
 }
 
 /// Returns the prefix of the watch that was started last.
-fn prefix_of<'k>(kept: &'k MutexGuard<'_, Kept>) -> &'k str {
+fn prefix_of<'k>(kept: &'k MutexGuard<'_, Observations>) -> &'k str {
     kept.watches.last().map_or("", |watched| &watched.prefix)
 }
 

@@ -11,7 +11,7 @@ const SHOWN_BYTES_MAX: usize = 100;
 
 /// Formats a key as JSON, with byte strings as text. The result is truncated if the key is long, or
 /// if JSON cannot represent it.
-pub(crate) fn shown<K: Serialize + ?Sized>(key: &K) -> String {
+pub(crate) fn format_key<K: Serialize + ?Sized>(key: &K) -> String {
     let mut out = Cut(Vec::new());
     let is_whole = key.serialize(&mut Serializer::with_formatter(&mut out, AsText)).is_ok();
     let mut text = match String::from_utf8(out.0) {
@@ -70,14 +70,14 @@ mod tests {
 
     #[test]
     fn key_is_shown_as_text_and_truncated() {
-        assert_eq!(shown("a \"b\"\n"), r#""a \"b\"\n""#);
-        assert_eq!(shown(&("in", 7_u64)), r#"["in",7]"#);
-        assert_eq!(shown(&Bytes::from_static(b"ab\xFF")), "\"ab\u{FFFD}\"");
+        assert_eq!(format_key("a \"b\"\n"), r#""a \"b\"\n""#);
+        assert_eq!(format_key(&("in", 7_u64)), r#"["in",7]"#);
+        assert_eq!(format_key(&Bytes::from_static(b"ab\xFF")), "\"ab\u{FFFD}\"");
         let cut = format!("\"{}…", "k".repeat(SHOWN_BYTES_MAX - 1));
-        assert_eq!(shown(&"k".repeat(5 << 20)), cut);
-        assert_eq!(shown(&Bytes::from(vec![b'k'; 5 << 20])), cut);
+        assert_eq!(format_key(&"k".repeat(5 << 20)), cut);
+        assert_eq!(format_key(&Bytes::from(vec![b'k'; 5 << 20])), cut);
         // Each character has two bytes. After the quotation mark, 99 bytes are left, so the last
         // character is cut.
-        assert_eq!(shown(&"ß".repeat(100)), format!("\"{}…", "ß".repeat(49)));
+        assert_eq!(format_key(&"ß".repeat(100)), format!("\"{}…", "ß".repeat(49)));
     }
 }

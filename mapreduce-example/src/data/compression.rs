@@ -9,24 +9,24 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 /// A compression format.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Packing {
+pub(super) enum Compression {
     Gzip,
     Bzip2,
     Zstd,
 }
 
-impl Packing {
+impl Compression {
     /// Recognizes the format by the first bytes of a file.
-    pub(super) fn of(head: &[u8]) -> Option<Packing> {
+    pub(super) fn of(head: &[u8]) -> Option<Compression> {
         match head {
-            [0x1F, 0x8B, 8, ..] => Some(Packing::Gzip),
+            [0x1F, 0x8B, 8, ..] => Some(Compression::Gzip),
             // bzip2: `BZh` and the block size are followed by the signature of a block or of the
             // end of the stream.
             [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, 0x59, ..]
-            | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, 0x45, ..] => Some(Packing::Bzip2),
+            | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, 0x45, ..] => Some(Compression::Bzip2),
             // zstd: some programs begin the file with a skippable frame, which has no data.
             [0x28, 0xB5, 0x2F, 0xFD, ..] | [0x50..=0x5F, 0x2A, 0x4D, 0x18, ..] => {
-                Some(Packing::Zstd)
+                Some(Compression::Zstd)
             }
             _ => None,
         }
@@ -34,19 +34,19 @@ impl Packing {
 
     pub(super) fn name(self) -> &'static str {
         match self {
-            Packing::Gzip => "gzip",
-            Packing::Bzip2 => "bzip2",
-            Packing::Zstd => "zstd",
+            Compression::Gzip => "gzip",
+            Compression::Bzip2 => "bzip2",
+            Compression::Zstd => "zstd",
         }
     }
 
     /// Decompresses `source`. A file may consist of several compressed parts, as after `cat a.gz
     /// b.gz`.
-    pub(super) fn unpack(self, source: Box<dyn Read>) -> Box<dyn Read> {
+    pub(super) fn decompress(self, source: Box<dyn Read>) -> Box<dyn Read> {
         match self {
-            Packing::Gzip => Box::new(MultiGzDecoder::new(source)),
-            Packing::Bzip2 => Box::new(MultiBzDecoder::new(source)),
-            Packing::Zstd => {
+            Compression::Gzip => Box::new(MultiGzDecoder::new(source)),
+            Compression::Bzip2 => Box::new(MultiBzDecoder::new(source)),
+            Compression::Zstd => {
                 let (source, mut decoder) = (BufReader::new(source), FrameDecoder::new());
                 decoder.set_max_window_size(ZSTD_WINDOW_BYTES_MAX);
                 Box::new(Frames { source, decoder, is_checked: true })
