@@ -23,7 +23,7 @@ impl Node {
     }
 }
 
-/// What `If-Match` or `If-None-Match` requires of the key.
+/// The condition in the header `If-Match` or `If-None-Match`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Condition {
     Absent,

@@ -59,7 +59,7 @@ impl Version {
     }
 }
 
-/// What a condition requires of a key.
+/// The decoded form of a [`Version`] in a condition.
 pub(super) enum Expected {
     Version(Version),
     Unique(Version),
