@@ -272,14 +272,14 @@ impl Sessions {
     fn take_in(&mut self, id: SessionId, open: Open) -> Option<()> {
         self.by_activity.list(id, &open);
         self.session_size += open.cost();
-        self.open.insert::<SessionId>(id, open).is_none().then_some(())
+        self.open.insert(id, open).is_none().then_some(())
     }
 
     /// Adds a name to the table. Returns `None` if the table already has this name.
     fn take_in_name(&mut self, name: Arc<[u8]>, named: Named) -> Option<()> {
         self.by_age.insert((named.came_at_nanos, Arc::clone(&name)));
         self.name_size += name_cost(&name, &named);
-        self.named.insert::<[u8]>(name, named).is_none().then_some(())
+        self.named.insert(name, named).is_none().then_some(())
     }
 
     /// Ends a session. Does nothing if the session has ended already.

@@ -77,7 +77,7 @@ impl Sessions {
             .is_some_and(|(came_at, _)| self.name_limits.is_over(*came_at, now))
             && let Some((_, name)) = self.by_age.pop_first()
         {
-            if let Some(named) = self.named.remove(&*name) {
+            if let Some(named) = self.named.remove(&name) {
                 self.name_size -= name_cost(&name, &named);
             }
         }

@@ -16,6 +16,7 @@ const SHARDS: usize = 512;
 /// A map in parts. Two maps with the same content are iterated in the same order.
 #[derive(Clone, Debug)]
 pub(super) struct Shards<K, V, S = RandomState> {
+    /// An empty map has no parts, because their list alone takes 4 KiB.
     shards: Box<[Arc<HashMap<K, V, S>>]>,
     len: usize,
 }
@@ -50,34 +51,41 @@ impl Hasher for IdHasher {
     }
 }
 
-/// Assigns keys to the parts of a map, in the same way in every process.
-pub(super) trait Spread {
-    fn spread(&self) -> u64;
+/// A key of [`Shards`].
+pub(super) trait Key: Ord + Hash + Clone + Borrow<Self::Borrowed> {
+    /// The form in which the key is looked up.
+    type Borrowed: Eq + Hash + ?Sized;
+
+    /// Returns the part of the map that holds `key`. It is the same in every process.
+    fn shard(key: &Self::Borrowed) -> usize;
 }
 
-impl Spread for SessionId {
-    fn spread(&self) -> u64 {
+impl Key for SessionId {
+    type Borrowed = SessionId;
+
+    fn shard(id: &SessionId) -> usize {
         /// 2^64 divided by the golden ratio. Multiplication with this factor spreads numbers evenly
         /// over the parts even if the numbers grow in equal steps.
         const GOLDEN: u64 = 0x9E37_79B9_7F4A_7C15;
-        self.0.wrapping_mul(GOLDEN) >> 32
+        (id.0.wrapping_mul(GOLDEN) >> 32) as usize % SHARDS
     }
 }
 
-impl Spread for [u8] {
-    fn spread(&self) -> u64 {
-        crc32fast::hash(self).into()
+impl Key for Arc<[u8]> {
+    type Borrowed = [u8];
+
+    fn shard(name: &[u8]) -> usize {
+        crc32fast::hash(name) as usize % SHARDS
     }
 }
 
-impl<K, V, S: Default> Default for Shards<K, V, S> {
+impl<K, V, S> Default for Shards<K, V, S> {
     fn default() -> Self {
-        let empty = Arc::new(HashMap::default());
-        Shards { shards: vec![empty; SHARDS].into(), len: 0 }
+        Shards { shards: Box::default(), len: 0 }
     }
 }
 
-impl<K: Ord + Hash + Clone, V: Clone, S: BuildHasher + Clone> Shards<K, V, S> {
+impl<K: Key, V: Clone, S: BuildHasher + Clone + Default> Shards<K, V, S> {
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -91,20 +99,12 @@ impl<K: Ord + Hash + Clone, V: Clone, S: BuildHasher + Clone> Shards<K, V, S> {
         })
     }
 
-    pub(super) fn get<Q>(&self, key: &Q) -> Option<&V>
-    where
-        K: Borrow<Q>,
-        Q: Eq + Hash + Spread + ?Sized,
-    {
-        self.shards[shard(key)].get(key)
+    pub(super) fn get(&self, key: &K::Borrowed) -> Option<&V> {
+        self.shards.get(K::shard(key))?.get(key)
     }
 
-    pub(super) fn get_mut<Q>(&mut self, key: &Q) -> Option<&mut V>
-    where
-        K: Borrow<Q>,
-        Q: Eq + Hash + Spread + ?Sized,
-    {
-        let shard = &mut self.shards[shard(key)];
+    pub(super) fn get_mut(&mut self, key: &K::Borrowed) -> Option<&mut V> {
+        let shard = self.shards.get_mut(K::shard(key))?;
         // A key that is not in the map must not cause a copy of the part.
         if Arc::strong_count(shard) > 1 && !shard.contains_key(key) {
             return None;
@@ -113,38 +113,29 @@ impl<K: Ord + Hash + Clone, V: Clone, S: BuildHasher + Clone> Shards<K, V, S> {
     }
 
     /// Inserts a value. Returns the previous value of `key`.
-    pub(super) fn insert<Q>(&mut self, key: K, value: V) -> Option<V>
-    where
-        K: Borrow<Q>,
-        Q: Eq + Hash + Spread + ?Sized,
-    {
-        let shard = &mut self.shards[shard(key.borrow())];
+    pub(super) fn insert(&mut self, key: K, value: V) -> Option<V> {
+        if self.shards.is_empty() {
+            self.shards = std::iter::repeat_n(Arc::default(), SHARDS).collect();
+        }
+        let shard = &mut self.shards[K::shard(key.borrow())];
         let before = Arc::make_mut(shard).insert(key, value);
         self.len += usize::from(before.is_none());
         before
     }
 
-    pub(super) fn remove<Q>(&mut self, key: &Q) -> Option<V>
-    where
-        K: Borrow<Q>,
-        Q: Eq + Hash + Spread + ?Sized,
-    {
-        let shard = &mut self.shards[shard(key)];
-        if !shard.contains_key(key) {
-            return None;
-        }
+    pub(super) fn remove(&mut self, key: &K::Borrowed) -> Option<V> {
+        let shard = self.shards.get_mut(K::shard(key)).filter(|shard| shard.contains_key(key))?;
         let shard = Arc::make_mut(shard);
         let removed = shard.remove(key);
         if shard.len() < shard.capacity() / 4 {
             shard.shrink_to_fit();
         }
-        self.len -= usize::from(removed.is_some());
+        self.len -= 1;
+        if self.len == 0 {
+            self.shards = Box::default();
+        }
         removed
     }
-}
-
-fn shard<Q: Spread + ?Sized>(key: &Q) -> usize {
-    usize::try_from(key.spread() % SHARDS as u64).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -154,7 +145,7 @@ mod tests {
     fn numbered(count: u64, step: u64) -> Shards<SessionId, u64> {
         let mut map = Shards::default();
         for number in 0..count {
-            assert_eq!(map.insert::<SessionId>(SessionId(number * step), number), None);
+            assert_eq!(map.insert(SessionId(number * step), number), None);
         }
         map
     }
@@ -165,9 +156,19 @@ mod tests {
         assert_eq!((map.len(), map.iter().count()), (1000, 1000));
         assert_eq!((map.get(&SessionId(70)), map.get(&SessionId(71))), (Some(&10), None));
         *map.get_mut(&SessionId(70)).unwrap() = 99;
-        assert_eq!(map.insert::<SessionId>(SessionId(70), 100), Some(99));
+        assert_eq!(map.insert(SessionId(70), 100), Some(99));
         assert_eq!((map.remove(&SessionId(70)), map.remove(&SessionId(70))), (Some(100), None));
         assert_eq!((map.len(), map.get_mut(&SessionId(70))), (999, None));
+    }
+
+    #[test]
+    fn empty_map_holds_no_memory() {
+        assert!(numbered(0, 1).shards.is_empty());
+        let mut map = numbered(2, 1);
+        let frozen = map.clone();
+        assert_eq!([0, 1, 1].map(|id| map.remove(&SessionId(id))), [Some(0), Some(1), None]);
+        assert!(map.shards.is_empty() && map.get(&SessionId(0)).is_none());
+        assert_eq!((map, frozen), (Shards::default(), numbered(2, 1)));
     }
 
     #[test]
@@ -179,7 +180,7 @@ mod tests {
         );
         *map.get_mut(&SessionId(1)).unwrap() = 99;
         map.remove(&SessionId(2));
-        map.insert::<SessionId>(SessionId(20_000), 0);
+        map.insert(SessionId(20_000), 0);
         assert_eq!(frozen, numbered(10_000, 1));
         let pairs = map.shards.iter().zip(&frozen.shards);
         let copied = pairs.filter(|(one, other)| !Arc::ptr_eq(one, other)).count();
