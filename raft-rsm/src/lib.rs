@@ -123,6 +123,15 @@
 //! | `testing.md` | the tests of this project |
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+// Each module may use the layers with lower numbers. `tests/it/layers.rs` checks the order.
+//
+// 1. ids, errors, options, the status and small tools: all modules that are not named below
+// 2. `codec`: the binary formats
+// 3. `storage` and `transport`, which do not use each other
+// 4. `replica` and `client`, which do not use each other
+// 5. `cluster`: starts a replica from these parts
+// 6. `testing` and `fuzz`
+
 mod access;
 mod client;
 mod cluster;

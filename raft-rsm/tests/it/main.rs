@@ -17,6 +17,7 @@ mod cluster_transfer;
 mod configuration_table;
 mod database_released;
 mod error_texts;
+mod layers;
 mod logs;
 mod metrics_table;
 mod restarts;
