@@ -15,7 +15,7 @@ pub enum Packet {
     SnapshotChunk(SnapshotChunk),
     /// The answer to a part of a snapshot.
     SnapshotResponse(SnapshotResponse),
-    /// The checksum of a replica's state.
+    /// The checksum of a replica's state, a version, or the state of a disk: see [`Checksum`].
     Checksum(Checksum),
 }
 
@@ -111,18 +111,28 @@ pub enum SnapshotStatus {
     },
 }
 
-/// A checksum over the commands that a replica has applied up to one index, and over their
-/// responses. The receiver compares it with its own checksum at that index, to notice if the states
-/// of the two replicas differ. The receiver sends no answer.
+/// A checksum of a replica's state, or one of three other short messages. `index` tells them apart.
+/// No log reaches the three reserved indexes.
+///
+/// | `index` | meaning of `checksum` | answer of the receiver |
+/// |---|---|---|
+/// | an index of the log | a checksum over the commands that the sender has applied up to `index`, and over their responses | may be a checksum of its own |
+/// | `u64::MAX` | the version of the sender's state machine, as a question for the receiver's | its version |
+/// | `u64::MAX - 1` | the version of the sender's state machine, as an answer | none |
+/// | `u64::MAX - 2` | 1 if the sender's disk is full, 0 if it has free space again | none |
+///
+/// The receiver of a state's checksum compares it with its own at that index, to notice if the two
+/// replicas differ. An answer is another packet of this type. So a transport must carry these packets
+/// unchanged in both directions, and must not merge or filter them by index.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checksum {
-    /// The node that sends the checksum.
+    /// The node that sends the packet.
     pub from: NodeId,
-    /// The node that compares the checksum.
+    /// The node that receives the packet.
     pub to: NodeId,
-    /// The last index that the checksum covers.
+    /// The last index that the checksum covers, or a reserved index.
     pub index: LogIndex,
-    /// The sender's checksum over its commands and responses up to `index`.
+    /// The checksum, or the value that a reserved index calls for.
     pub checksum: u32,
 }
 
