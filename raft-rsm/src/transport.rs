@@ -1,16 +1,25 @@
 //! Transports: they carry packets between nodes, and requests from clients to nodes.
+//!
+//! This file defines the traits: [`Transport`] for a node, and [`Connector`] for a client.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `tcp` | the transports and connectors over TCP, on threads and on tokio |
+//! | `options` | their options and limits |
+//! | `listen` | opens a port |
+//! | `net` | their implementation: connections, handshakes, frames and queues |
+//! | `tls` | mutual TLS: reads certificates, and checks the certificate of the other side |
+//! | [`memory`] | a network in memory, for tests |
+//! | `request` | sends one request to a node of any release |
 
 mod listen;
 pub mod memory;
 pub(crate) mod net;
 mod options;
 pub(crate) mod request;
-mod shell;
 mod tcp;
 #[cfg(feature = "tls")]
 mod tls;
-#[cfg(feature = "tokio")]
-mod tokio;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +34,10 @@ pub use self::net::counters::TransportCounters;
 pub use self::net::runs::Runs;
 pub use self::options::{BindError, TcpLimits, TcpOptions};
 pub use self::tcp::{TcpConnector, TcpTransport};
+#[cfg(feature = "tokio")]
+pub use self::tcp::{TokioConnector, TokioTransport};
 #[cfg(feature = "tls")]
 pub use self::tls::{Certificate, Tls, TlsError};
-#[cfg(feature = "tokio")]
-pub use self::tokio::{TokioConnector, TokioTransport};
 pub use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
 
@@ -86,8 +95,8 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// Returns the address, `HOST:PORT`, that a peer has reported when it connected. A node asks a
-    /// leader that its log does not name for its status at this address.
+    /// Returns the address, `HOST:PORT`, that a peer has reported when it connected. If a node's log
+    /// has no address for its leader, the node uses this address to ask for the leader's status.
     fn address_of(&self, _peer: NodeId) -> Option<String> {
         None
     }
@@ -198,7 +207,7 @@ pub trait Connector: Send + Sync + 'static {
     /// Returns the nodes that can be called, sorted.
     fn nodes(&self) -> Vec<NodeId>;
 
-    /// Replaces the addresses (`HOST:PORT`) that earlier calls of this method have set. The client
+    /// Updates the addresses (`HOST:PORT`): the list replaces that of the previous call. The client
     /// asks a node for the current addresses of the members, and passes them here.
     /// [`Connector::nodes`] includes these nodes, and calls try these addresses first.
     ///
@@ -206,6 +215,7 @@ pub trait Connector: Send + Sync + 'static {
     /// their addresses is among the new ones, because the whole cluster has then moved, or is a
     /// copy. Entries without a valid address are skipped.
     /// The default implementation does nothing, which suits connectors that find nodes by their id.
+    #[doc(alias = "update_addresses")]
     fn learn(&self, _nodes: &[(NodeId, String)]) {}
 
     /// Returns whether the client should call [`Connector::learn`] even while all calls succeed. A
@@ -215,7 +225,7 @@ pub trait Connector: Send + Sync + 'static {
         true
     }
 
-    /// Restricts the connector to the cluster of `node`: it then calls no nodes of other clusters.
+    /// Pins the connector to the cluster of `node`: it then calls no nodes of other clusters.
     /// The connector must have called `node` before. `None` removes the restriction. A connector
     /// that was created with a cluster id always stays restricted to that cluster.
     ///
@@ -223,6 +233,7 @@ pub trait Connector: Send + Sync + 'static {
     /// old cluster may return. A client that does not know the id of its cluster must not send
     /// requests to both clusters. The default implementation does nothing, which suits connectors
     /// that cannot reach several clusters.
+    #[doc(alias = "pin_cluster")]
     fn stay_with(&self, _node: Option<NodeId>) {}
 
     /// Returns all known addresses, each with the node that is expected there. Before its first
@@ -236,9 +247,10 @@ pub trait Connector: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Restricts the connector to this cluster: it then calls no nodes of other clusters. A
+    /// Pins the connector to this cluster: it then calls no nodes of other clusters. A
     /// connector that was created with a cluster id stays restricted to that one. The default
     /// implementation does nothing.
+    #[doc(alias = "pin_cluster")]
     fn stay_in(&self, _cluster: ClusterId) {}
 
     /// Returns the cluster that was given at creation or to [`Connector::stay_in`], while the

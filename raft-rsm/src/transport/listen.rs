@@ -5,20 +5,11 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 
 use raft_core::NodeId;
 
-use super::options::{BindError, TcpOptions};
 use crate::Cluster;
 
-/// Opens the port at [`TcpOptions::listen`]. The node reports its name to its peers if it listens on
-/// all addresses instead, unless [`TcpOptions::advertise`] is set.
-pub(super) fn open(options: &mut TcpOptions) -> Result<TcpListener, BindError> {
-    let (listener, name) = listen(&options.listen, options.identity.node, &options.peers)
-        .map_err(|source| BindError { address: options.listen.clone(), source })?;
-    options.advertise = options.advertise.take().or(name);
-    Ok(listener)
-}
-
-/// Opens a port of a node at `address`, `HOST:PORT`. The transports do this for [`TcpOptions::listen`].
-/// A program can open the ports of other protocols in the same way.
+/// Opens a port of a node at `address`, `HOST:PORT`. The transports do this for
+/// [`TcpOptions::listen`](super::TcpOptions::listen). A program can open the ports of other protocols
+/// in the same way.
 ///
 /// Debian maps the name of a machine to 127.0.1.1 in `/etc/hosts`. Other machines cannot reach a node
 /// there. So if a name has only loopback addresses, and `cluster` has other nodes on other machines,
@@ -72,7 +63,7 @@ pub(super) fn is_public(address: &SocketAddr) -> bool {
 }
 
 /// Returns whether another node of the cluster is on another machine. A name that cannot be looked
-/// up counts as another machine, because the names of this one are in its own files.
+/// up counts as another machine, because the names of this machine need no name server.
 fn has_peer_elsewhere(node: NodeId, cluster: &Cluster) -> bool {
     let mut others = cluster.addresses().filter(|(id, _)| *id != node);
     others.any(|(_, name)| look_up(name).map_or(true, |found| found.iter().any(is_public)))

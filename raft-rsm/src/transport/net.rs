@@ -1,43 +1,55 @@
-//! The parts that all transports over sockets share: frames, the handshake,
-//! reconnects, queues, and the loops of connections. They use sockets through the traits in
-//! [`socket`], which [`crate::transport`] implements for std and tokio. A [`channel`] adds TLS to
-//! either kind of socket.
+//! The implementation of the TCP transports and connectors.
 //!
 //! Packets to a peer go out on a connection that this node dials. Packets from the peer arrive on a
 //! connection that the peer dials. When a node dials a peer, it can ask the peer to dial it back,
 //! so that packets flow in both directions.
 //!
-//! ```text
-//! Endpoint ── one Link per peer ── Target ─▶ dial ─▶ pump (packets out)
-//!          └─ accept ─▶ handshake ─┬─▶ packets in, from a peer
-//!                                  └─▶ Session: a client's requests in, answers out
-//! Caller ──── one connection per node ── dial ─▶ requests out, answers in (Calls)
-//! ```
+//! | file | contents |
+//! |---|---|
+//! | **a node** | |
+//! | [`endpoint`] | start, shutdown, and the peer list |
+//! | [`link`] | the connection to one peer: sends packets, and dials again |
+//! | [`target`], [`moved`] | choose the address at which a peer is dialled |
+//! | [`incoming`] | accepts connections, answers their handshake, and receives packets |
+//! | [`accepted`] | the table of accepted connections, and its limits |
+//! | [`requests`] | reads the requests of one client, and writes their answers |
+//! | [`runs`] | refuses a second process that runs on a copy of a peer's data directory |
+//! | **a client** | |
+//! | [`caller`], [`address_book`] | choose and open the connection to a node |
+//! | [`calls`] | writes the requests on one connection, and reads their answers |
+//! | **both** | |
+//! | [`context`], [`counters`] | the limits, tasks and counters that all connections share |
+//! | [`dial`], [`resolver`], [`backoff`] | open a connection, look up a name, wait between attempts |
+//! | [`reader`], [`writer`], [`queue`] | read and write the frames of a connection |
+//! | [`frame`], [`batch`], [`handshake`] | the bytes on the wire |
+//! | [`connection`], [`security`] | add TLS to a socket |
+//! | [`socket`] | the sockets of std and tokio |
 
-pub(crate) mod accepted;
-pub(crate) mod address_book;
-pub(crate) mod backoff;
-pub(crate) mod batch;
-pub(crate) mod caller;
-pub(crate) mod calls;
-pub(crate) mod channel;
+mod accepted;
+mod address_book;
+mod backoff;
+pub(super) mod batch;
+pub(super) mod caller;
+mod calls;
+mod connection;
+pub(super) mod context;
 pub(crate) mod counters;
-pub(crate) mod dial;
-pub(crate) mod endpoint;
+mod dial;
+pub(super) mod endpoint;
 pub(crate) mod frame;
 pub(crate) mod handshake;
-pub(crate) mod incoming;
-pub(crate) mod link;
+mod incoming;
+mod link;
 mod moved;
-pub(crate) mod pump;
-pub(crate) mod queue;
-pub(crate) mod resolver;
-pub(crate) mod runs;
+mod queue;
+mod reader;
+mod requests;
+mod resolver;
+pub(super) mod runs;
 pub(crate) mod security;
-pub(crate) mod session;
-pub(crate) mod socket;
-pub(crate) mod target;
-pub(crate) mod tasks;
+pub(super) mod socket;
+mod target;
+mod writer;
 
 #[cfg(test)]
 mod tests;

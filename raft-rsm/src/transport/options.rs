@@ -108,10 +108,12 @@ pub struct TcpLimits {
     /// The interval at which each side of a connection sends a keep-alive frame. Between a client and
     /// a node, other frames count as well.
     pub keep_alive: Duration,
-    /// A connection on which no data arrives for this time is closed, since the other side or the
-    /// network has failed. Use several times `keep_alive`.
+    /// The read timeout: a connection on which no data arrives for this time is closed, since the
+    /// other side or the network has failed. Use several times `keep_alive`.
+    #[doc(alias = "read_timeout")]
     pub silence_max: Duration,
-    /// A client closes a connection that it has not used for this time.
+    /// The idle timeout: a client closes a connection that it has not used for this time.
+    #[doc(alias = "idle_timeout")]
     pub idle_max: Duration,
     /// The wait before the first new attempt to dial a peer. It doubles with each attempt, up to
     /// `reconnect_max`.
@@ -122,11 +124,12 @@ pub struct TcpLimits {
     /// that peer has ended. The node knows such a peer only because the peer has dialled it. It
     /// remembers at most `connections_max` such peers.
     pub forget_after: Duration,
-    /// How long a connected process excludes other processes that have the same node id but another
-    /// incarnation. Such processes can exist after a disk was replaced, for example. This time
-    /// applies only while the peer list does not say which incarnation is valid. It should be long
-    /// enough for the node to hear from a leader, because the peer list then contains the valid
-    /// incarnation.
+    /// The grace period for a duplicate node id: how long a connected process excludes other
+    /// processes that have the same node id but another incarnation. Such processes can exist after
+    /// a disk was replaced, for example. This time applies only while the peer list does not say
+    /// which incarnation is valid. It should be long enough for the node to hear from a leader,
+    /// because the peer list then contains the valid incarnation.
+    #[doc(alias = "duplicate_node_grace_period")]
     pub place_held: Duration,
     /// How long a shutdown waits for running tasks.
     pub shutdown_timeout: Duration,

@@ -1,110 +1,264 @@
-//! TCP transport and connector over `std::net` and threads, for programs without an async runtime.
+//! The public transports and connectors over TCP.
+//!
+//! The types for threads and for tokio differ only in their runtime and their [`Network`], so one
+//! macro defines both pairs. A transport forwards to an [`Endpoint`], a connector to a [`Caller`].
+//!
+//! [`Network`]: socket::Network
 
-mod socket;
-
+use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use self::socket::{StdListener, StdNetwork};
+use async_trait::async_trait;
+use bytes::Bytes;
+use raft_core::{Member, NodeId};
+
 #[cfg(feature = "tls")]
 use super::Tls;
-use super::listen;
-use super::options::{BindError, TcpLimits, TcpOptions};
-use super::shell::{Shell, connector_over_sockets, transport_over_sockets};
-use crate::transport::net::caller::Caller;
-use crate::transport::net::pump::Setup;
-use crate::transport::net::security::MaybeTls;
-use crate::{Cluster, ClusterId, Runtime};
+use super::net::caller::Caller;
+use super::net::context::Context;
+use super::net::endpoint::{Delivery, Endpoint};
+use super::net::security::MaybeTls;
+use super::net::socket;
+use super::{
+    BindError, CallError, Connector, IdentifyError, Inbox, Packet, Service, TcpLimits, TcpOptions,
+    Transport, TransportCounters,
+};
+use crate::{Cluster, ClusterId, Identity, TlsStatus};
 
-/// A node's TCP transport. Peers and clients use the same port.
-pub struct TcpTransport {
-    shell: Shell<StdNetwork, StdListener>,
+macro_rules! transport_and_connector {
+    ($transport:ident, $connector:ident, $runtime:ty, $network:path, $sockets:literal) => {
+        #[doc = concat!("A node's TCP transport ", $sockets)]
+        /// Peers and clients use the same port.
+        pub struct $transport(Arc<Endpoint>);
+
+        impl $transport {
+            /// Creates the transport and binds its port. It accepts and dials no connections before
+            /// [`Transport::start`].
+            ///
+            /// # Errors
+            /// The listen address is invalid, or its port is in use.
+            pub fn bind(
+                options: TcpOptions,
+                runtime: Arc<$runtime>,
+            ) -> Result<Arc<Self>, BindError> {
+                Self::create(options, None, runtime)
+            }
+
+            /// Does the same as [`Self::bind`], with mutual TLS. `None` means plain TCP.
+            ///
+            /// # Errors
+            /// The listen address is invalid, or its port is in use.
+            #[cfg(feature = "tls")]
+            pub fn bind_with_tls(
+                options: TcpOptions,
+                tls: impl Into<Option<Tls>>,
+                runtime: Arc<$runtime>,
+            ) -> Result<Arc<Self>, BindError> {
+                Self::create(options, Tls::erased(tls), runtime)
+            }
+
+            pub(crate) fn create(
+                options: TcpOptions,
+                tls: MaybeTls,
+                runtime: Arc<$runtime>,
+            ) -> Result<Arc<Self>, BindError> {
+                let network = $network(Arc::clone(&runtime));
+                let context = Context::new(network, runtime, options.limits.clone(), tls);
+                Ok(Arc::new(Self(Endpoint::bind(options, context)?)))
+            }
+
+            /// Returns the address on which the transport listens, with the actual port if port 0
+            /// was requested.
+            #[must_use]
+            pub fn local_address(&self) -> SocketAddr {
+                self.0.local_address
+            }
+
+            /// Returns the counters of this transport.
+            #[must_use]
+            pub fn counters(&self) -> TransportCounters {
+                self.0.context.counters.read()
+            }
+        }
+
+        #[async_trait]
+        impl Transport for $transport {
+            fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
+                self.0.start(Delivery { inbox, service });
+            }
+
+            fn set_peers(&self, peers: &[Member]) {
+                self.0.set_peers(peers);
+            }
+
+            fn send(&self, packet: Packet) {
+                self.0.send(packet);
+            }
+
+            fn packet_bytes_max(&self) -> Option<usize> {
+                Some(self.0.context.limits.frame_bytes_max)
+            }
+
+            fn address_of(&self, peer: NodeId) -> Option<String> {
+                self.0.reported_address(peer)
+            }
+
+            fn connection_counters(&self) -> Option<TransportCounters> {
+                Some(self.counters())
+            }
+
+            fn tls_status(&self) -> Option<TlsStatus> {
+                self.0.tls_status()
+            }
+
+            async fn shutdown(&self) {
+                self.0.shutdown().await;
+            }
+        }
+
+        impl Drop for $transport {
+            fn drop(&mut self) {
+                self.0.stop();
+            }
+        }
+
+        impl fmt::Debug for $transport {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_struct(stringify!($transport))
+                    .field("identity", &self.0.identity)
+                    .field("local_address", &self.0.local_address)
+                    .finish_non_exhaustive()
+            }
+        }
+
+        #[doc = concat!("A client's TCP connector ", $sockets)]
+        /// It opens one connection to each node when a call needs it, and uses it for any number of
+        /// calls at once.
+        ///
+        /// Any executor can poll its calls. Dropping the connector closes its connections.
+        pub struct $connector(Arc<Caller>);
+
+        impl $connector {
+            /// Creates a connector for the nodes at these addresses. With a cluster id, the
+            /// connector calls no nodes of other clusters. Without a cluster id, it accepts nodes of
+            /// any cluster at these addresses, until its [`Client`](crate::Client) has selected one.
+            #[must_use]
+            pub fn new(
+                nodes: Cluster,
+                cluster: Option<ClusterId>,
+                limits: TcpLimits,
+                runtime: Arc<$runtime>,
+            ) -> Arc<Self> {
+                Self::create(nodes, cluster, limits, None, runtime)
+            }
+
+            /// Does the same as [`Self::new`], with mutual TLS. `None` means plain TCP.
+            #[cfg(feature = "tls")]
+            #[must_use]
+            pub fn with_tls(
+                nodes: Cluster,
+                cluster: Option<ClusterId>,
+                limits: TcpLimits,
+                tls: impl Into<Option<Tls>>,
+                runtime: Arc<$runtime>,
+            ) -> Arc<Self> {
+                Self::create(nodes, cluster, limits, Tls::erased(tls), runtime)
+            }
+
+            pub(crate) fn create(
+                nodes: Cluster,
+                cluster: Option<ClusterId>,
+                limits: TcpLimits,
+                tls: MaybeTls,
+                runtime: Arc<$runtime>,
+            ) -> Arc<Self> {
+                let context = Context::new($network(Arc::clone(&runtime)), runtime, limits, tls);
+                Arc::new(Self(Caller::new(nodes, cluster, context)))
+            }
+
+            /// Replaces the addresses given at creation. Learned addresses stay. If a client
+            /// has selected a cluster, the selection is removed.
+            pub fn set_nodes(&self, nodes: Cluster) {
+                self.0.set_nodes(nodes);
+            }
+        }
+
+        #[async_trait]
+        impl Connector for $connector {
+            async fn call(
+                &self,
+                to: NodeId,
+                request: Bytes,
+                deadline: Duration,
+            ) -> Result<Bytes, CallError> {
+                self.0.call(to, request, deadline).await
+            }
+
+            fn nodes(&self) -> Vec<NodeId> {
+                self.0.nodes()
+            }
+
+            fn learn(&self, nodes: &[(NodeId, String)]) {
+                self.0.learn(nodes);
+            }
+
+            fn stay_with(&self, node: Option<NodeId>) {
+                self.0.restrict_to(node.and_then(|node| self.0.cluster_of(node)));
+            }
+
+            fn addresses_to_compare(&self) -> Vec<(NodeId, String)> {
+                self.0.addresses_to_compare()
+            }
+
+            fn stay_in(&self, cluster: ClusterId) {
+                self.0.restrict_to(Some(cluster));
+            }
+
+            fn cluster_id(&self) -> Option<ClusterId> {
+                self.0.cluster_id()
+            }
+
+            async fn identify(
+                &self,
+                address: &str,
+                deadline: Duration,
+            ) -> Result<Identity, IdentifyError> {
+                let identity = self.0.identify(address, deadline).await;
+                identity.map_err(|reason| IdentifyError { address: address.to_owned(), reason })
+            }
+        }
+
+        impl Drop for $connector {
+            fn drop(&mut self) {
+                self.0.stop();
+            }
+        }
+
+        impl fmt::Debug for $connector {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.debug_struct(stringify!($connector))
+                    .field("nodes", &self.nodes())
+                    .finish_non_exhaustive()
+            }
+        }
+    };
 }
 
-impl TcpTransport {
-    /// Creates the transport and binds its port. It accepts and dials no connections before
-    /// [`crate::Transport::start`].
-    ///
-    /// # Errors
-    /// The listen address is invalid, or its port is in use.
-    pub fn bind(
-        options: TcpOptions,
-        runtime: Arc<dyn Runtime>,
-    ) -> Result<Arc<TcpTransport>, BindError> {
-        TcpTransport::create(options, None, runtime)
-    }
+transport_and_connector!(
+    TcpTransport,
+    TcpConnector,
+    dyn crate::Runtime,
+    socket::threads::ThreadNetwork,
+    "on `std::net` and threads, for programs without an async runtime."
+);
 
-    /// Does the same as [`TcpTransport::bind`], with mutual TLS. `None` means plain TCP.
-    ///
-    /// # Errors
-    /// The listen address is invalid, or its port is in use.
-    #[cfg(feature = "tls")]
-    pub fn bind_with_tls(
-        options: TcpOptions,
-        tls: impl Into<Option<Tls>>,
-        runtime: Arc<dyn Runtime>,
-    ) -> Result<Arc<TcpTransport>, BindError> {
-        TcpTransport::create(options, Tls::erased(tls), runtime)
-    }
-
-    pub(crate) fn create(
-        mut options: TcpOptions,
-        tls: MaybeTls,
-        runtime: Arc<dyn Runtime>,
-    ) -> Result<Arc<TcpTransport>, BindError> {
-        let listener = StdListener::new(listen::open(&mut options)?);
-        let network = StdNetwork::new(Arc::clone(&runtime));
-        Ok(Arc::new(TcpTransport { shell: Shell::new(options, tls, listener, network, runtime)? }))
-    }
-}
-
-transport_over_sockets!(TcpTransport);
-
-/// A client's TCP connector. It opens one connection to each node when a call needs it, and uses it
-/// for any number of calls at once.
-///
-/// Any executor can poll its calls. Dropping the connector closes its connections.
-pub struct TcpConnector {
-    caller: Arc<Caller<StdNetwork>>,
-}
-
-impl TcpConnector {
-    /// Creates a connector for the nodes at these addresses. With a cluster id, the connector calls
-    /// no nodes of other clusters. Without a cluster id, it accepts nodes of any cluster at these
-    /// addresses, until its [`Client`](crate::Client) has selected a cluster.
-    #[must_use]
-    pub fn new(
-        nodes: Cluster,
-        cluster: Option<ClusterId>,
-        limits: TcpLimits,
-        runtime: Arc<dyn Runtime>,
-    ) -> Arc<TcpConnector> {
-        TcpConnector::create(nodes, cluster, limits, None, runtime)
-    }
-
-    /// Does the same as [`TcpConnector::new`], with mutual TLS. `None` means plain TCP.
-    #[cfg(feature = "tls")]
-    #[must_use]
-    pub fn with_tls(
-        nodes: Cluster,
-        cluster: Option<ClusterId>,
-        limits: TcpLimits,
-        tls: impl Into<Option<Tls>>,
-        runtime: Arc<dyn Runtime>,
-    ) -> Arc<TcpConnector> {
-        TcpConnector::create(nodes, cluster, limits, Tls::erased(tls), runtime)
-    }
-
-    pub(crate) fn create(
-        nodes: Cluster,
-        cluster: Option<ClusterId>,
-        limits: TcpLimits,
-        tls: MaybeTls,
-        runtime: Arc<dyn Runtime>,
-    ) -> Arc<TcpConnector> {
-        let network = StdNetwork::new(Arc::clone(&runtime));
-        let setup = Setup::new(runtime, limits, tls);
-        Arc::new(TcpConnector { caller: Caller::new(network, nodes, cluster, setup) })
-    }
-}
-
-connector_over_sockets!(TcpConnector);
+#[cfg(feature = "tokio")]
+transport_and_connector!(
+    TokioTransport,
+    TokioConnector,
+    crate::runtime::TokioRuntime,
+    socket::tokio::TokioNetwork,
+    "on tokio."
+);

@@ -2,8 +2,8 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | `files` | reads the folder with the certificate, and builds the configurations of rustls |
-//! | `certificate` | the identities in a certificate |
+//! | `files` | reads the certificate's folder, and verifies certificates against its authorities |
+//! | `certificate` | checks which node or client a certificate names |
 //! | `connection` | encrypts one connection, and notices when its certificates become invalid |
 //! | `errors` | explains the errors of rustls |
 
@@ -35,8 +35,8 @@ use crate::{Principal, TlsStatus};
 /// half-written file is not used.
 const READ_EACH: Duration = Duration::from_millis(250);
 
-/// Within this time, the log gets each text of a refusal once, and at most [`WARNINGS_MAX`] texts
-/// with the same cause.
+/// The same refusal is logged only once within this time. At most [`WARNINGS_MAX`] refusals with the
+/// same cause are logged within it.
 const WARN_AGAIN: Duration = Duration::from_secs(10);
 const WARNINGS_MAX: usize = 8;
 
@@ -85,7 +85,7 @@ struct Shared {
     dir: PathBuf,
     /// The node that uses the certificate, and its host, once the node has started.
     node: OnceLock<(NodeId, Option<ServerName<'static>>)>,
-    /// The contents behind `current`. The lock is held during a reload, so that an older read cannot
+    /// The files from which `current` was built. The lock is held during a reload, so that an older read cannot
     /// replace a newer one.
     files: Mutex<Files>,
     current: Mutex<Arc<Credentials>>,
@@ -110,7 +110,7 @@ impl Tls {
             thread::sleep(READ_EACH);
             load()
         })?;
-        let refused = Cause::ALL.map(|cause| (cause.name().to_owned(), 0)).into();
+        let refused = Cause::NAMES.map(|name| (name.to_owned(), 0)).into();
         let shared = Arc::new(Shared {
             current: Mutex::new(Arc::new(credentials)),
             dir,
@@ -219,9 +219,9 @@ impl Shared {
         adopted
     }
 
-    /// A broken certificate or key, or a certificate that others would refuse, does not replace a valid
-    /// one, because one bad delivery would stop the whole cluster. New authorities and revocations
-    /// apply in spite of it, if the earlier certificate is valid under them.
+    /// A valid certificate stays in use if the new one is broken, or if the peers would refuse it.
+    /// Otherwise one faulty renewal could stop the whole cluster. New authorities and revocations still
+    /// apply in that case, if the earlier certificate is valid under them.
     fn change(&self, used: &mut Files, files: Files) -> Result<(), TlsError> {
         let (node, host) =
             self.node.get().map_or((None, None), |(node, host)| (Some(*node), host.as_ref()));

@@ -30,7 +30,7 @@ pub(crate) struct WriteBatch {
     tail: BytesMut,
 }
 
-/// The body exceeds the receiver's limit, and was not added to the batch.
+/// The body exceeds the receiver's limit, and was not added. The batch is unchanged.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the message has {body_bytes} bytes, but the limit is {body_bytes_max}")]
 pub(crate) struct TooLong {
@@ -56,9 +56,6 @@ impl WriteBatch {
     /// Adds a frame. `encode` appends the body to the buffer. If the body ends with a payload,
     /// `encode` can return the payload instead of appending it, so that a long payload is not
     /// copied.
-    ///
-    /// # Errors
-    /// [`TooLong`] if the body exceeds `body_bytes_max`. The batch is unchanged then.
     pub(crate) fn frame<'p>(
         &mut self,
         kind: FrameKind,
@@ -72,10 +69,16 @@ impl WriteBatch {
         })
     }
 
+    /// Adds a frame whose body is always far shorter than any limit.
+    pub(crate) fn short_frame(&mut self, kind: FrameKind, encode: impl FnOnce(&mut BytesMut)) {
+        let _ = self.frame_with_gaps(kind, usize::MAX, |out, _| encode(out));
+    }
+
+    pub(crate) fn keep_alive(&mut self, body: &[u8]) {
+        self.short_frame(FrameKind::KeepAlive, |out| out.extend_from_slice(body));
+    }
+
     /// Adds a frame with `packet`. Long commands and chunks of snapshots are not copied.
-    ///
-    /// # Errors
-    /// The same as for [`WriteBatch::frame`].
     pub(crate) fn packet(&mut self, packet: &Packet, body_bytes_max: usize) -> Result<(), TooLong> {
         self.frame_with_gaps(FrameKind::Packet, body_bytes_max, |out, gaps| {
             encode_packet_with(packet, out, &mut |payload, out| gaps.put(payload, out));

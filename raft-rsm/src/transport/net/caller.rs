@@ -1,37 +1,29 @@
-//! A client's connections to nodes, over any kind of sockets.
+//! A client's connections to nodes. It dials a node when a call needs it, and keeps one connection
+//! to each node.
 
 use std::collections::BTreeMap;
-use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes};
-use futures::FutureExt;
+use bytes::Bytes;
 use futures::channel::oneshot;
 use futures::future::{Either, select};
 use raft_core::NodeId;
 
 use super::address_book::AddressBook;
 use super::backoff::Backoff;
-use super::batch::WriteBatch;
-use super::calls::{BeginError, Calls, Outcome};
-use super::dial::{DialError, Dialled, dial, hello_of_client};
-use super::frame::{Frame, FrameKind};
-use super::handshake::Refusal;
-use super::pump::{FrameReader, Outgoing, Setup, write_frames};
-use super::socket::{Network, Socket};
-use super::tasks::Tasks;
-use crate::transport::{BUSY, CallError, DENIED, IdentifyError};
+use super::calls::{BeginError, Call, Calls, Outcome};
+use super::context::Context;
+use super::dial::{DialError, Dialled, dial};
+use super::handshake::{Hello, Refusal};
+use crate::sync::{OnDrop, lock};
+use crate::transport::{BUSY, CallError, DENIED};
 use crate::{Cluster, ClusterId, Identity};
 
-/// A client's connections to nodes. It dials a node when a call needs it, and keeps one connection
-/// to each node.
-pub(crate) struct Caller<N: Network> {
-    network: N,
-    setup: Arc<Setup>,
-    tasks: Arc<Tasks>,
+pub(crate) struct Caller {
+    context: Arc<Context>,
     /// The cluster that was given at creation, if any.
-    told: Option<ClusterId>,
+    given_cluster: Option<ClusterId>,
     state: Mutex<State>,
 }
 
@@ -41,6 +33,7 @@ struct State {
     book: AddressBook,
     /// The cluster of each node to which this client has connected.
     found: BTreeMap<NodeId, ClusterId>,
+    /// A connection that is removed here still serves its pending calls, and closes when it is idle.
     connections: BTreeMap<NodeId, Arc<Calls>>,
     pauses: BTreeMap<NodeId, Pause>,
 }
@@ -53,94 +46,68 @@ struct Pause {
     backoff: Backoff,
 }
 
-/// Abandons a call when its future is dropped. The request is still sent.
-struct Abandon {
-    calls: Arc<Calls>,
-    id: u64,
-}
-
-impl Drop for Abandon {
-    fn drop(&mut self) {
-        self.calls.abandon(self.id);
-    }
-}
-
-impl<N: Network> Caller<N> {
+impl Caller {
     pub(crate) fn new(
-        network: N,
         nodes: Cluster,
         cluster: Option<ClusterId>,
-        setup: Arc<Setup>,
-    ) -> Arc<Caller<N>> {
-        let (book, found, connections) =
-            (AddressBook::new(nodes), BTreeMap::new(), BTreeMap::new());
-        let state =
-            Mutex::new(State { cluster, book, found, connections, pauses: BTreeMap::new() });
-        Arc::new(Caller { network, setup, tasks: Tasks::new(), told: cluster, state })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // No callback runs under this lock, so the state is consistent even if a thread has
-        // panicked.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        context: Arc<Context>,
+    ) -> Arc<Caller> {
+        let (found, connections, pauses) = Default::default();
+        let state = State { cluster, book: AddressBook::new(nodes), found, connections, pauses };
+        Arc::new(Caller { context, given_cluster: cluster, state: Mutex::new(state) })
     }
 
     pub(crate) fn nodes(&self) -> Vec<NodeId> {
-        self.lock().book.nodes()
-    }
-
-    /// Replaces the addresses that were given at creation. The learned ones stay.
-    pub(crate) fn set_nodes(&self, nodes: Cluster) {
-        self.change(|book| book.give(nodes));
-        self.stay_with(None);
-    }
-
-    /// Restricts calls to the cluster of `node`. `None` removes the restriction, unless a cluster
-    /// was given at creation.
-    pub(crate) fn stay_with(&self, node: Option<NodeId>) {
-        let cluster = node.and_then(|node| self.lock().found.get(&node).copied());
-        self.restrict(cluster);
-    }
-
-    /// Restricts calls to this cluster, unless a cluster was given at creation.
-    pub(crate) fn stay_in(&self, cluster: ClusterId) {
-        self.restrict(Some(cluster));
+        lock(&self.state).book.nodes()
     }
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        self.lock().cluster
+        lock(&self.state).cluster
+    }
+
+    /// Returns the cluster of a node to which this client has connected.
+    pub(crate) fn cluster_of(&self, node: NodeId) -> Option<ClusterId> {
+        lock(&self.state).found.get(&node).copied()
     }
 
     pub(crate) fn addresses_to_compare(&self) -> Vec<(NodeId, String)> {
-        if self.told.is_some() { Vec::new() } else { self.lock().book.all() }
+        if self.given_cluster.is_some() { Vec::new() } else { lock(&self.state).book.all() }
     }
 
-    fn restrict(&self, to: Option<ClusterId>) {
-        let mut state = self.lock();
-        let State { cluster, found, connections, .. } = &mut *state;
-        *cluster = self.told.or(to);
-        if let Some(cluster) = *cluster {
-            // Pending calls on a removed connection continue. The connection closes when it has no
-            // more calls.
-            connections.retain(|id, _| found.get(id).is_none_or(|other| *other == cluster));
+    /// Restricts calls to one cluster, or removes the restriction. A cluster that was given at
+    /// creation takes precedence.
+    pub(crate) fn restrict_to(&self, to: Option<ClusterId>) {
+        let State { cluster, found, connections, .. } = &mut *lock(&self.state);
+        *cluster = self.given_cluster.or(to);
+        if let Some(cluster) = cluster {
+            connections.retain(|id, _| found.get(id).is_none_or(|other| other == cluster));
         }
     }
 
-    /// Replaces the learned addresses of the members.
+    pub(crate) fn set_nodes(&self, nodes: Cluster) {
+        self.change_addresses(|book| book.give(nodes));
+        self.restrict_to(None);
+    }
+
     pub(crate) fn learn(&self, nodes: &[(NodeId, String)]) {
-        if !self.lock().book.knows(nodes) {
-            self.change(|book| book.learn(nodes));
+        if !lock(&self.state).book.knows(nodes) {
+            self.change_addresses(|book| book.learn(nodes));
         }
     }
 
-    /// Changes the address book. If the addresses of a node change, its next call opens a new
-    /// connection.
-    fn change(&self, change: impl FnOnce(&mut AddressBook)) {
-        let mut state = self.lock();
-        let State { book, connections, .. } = &mut *state;
+    /// If the addresses of a node change, its next call opens a new connection.
+    fn change_addresses(&self, change: impl FnOnce(&mut AddressBook)) {
+        let State { book, connections, .. } = &mut *lock(&self.state);
         let before = book.clone();
         change(book);
         connections.retain(|id, _| before.addresses(*id) == book.addresses(*id));
+    }
+
+    /// Closes all connections.
+    pub(crate) fn stop(&self) {
+        self.context.stop();
+        let connections = std::mem::take(&mut lock(&self.state).connections);
+        connections.values().for_each(|calls| calls.close("the connector was dropped"));
     }
 
     /// Asks the node at an address for its identity.
@@ -148,71 +115,50 @@ impl<N: Network> Caller<N> {
         self: &Arc<Self>,
         address: &str,
         deadline: Duration,
-    ) -> Result<Identity, IdentifyError> {
-        let error = |reason: String| IdentifyError { address: address.to_owned(), reason };
-        let expected = self.lock().book.first_at(address);
-        if let Some(reason) = expected.and_then(|node| self.paused(&self.lock(), node)) {
-            return Err(error(reason));
-        }
-        let timeout = self.setup.runtime.sleep(deadline);
+    ) -> Result<Identity, String> {
+        let expected = lock(&self.state).book.first_at(address);
+        expected.map_or(Ok(()), |node| self.check_pause(&lock(&self.state), node))?;
         let (found, identity) = oneshot::channel();
-        let (caller, dialled_address) = (Arc::clone(self), address.to_owned());
-        // Dialling may block, so it runs in a separate task. The timeouts of dial and handshake end
-        // this task.
-        self.spawn("net-identify", async move {
-            let hello = hello_of_client(None, None);
-            let Caller { network, setup, tasks, .. } = &*caller;
-            // Each send fails if the caller has dropped its future.
-            match dial(network, setup, tasks, dialled_address.clone(), hello).await {
+        let (caller, address) = (Arc::clone(self), address.to_owned());
+        // Dialling may block, so it runs in a separate task. Each send fails if the future of
+        // `identify` was dropped.
+        self.context.spawn("net-identify", async move {
+            match dial(&caller.context, &address, &Hello::of_client(None, None)).await {
                 Ok(dialled) => {
-                    let kept = caller.keep(dialled.identity, &dialled_address);
+                    let calls = caller.keep(dialled.identity, &address);
                     let _ = found.send(Ok(dialled.identity));
-                    match kept {
-                        Some(closing) => caller.serve(dialled, closing).await,
-                        None => dialled.socket.close(),
+                    if let Some(calls) = calls {
+                        calls.serve(dialled.reader, &caller.context).await;
                     }
                 }
                 Err(error) => {
-                    let reason = reason_of(&error);
-                    if let (Some(node), Some(Refusal::Busy | Refusal::Denied)) =
-                        (expected, error.refusal())
-                    {
-                        caller.pause_dials(node, reason.clone());
-                    }
+                    let reason = caller.refused(expected, error.refusal(), error.to_string());
                     let _ = found.send(Err(reason));
                 }
             }
         });
-        match select(identity, timeout).await {
-            Either::Left((Ok(answer), _)) => answer.map_err(error),
-            Either::Left((Err(oneshot::Canceled), _)) => {
-                Err(error("the connector is shutting down".to_owned()))
-            }
-            Either::Right(_) => Err(error("no answer within the deadline".to_owned())),
+        match self.context.within(deadline, identity).await {
+            Some(Ok(identity)) => identity,
+            Some(Err(oneshot::Canceled)) => Err("the connector is shutting down".to_owned()),
+            None => Err("no answer within the deadline".to_owned()),
         }
     }
 
-    /// Enters a connection of [`Caller::identify`] in the table if a call to its node would open the
-    /// same connection. So a client's comparison of clusters does not delay its first request.
-    fn keep(&self, identity: Identity, address: &str) -> Option<CloseCalls> {
+    /// Keeps a connection of [`Caller::identify`] for later calls, if a call to its node would open
+    /// the same connection. So a client's comparison of clusters does not delay its first request.
+    fn keep(&self, identity: Identity, address: &str) -> Option<Arc<Calls>> {
         let Identity { cluster, node, .. } = identity;
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let is_needed = state.cluster.is_none_or(|ours| ours == cluster)
             && state.book.first_at(address) == Some(node)
             && state.connections.get(&node).is_none_or(|calls| calls.is_closed());
         is_needed.then(|| {
-            let calls = Arc::new(Calls::new(&self.setup.limits));
+            let calls = Arc::new(Calls::new(&self.context.limits));
             state.found.insert(node, cluster);
+            state.pauses.remove(&node);
             state.connections.insert(node, Arc::clone(&calls));
-            CloseCalls(calls)
+            calls
         })
-    }
-
-    /// Closes all connections.
-    pub(crate) fn stop(&self) {
-        self.tasks.stop();
-        let connections = std::mem::take(&mut self.lock().connections);
-        connections.values().for_each(|calls| calls.close("the connector was dropped"));
     }
 
     pub(crate) async fn call(
@@ -222,312 +168,147 @@ impl<N: Network> Caller<N> {
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
         // The deadline includes the time for dialling.
-        let timeout = self.setup.runtime.sleep(deadline);
-        let (calls, id, outcome) = self.begin(to, request)?;
-        let _abandon = Abandon { calls: Arc::clone(&calls), id };
+        let timeout = self.context.runtime.sleep(deadline);
+        let not_sent = |reason| CallError::NotSent { to, reason };
+        let (calls, (id, outcome)) = self.begin(to, request).map_err(not_sent)?;
+        let _abandon = OnDrop(|| calls.abandon(id));
         let outcome = match select(outcome, timeout).await {
-            Either::Left((Ok(outcome), _)) => outcome,
-            // `Calls` always sends an outcome. This branch is a precaution.
-            Either::Left((Err(oneshot::Canceled), _)) => {
-                Outcome::MaybeSent("the connection has ended".to_owned())
+            Either::Left((outcome, _)) => outcome.ok(),
+            Either::Right(((), mut outcome)) if calls.expire(id) => {
+                outcome.try_recv().ok().flatten()
             }
-            Either::Right(((), mut outcome)) => match calls.expire(id) {
-                true => match outcome.try_recv() {
-                    Ok(Some(outcome)) => outcome,
-                    Ok(None) | Err(_) => Outcome::MaybeSent("the deadline has passed".to_owned()),
-                },
-                false => {
-                    Outcome::NotSent("the deadline passed before the request was sent".to_owned())
-                }
-            },
+            Either::Right(_) => {
+                return Err(not_sent("the deadline passed before the request was sent".to_owned()));
+            }
         };
-        match outcome {
+        match outcome.unwrap_or_else(|| Outcome::MaybeSent("the deadline has passed".to_owned())) {
             Outcome::Answer(answer) => Ok(answer),
-            Outcome::NoAnswer => Err(CallError::MaybeSent {
-                to,
-                reason: "the node ended the request without an answer".to_owned(),
-            }),
-            Outcome::NotSent(reason) => Err(CallError::NotSent { to, reason }),
+            Outcome::NotSent(reason) => Err(not_sent(reason)),
             Outcome::MaybeSent(reason) => Err(CallError::MaybeSent { to, reason }),
         }
     }
 
     /// Queues the request on the connection to the node, or on a new one.
-    fn begin(
-        self: &Arc<Self>,
-        to: NodeId,
-        request: Bytes,
-    ) -> Result<(Arc<Calls>, u64, oneshot::Receiver<Outcome>), CallError> {
-        let not_sent = |reason: String| CallError::NotSent { to, reason };
-        let mut state = self.lock();
+    fn begin(self: &Arc<Self>, to: NodeId, request: Bytes) -> Result<(Arc<Calls>, Call), String> {
+        let mut state = lock(&self.state);
         if let Some(calls) = state.connections.get(&to) {
             match calls.begin(request.clone()) {
-                Ok((id, outcome)) => return Ok((Arc::clone(calls), id, outcome)),
+                Ok(call) => return Ok((Arc::clone(calls), call)),
                 Err(BeginError::Closed) => {}
-                Err(error @ (BeginError::Full | BeginError::TooLong)) => {
-                    return Err(not_sent(error.to_string()));
-                }
+                Err(error) => return Err(error.to_string()),
             }
         }
-        if let Some(reason) = self.paused(&state, to) {
-            return Err(not_sent(reason));
-        }
-        let addresses: Vec<String> =
-            state.book.addresses(to).into_iter().map(str::to_owned).collect();
+        self.check_pause(&state, to)?;
+        let addresses: Vec<_> = state.book.addresses(to).into_iter().map(str::to_owned).collect();
         if addresses.is_empty() {
-            return Err(not_sent("the node has no address".to_owned()));
+            return Err("the node has no address".to_owned());
         }
-        let calls = Arc::new(Calls::new(&self.setup.limits));
+        let calls = Arc::new(Calls::new(&self.context.limits));
         // The request is queued before the dial starts, so that the call gets the error even if the
         // dial fails at once.
-        let (id, outcome) =
-            calls.begin(request).map_err(|error: BeginError| not_sent(error.to_string()))?;
+        let call = calls.begin(request).map_err(|error| error.to_string())?;
         state.connections.insert(to, Arc::clone(&calls));
         drop(state);
-        let closing = CloseCalls(Arc::clone(&calls));
-        self.spawn("net-calls", Arc::clone(self).run(to, addresses, closing));
-        Ok((calls, id, outcome))
-    }
-
-    /// Serves one connection from its dial to its end.
-    async fn run(self: Arc<Self>, to: NodeId, addresses: Vec<String>, closing: CloseCalls) {
-        match self.dial_one(to, addresses).await {
-            Ok(dialled) => self.serve(dialled, closing).await,
-            Err(reason) => closing.0.close(&reason),
-        }
-    }
-
-    /// Sends requests and reads answers until the connection ends.
-    async fn serve(&self, dialled: Dialled<N::Socket>, closing: CloseCalls) {
-        let (Dialled { socket, reader, open, identity, .. }, calls) = (dialled, &closing.0);
-        self.lock().pauses.remove(&identity.node);
-        self.setup.counters.connects.add(1);
-        let (reading, reader_ended) = oneshot::channel();
-        let (setup, table) = (Arc::clone(&self.setup), Arc::clone(calls));
-        self.spawn("net-answers", read_answers(reader, table, reading, setup));
-        let look_at = self.setup.runtime.now() + self.setup.limits.idle_max;
-        let requests = Requests { calls, setup: &self.setup, look_at };
-        write_frames(socket, &calls.queue, requests, reader_ended, &self.setup).await;
-        drop(open);
+        let (caller, served, closing) =
+            (Arc::clone(self), Arc::clone(&calls), calls.close_on_drop());
+        self.context.spawn("net-calls", async move {
+            match caller.dial_any(to, addresses).await {
+                Ok(dialled) => served.serve(dialled.reader, &caller.context).await,
+                Err(reason) => served.close(&reason),
+            }
+            drop(closing);
+        });
+        Ok((calls, call))
     }
 
     /// Dials the addresses of a node in order, until one succeeds. The error contains the reason
     /// for each address.
-    async fn dial_one(
-        &self,
-        to: NodeId,
-        addresses: Vec<String>,
-    ) -> Result<Dialled<N::Socket>, String> {
-        let (mut reasons, mut is_denied) = (Vec::new(), false);
+    async fn dial_any(&self, to: NodeId, addresses: Vec<String>) -> Result<Dialled, String> {
+        let (mut reasons, mut denied) = (Vec::new(), None);
         for address in addresses {
-            let hello = hello_of_client(self.lock().cluster, Some(to));
-            let dialled =
-                dial(&self.network, &self.setup, &self.tasks, address.clone(), hello).await;
-            match dialled.and_then(|dialled| self.of_the_cluster(dialled, address)) {
+            let error = match self.dial(to, &address).await {
                 Ok(dialled) => return Ok(dialled),
-                Err(error) => {
-                    tracing::debug!(%to, %error, "cannot connect");
-                    self.setup.counters.failed_dials.add(1);
-                    if error.refusal() == Some(Refusal::Busy) {
-                        return Err(self.pause_dials(to, reason_of(&error)));
-                    }
-                    is_denied |= error.refusal() == Some(Refusal::Denied);
-                    reasons.push(error.to_string());
-                }
+                Err(error) => error,
+            };
+            tracing::debug!(%to, %error, "cannot connect");
+            if error.refusal() == Some(Refusal::Busy) {
+                return Err(self.refused(Some(to), error.refusal(), error.to_string()));
             }
+            denied = denied.or(error.refusal().filter(|refusal| *refusal == Refusal::Denied));
+            reasons.push(error.to_string());
         }
-        let reasons = reasons.join("; ");
-        Err(if is_denied { self.pause_dials(to, format!("{DENIED}{reasons}")) } else { reasons })
+        Err(self.refused(Some(to), denied, reasons.join("; ")))
     }
 
-    /// Returns why the node is not dialled at the moment.
-    fn paused(&self, state: &State, node: NodeId) -> Option<String> {
-        let pause = state.pauses.get(&node).filter(|pause| self.setup.runtime.now() < pause.until);
-        pause.map(|pause| pause.reason.clone())
+    async fn dial(&self, to: NodeId, address: &str) -> Result<Dialled, DialError> {
+        let hello = Hello::of_client(self.cluster_id(), Some(to));
+        let dialled = dial(&self.context, address, &hello).await?;
+        let (mut state, found) = (lock(&self.state), dialled.identity);
+        state.found.insert(to, found.cluster);
+        // The client may have selected another cluster during the dial.
+        if let Some(ours) = state.cluster.filter(|ours| *ours != found.cluster) {
+            let wanted = format!("node {to} of cluster {ours}");
+            return Err(DialError::misdirected(address, found, &wanted));
+        }
+        state.pauses.remove(&to);
+        Ok(dialled)
     }
 
-    /// Begins a pause in the dials of a node that has refused the connection. Returns the reason for calls.
-    fn pause_dials(&self, node: NodeId, reason: String) -> String {
-        let Setup { runtime, limits, .. } = &*self.setup;
-        let mut state = self.lock();
+    /// Fails if the node is not dialled at the moment.
+    fn check_pause(&self, state: &State, node: NodeId) -> Result<(), String> {
+        let pause =
+            state.pauses.get(&node).filter(|pause| self.context.runtime.now() < pause.until);
+        pause.map_or(Ok(()), |pause| Err(pause.reason.clone()))
+    }
+
+    /// Returns the reason that a failed dial gives to its calls. If the node is busy or has denied the
+    /// connection, marks the reason as such, and pauses the dials of the node.
+    fn refused(&self, node: Option<NodeId>, refusal: Option<Refusal>, reason: String) -> String {
+        let reason = match refusal {
+            Some(Refusal::Busy) => format!("{BUSY}{reason}"),
+            Some(Refusal::Denied) => format!("{DENIED}{reason}"),
+            Some(_) | None => return reason,
+        };
+        let Some(node) = node else { return reason };
+        let Context { runtime, limits, .. } = &*self.context;
+        let mut state = lock(&self.state);
         let first = Backoff::new(limits.reconnect_min, limits.reconnect_max);
         let mut backoff = state.pauses.remove(&node).map_or(first, |pause| pause.backoff);
         let until = runtime.now().saturating_add(backoff.next(runtime.random()));
         state.pauses.insert(node, Pause { reason: reason.clone(), until, backoff });
         reason
     }
-
-    /// Refuses a connection to another cluster. The handshake does not always detect this, because
-    /// the client may have selected the cluster during the dial.
-    fn of_the_cluster(
-        &self,
-        dialled: Dialled<N::Socket>,
-        address: String,
-    ) -> Result<Dialled<N::Socket>, DialError> {
-        let identity = dialled.identity;
-        let mut state = self.lock();
-        state.found.insert(identity.node, identity.cluster);
-        let Some(ours) = state.cluster.filter(|ours| *ours != identity.cluster) else {
-            return Ok(dialled);
-        };
-        drop(state);
-        dialled.socket.close();
-        let to = format!("node {} of cluster {ours}", identity.node);
-        let identity = Box::new(identity);
-        Err(DialError::Misdirected { address, identity, to })
-    }
-
-    fn spawn(&self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
-        let Some(running) = self.tasks.task() else { return };
-        let task = async move {
-            task.await;
-            drop(running);
-        };
-        self.network.spawn(name, task.boxed());
-    }
-}
-
-/// Returns the text of the error, marked if the node is busy or has denied the connection.
-fn reason_of(error: &DialError) -> String {
-    match error.refusal() {
-        Some(Refusal::Busy) => format!("{BUSY}{error}"),
-        Some(Refusal::Denied) => format!("{DENIED}{error}"),
-        Some(_) | None => error.to_string(),
-    }
-}
-
-/// Ends the calls of a connection when the connection ends, or when its task never starts.
-struct CloseCalls(Arc<Calls>);
-
-impl Drop for CloseCalls {
-    fn drop(&mut self) {
-        self.0.close("the connection was closed");
-    }
-}
-
-/// Reads answers until the connection ends. The function then drops `reading`, which ends the
-/// writer.
-async fn read_answers<S: Socket>(
-    mut reader: FrameReader<S>,
-    calls: Arc<Calls>,
-    reading: oneshot::Sender<()>,
-    setup: Arc<Setup>,
-) {
-    let mut got_goodbye = false;
-    let reason = loop {
-        if (got_goodbye || reader.channel().is_outdated()) && calls.retire() {
-            break "the connection was replaced".to_owned();
-        }
-        let mut body = match reader.next(setup.limits.silence_max).await {
-            Ok(Frame { kind: FrameKind::Response, body }) => body,
-            Ok(frame @ Frame { kind: FrameKind::KeepAlive, .. }) => {
-                got_goodbye |= frame.is_goodbye();
-                continue;
-            }
-            Ok(Frame { kind, .. }) => {
-                break format!("the node sent an unexpected frame of kind {kind:?}");
-            }
-            Err(error) => break error.to_string(),
-        };
-        let (Ok(id), Ok(is_answered)) = (body.try_get_u64_le(), body.try_get_u8()) else {
-            break "the node sent an invalid answer".to_owned();
-        };
-        match is_answered {
-            0 => calls.complete(id, Outcome::NoAnswer),
-            _ => calls.complete(id, Outcome::Answer(body)),
-        }
-    };
-    calls.close(&reason);
-    drop(reading);
-}
-
-/// Encodes requests for the writer.
-struct Requests<'c> {
-    calls: &'c Calls,
-    setup: &'c Setup,
-    /// When to check next whether the connection is still used, on the runtime's clock.
-    look_at: Duration,
-}
-
-impl Outgoing for Requests<'_> {
-    type Item = (u64, Bytes);
-
-    fn encode(&mut self, (id, request): (u64, Bytes), batch: &mut WriteBatch) {
-        if !self.calls.send(id) {
-            return;
-        }
-        let body_bytes_max = self.setup.limits.frame_bytes_max;
-        let encoded = batch.frame(FrameKind::Request, body_bytes_max, |out| {
-            out.put_u64_le(id);
-            Some(&request)
-        });
-        if let Err(error) = encoded {
-            self.calls.complete(id, Outcome::NotSent(error.to_string()));
-        }
-    }
-
-    /// A caller that has got an answer often sends its next request at once.
-    fn expects_more(&mut self, taken: usize) -> bool {
-        self.calls.take_answered() > taken
-    }
-
-    fn is_wanted(&mut self) -> bool {
-        let now = self.setup.runtime.now();
-        if now < self.look_at {
-            return true;
-        }
-        self.look_at = now + self.setup.limits.idle_max;
-        !self.calls.close_if_unused()
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::io;
-    use std::net::SocketAddr;
+    use std::net::{SocketAddr, TcpListener};
 
+    use futures::FutureExt;
     use futures::executor::block_on;
     use futures::future::BoxFuture;
 
     use super::*;
     use crate::runtime::ThreadRuntime;
     use crate::transport::TcpLimits;
-    use crate::transport::net::frame::FrameDecoder;
+    use crate::transport::net::socket::{Listener, Network, Socket};
 
     /// A network that refuses each connection at once, before the call waits for its outcome.
-    #[derive(Clone)]
-    struct Hasty;
+    struct Refusing;
 
-    #[derive(Clone)]
-    enum NoSocket {}
-
-    impl Network for Hasty {
-        type Socket = NoSocket;
-
+    #[async_trait::async_trait]
+    impl Network for Refusing {
         fn spawn(&self, _name: &str, task: BoxFuture<'static, ()>) {
             assert!(task.now_or_never().is_some(), "the task does not wait");
         }
 
-        async fn connect(&self, _address: SocketAddr, _timeout: Duration) -> io::Result<NoSocket> {
+        fn listen(&self, _listener: TcpListener) -> io::Result<Arc<dyn Listener>> {
+            Err(io::ErrorKind::Unsupported.into())
+        }
+
+        async fn connect(&self, _address: SocketAddr, _timeout: Duration) -> io::Result<Socket> {
             Err(io::ErrorKind::ConnectionRefused.into())
-        }
-    }
-
-    impl Socket for NoSocket {
-        async fn read(&self, _: &mut FrameDecoder, _: Duration) -> io::Result<usize> {
-            match *self {}
-        }
-
-        async fn write(&self, _: &mut WriteBatch, _: Duration) -> io::Result<()> {
-            match *self {}
-        }
-
-        fn close(&self) {
-            match *self {}
-        }
-
-        fn peer_address(&self) -> Option<SocketAddr> {
-            match *self {}
         }
     }
 
@@ -535,8 +316,8 @@ mod tests {
     fn call_reports_reason_of_immediate_dial_failure() {
         let limits = TcpLimits::default();
         let runtime = Arc::new(ThreadRuntime::new());
-        let setup = Setup::new(runtime, limits, None);
-        let caller = Caller::new(Hasty, "1=10.0.0.1:1".parse().unwrap(), None, setup);
+        let context = Context::new(Refusing, runtime, limits, None);
+        let caller = Caller::new("1=10.0.0.1:1".parse().unwrap(), None, context);
         caller.learn(&[(NodeId(1), "10.0.0.2:2".to_owned())]);
         let call = caller.call(NodeId(1), Bytes::new(), Duration::from_secs(30));
         let error = block_on(call).unwrap_err().to_string();

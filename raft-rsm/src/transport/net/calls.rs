@@ -1,30 +1,38 @@
-//! The calls of a client on one connection. They record which requests were sent, so that a failed
-//! call can report whether its request may take effect.
+//! The client's side of a connection: writes requests and reads answers. It records which requests
+//! were sent, so that a failed call can report whether its request may take effect.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use bytes::Bytes;
+use bytes::{Buf, BufMut, Bytes};
 use futures::channel::oneshot;
 
+use super::batch::WriteBatch;
+use super::context::Context;
+use super::frame::{Frame, FrameKind};
 use super::queue::BatchQueue;
-use super::session::REQUEST_HEADER_BYTES;
+use super::reader::FrameReader;
+use super::writer::{FrameWriter, KeepAlive};
+use crate::sync::{OnDrop, lock};
 use crate::transport::TcpLimits;
+
+/// The id of a call, and the receiver of its outcome.
+pub(crate) type Call = (u64, oneshot::Receiver<Outcome>);
 
 /// The calls on one connection. The dial of the connection may still be in progress.
 pub(crate) struct Calls {
     /// Requests that the writer has not taken yet.
-    pub(crate) queue: BatchQueue<(u64, Bytes)>,
+    queue: BatchQueue<(u64, Bytes)>,
     state: Mutex<State>,
     requests_max: usize,
-    request_bytes_max: usize,
+    frame_bytes_max: usize,
 }
 
 #[derive(Default)]
 struct State {
     pending: BTreeMap<u64, Pending>,
     last_id: u64,
-    /// The number of calls that were answered since the last [`Calls::take_answered`].
+    /// The number of calls that were answered since the writer last took requests.
     answered: usize,
     /// Whether a call began since the last [`Calls::close_if_unused`].
     used: bool,
@@ -42,11 +50,8 @@ struct Pending {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Answer(Bytes),
-    /// The node received the request and ended it without an answer.
-    NoAnswer,
-    /// The request was not sent.
     NotSent(String),
-    /// The request was sent, and the connection ended before an answer.
+    /// The request was sent, and may take effect, but there is no answer.
     MaybeSent(String),
 }
 
@@ -70,27 +75,98 @@ impl Calls {
             ),
             state: Mutex::default(),
             requests_max: limits.requests_inflight_max,
-            request_bytes_max: limits.frame_bytes_max.saturating_sub(REQUEST_HEADER_BYTES),
+            frame_bytes_max: limits.frame_bytes_max,
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // No callback runs under this lock, so the state is consistent even if a thread has
-        // panicked.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Sends requests and reads answers until the connection ends.
+    pub(crate) async fn serve(self: &Arc<Self>, reader: FrameReader, context: &Context) {
+        let (_closing, connection) = (self.close_on_drop(), Arc::clone(&reader.connection));
+        let (calls, closing) = (Arc::clone(self), self.close_on_drop());
+        context.spawn("net-answers", async move {
+            calls.close(&calls.read_answers(reader).await);
+            drop(closing);
+        });
+        let mut check_at = context.runtime.now() + context.limits.idle_max;
+        let mut is_wanted = || {
+            let now = context.runtime.now();
+            if now < check_at {
+                return true;
+            }
+            check_at = now + context.limits.idle_max;
+            !self.close_if_unused()
+        };
+        let mut writer = FrameWriter::new(connection, &self.queue, KeepAlive::WhenIdle, context);
+        while writer.wait().await {
+            let taken = writer.encode(|request, batch| self.encode(request, batch));
+            // A caller that has got an answer often sends its next request at once.
+            if taken > 0 && std::mem::take(&mut lock(&self.state).answered) > taken {
+                writer.take_more().await;
+                writer.encode(|request, batch| self.encode(request, batch));
+            }
+            if !writer.flush(&mut is_wanted).await {
+                return;
+            }
+        }
     }
 
-    /// Queues a request. Returns the id of the call and the receiver of its outcome.
-    pub(crate) fn begin(
-        &self,
-        request: Bytes,
-    ) -> Result<(u64, oneshot::Receiver<Outcome>), BeginError> {
+    fn encode(&self, (id, request): (u64, Bytes), batch: &mut WriteBatch) {
+        if !self.send(id) {
+            return;
+        }
+        let encoded = batch.frame(FrameKind::Request, self.frame_bytes_max, |out| {
+            out.put_u64_le(id);
+            Some(&request)
+        });
+        if let Err(error) = encoded {
+            self.complete(id, Outcome::NotSent(error.to_string()));
+        }
+    }
+
+    /// Reads answers until the connection ends. Returns the reason for the end.
+    async fn read_answers(&self, mut reader: FrameReader) -> String {
+        let mut got_goodbye = false;
+        loop {
+            if (got_goodbye || reader.connection.is_outdated()) && self.retire() {
+                return "the connection was replaced".to_owned();
+            }
+            let mut body = match reader.next().await {
+                Ok(Frame { kind: FrameKind::Response, body }) => body,
+                Ok(frame @ Frame { kind: FrameKind::KeepAlive, .. }) => {
+                    got_goodbye |= frame.is_goodbye();
+                    continue;
+                }
+                Ok(Frame { kind, .. }) => {
+                    return format!("the node sent an unexpected frame of kind {kind:?}");
+                }
+                Err(error) => return error.to_string(),
+            };
+            match (body.try_get_u64_le(), body.try_get_u8()) {
+                (Ok(id), Ok(0)) => {
+                    let reason = "the node ended the request without an answer";
+                    self.complete(id, Outcome::MaybeSent(reason.to_owned()));
+                }
+                (Ok(id), Ok(_)) => self.complete(id, Outcome::Answer(body)),
+                _ => return "the node sent an invalid answer".to_owned(),
+            }
+        }
+    }
+
+    /// Returns a value that ends all calls when it is dropped. Each task of the connection holds one.
+    pub(crate) fn close_on_drop(self: &Arc<Self>) -> impl Send + use<> {
+        let calls = Arc::clone(self);
+        OnDrop(move || calls.close("the connection was closed"))
+    }
+
+    /// Queues a request.
+    pub(crate) fn begin(&self, request: Bytes) -> Result<Call, BeginError> {
         let bytes = request.len();
-        if bytes > self.request_bytes_max {
+        // The frame also contains the id of the call.
+        if bytes > self.frame_bytes_max.saturating_sub(size_of::<u64>()) {
             return Err(BeginError::TooLong);
         }
         let (caller, outcome) = oneshot::channel();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.closed {
             return Err(BeginError::Closed);
         }
@@ -109,8 +185,8 @@ impl Calls {
 
     /// Marks a request as sent. Returns false if the call has expired: the writer must not send the
     /// request.
-    pub(crate) fn send(&self, id: u64) -> bool {
-        let mut state = self.lock();
+    fn send(&self, id: u64) -> bool {
+        let mut state = lock(&self.state);
         let Some(pending) = state.pending.get_mut(&id) else { return false };
         pending.sent = true;
         // The caller has dropped its future. The request is sent, but its answer is not needed.
@@ -121,8 +197,8 @@ impl Calls {
     }
 
     /// Passes the outcome to the caller. Does nothing if the call has ended.
-    pub(crate) fn complete(&self, id: u64, outcome: Outcome) {
-        let mut state = self.lock();
+    fn complete(&self, id: u64, outcome: Outcome) {
+        let mut state = lock(&self.state);
         state.answered = state.answered.saturating_add(1);
         let pending = state.pending.remove(&id);
         drop(state);
@@ -133,25 +209,18 @@ impl Calls {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.lock().closed
-    }
-
-    pub(crate) fn take_answered(&self) -> usize {
-        std::mem::take(&mut self.lock().answered)
+        lock(&self.state).closed
     }
 
     /// Ends a call after its deadline. Returns false if the request was not sent, and will never be
     /// sent. Returns true if the request was sent, or if the call has just got an outcome.
     pub(crate) fn expire(&self, id: u64) -> bool {
-        let pending = self.lock().pending.remove(&id);
-        // A call that is missing here has just got its outcome, which says whether the request was
-        // sent.
-        pending.is_none_or(|pending| pending.sent)
+        lock(&self.state).pending.remove(&id).is_none_or(|pending| pending.sent)
     }
 
     /// Handles a caller that has dropped its future. Its request is still sent.
     pub(crate) fn abandon(&self, id: u64) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         match state.pending.get_mut(&id) {
             Some(pending) if pending.sent => drop(state.pending.remove(&id)),
             Some(pending) => pending.caller = None,
@@ -162,41 +231,33 @@ impl Calls {
     /// Ends all calls: as [`Outcome::MaybeSent`] if the request was sent, otherwise as
     /// [`Outcome::NotSent`].
     pub(crate) fn close(&self, reason: &str) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.closed = true;
         let pending = std::mem::take(&mut state.pending);
         drop(state);
         self.queue.close();
         for Pending { caller, sent } in pending.into_values() {
-            let outcome = match sent {
-                true => Outcome::MaybeSent(reason.to_owned()),
-                false => Outcome::NotSent(reason.to_owned()),
-            };
+            let outcome = if sent { Outcome::MaybeSent } else { Outcome::NotSent };
             if let Some(caller) = caller {
-                let _ = caller.send(outcome);
+                let _ = caller.send(outcome(reason.to_owned()));
             }
         }
     }
 
     /// Makes later calls use a new connection. Returns whether all calls on this one have ended.
-    pub(crate) fn retire(&self) -> bool {
-        let mut state = self.lock();
+    fn retire(&self) -> bool {
+        let mut state = lock(&self.state);
         state.closed = true;
         state.pending.is_empty()
     }
 
-    /// Closes the connection if no call is pending and none began since the last check. Returns
-    /// whether it was closed.
-    pub(crate) fn close_if_unused(&self) -> bool {
-        let mut state = self.lock();
-        if state.used || !state.pending.is_empty() {
-            state.used = false;
-            return false;
-        }
-        state.closed = true;
-        drop(state);
-        self.queue.close();
-        true
+    /// Refuses later calls if no call is pending and none began since the last check. Returns whether
+    /// it did so. The writer then ends the connection.
+    fn close_if_unused(&self) -> bool {
+        let mut state = lock(&self.state);
+        let is_unused = !std::mem::take(&mut state.used) && state.pending.is_empty();
+        state.closed |= is_unused;
+        is_unused
     }
 }
 
@@ -254,7 +315,7 @@ mod tests {
         for (id, _) in &begun {
             calls.send(*id);
         }
-        calls.complete(begun[1].0, Outcome::NoAnswer);
+        calls.complete(begun[1].0, Outcome::Answer(Bytes::new()));
         let mut out = Default::default();
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
         assert!(calls.queue.poll_take(&mut context, &mut out, usize::MAX).is_ready());

@@ -76,16 +76,9 @@ impl Frame {
 
 impl FrameKind {
     fn decode(kind: u8) -> Option<FrameKind> {
-        [
-            FrameKind::Hello,
-            FrameKind::HelloAnswer,
-            FrameKind::Packet,
-            FrameKind::Request,
-            FrameKind::Response,
-            FrameKind::KeepAlive,
-        ]
-        .into_iter()
-        .find(|known| *known as u8 == kind)
+        use FrameKind::{Hello, HelloAnswer, KeepAlive, Packet, Request, Response};
+        let all = [Hello, HelloAnswer, Packet, Request, Response, KeepAlive];
+        all.into_iter().find(|known| *known as u8 == kind)
     }
 }
 
@@ -102,7 +95,7 @@ pub(crate) fn header(kind: FrameKind, body_bytes: u32, parts: &[&[u8]]) -> [u8; 
     header
 }
 
-fn checksum(header: &[u8; HEADER_BYTES], parts: &[&[u8]]) -> u32 {
+fn checksum(header: &[u8], parts: &[&[u8]]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&header[0..8]);
     hasher.update(&header[12..20]);
@@ -114,19 +107,14 @@ fn checksum(header: &[u8; HEADER_BYTES], parts: &[&[u8]]) -> u32 {
 #[derive(Debug)]
 pub(crate) struct FrameDecoder {
     buffer: BytesMut,
-    body_bytes_max: usize,
+    /// The decoder refuses a longer body before it allocates memory for it.
+    pub(crate) body_bytes_max: usize,
     read_bytes: usize,
 }
 
 impl FrameDecoder {
-    /// Creates a decoder that refuses longer bodies before it allocates memory for them.
     pub(crate) fn new(body_bytes_max: usize) -> FrameDecoder {
         FrameDecoder { buffer: BytesMut::new(), body_bytes_max, read_bytes: READ_BYTES_MIN }
-    }
-
-    /// Changes the limit for later frames. The limit is small until the handshake is accepted.
-    pub(crate) fn set_body_bytes_max(&mut self, body_bytes_max: usize) {
-        self.body_bytes_max = body_bytes_max;
     }
 
     /// Returns the buffer to append to, and the number of bytes to read at once. The buffer has
@@ -175,10 +163,8 @@ impl FrameDecoder {
         if self.buffer.len() < whole {
             return Ok(None);
         }
-        let mut header = [0; HEADER_BYTES];
-        header.copy_from_slice(&self.buffer[..HEADER_BYTES]);
-        let stated = u32::from_le_bytes([header[8], header[9], header[10], header[11]]);
-        if checksum(&header, &[&self.buffer[HEADER_BYTES..whole]]) != stated {
+        let (header, body) = self.buffer[..whole].split_at(HEADER_BYTES);
+        if checksum(header, &[body]) != (&header[8..12]).get_u32_le() {
             return Err(FrameError::Checksum);
         }
         let group = (&header[12..20]).get_u64_le();
@@ -186,7 +172,7 @@ impl FrameDecoder {
             return Err(FrameError::Group(group));
         }
         let body = if whole < COPY_BYTES_MAX {
-            let body = Bytes::copy_from_slice(&self.buffer[HEADER_BYTES..whole]);
+            let body = Bytes::copy_from_slice(body);
             self.buffer.advance(whole);
             body
         } else {

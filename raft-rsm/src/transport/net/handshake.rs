@@ -28,41 +28,32 @@ const REASON_BYTES_MAX: usize = 512;
 /// The first frame of the dialling side.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
-    /// The protocol version of the dialling side.
     pub(crate) version: u16,
     /// The cluster that the dialling side wants to reach. `None` if a client accepts any cluster.
     pub(crate) cluster: Option<ClusterId>,
     /// The node that the dialling side wants to reach. `None` if a client accepts any node.
     pub(crate) to: Option<NodeId>,
-    /// Whether the dialling side is a node or a client.
     pub(crate) dialler: Dialler,
 }
 
 /// The dialling side of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Dialler {
-    /// A node of the cluster.
     Peer {
-        /// The id of the node.
         node: NodeId,
-        /// The incarnation of the node, which identifies its data directory.
         incarnation: Incarnation,
         /// The address at which the node asks to be dialled back, `HOST:PORT`. `None` if it does
         /// not ask for this.
         address: Option<String>,
     },
-    /// A client.
     Client,
 }
 
 /// The first frame of the accepting side.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct HelloAnswer {
-    /// The protocol version of the accepting side.
     pub(crate) version: u16,
-    /// The identity of the accepting node.
     pub(crate) identity: Identity,
-    /// Whether the connection was accepted, or why not.
     pub(crate) verdict: Result<(), Refused>,
 }
 
@@ -107,14 +98,31 @@ pub(crate) struct NoHandshake;
 const ROLE_PEER: u8 = 1;
 const ROLE_CLIENT: u8 = 2;
 
+impl Dialler {
+    /// Returns the address at which a peer asks to be dialled back.
+    pub(crate) fn address(&self) -> Option<&str> {
+        match self {
+            Dialler::Peer { address, .. } => address.as_deref(),
+            Dialler::Client => None,
+        }
+    }
+}
+
 impl Hello {
+    pub(crate) fn of_peer(me: Identity, to: NodeId, address: Option<String>) -> Hello {
+        let dialler = Dialler::Peer { node: me.node, incarnation: me.incarnation, address };
+        Hello { version: PROTOCOL_VERSION, cluster: Some(me.cluster), to: Some(to), dialler }
+    }
+
+    pub(crate) fn of_client(cluster: Option<ClusterId>, to: Option<NodeId>) -> Hello {
+        Hello { version: PROTOCOL_VERSION, cluster, to, dialler: Dialler::Client }
+    }
+
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         out.put_u16_le(self.version);
-        let (role, node, incarnation, address) = match &self.dialler {
-            Dialler::Peer { node, incarnation, address } => {
-                (ROLE_PEER, node.0, incarnation.0, address.as_deref().unwrap_or_default())
-            }
-            Dialler::Client => (ROLE_CLIENT, 0, 0, ""),
+        let (role, node, incarnation) = match self.dialler {
+            Dialler::Peer { node, incarnation, .. } => (ROLE_PEER, node.0, incarnation.0),
+            Dialler::Client => (ROLE_CLIENT, 0, 0),
         };
         out.put_u8(role);
         out.put_u8(u8::from(self.cluster.is_some()));
@@ -123,13 +131,10 @@ impl Hello {
         out.put_u64_le(self.to.map_or(0, |to| to.0));
         out.put_u64_le(node);
         out.put_u64_le(incarnation);
-        out.put_slice(address.as_bytes());
+        out.put_slice(self.dialler.address().unwrap_or_default().as_bytes());
     }
 
     /// Decodes a hello. If it has another protocol version, the other fields are placeholders.
-    ///
-    /// # Errors
-    /// [`NoHandshake`] if the frame is not a valid hello.
     pub(crate) fn decode(mut body: Bytes) -> Result<Hello, NoHandshake> {
         let version = body.try_get_u16_le().map_err(|_| NoHandshake)?;
         if version != PROTOCOL_VERSION {
@@ -139,10 +144,8 @@ impl Hello {
             return Err(NoHandshake);
         }
         let role = body.get_u8();
-        let knows_cluster = body.get_u8();
-        let cluster = ClusterId(body.get_u64_le());
-        let knows_node = body.get_u8();
-        let to = NodeId(body.get_u64_le());
+        let cluster = (body.get_u8() == 1).then_some(ClusterId(body.get_u64_le()));
+        let to = (body.get_u8() == 1).then_some(NodeId(body.get_u64_le()));
         let node = NodeId(body.get_u64_le());
         let incarnation = Incarnation(body.get_u64_le());
         let dialler = match role {
@@ -150,26 +153,24 @@ impl Hello {
             ROLE_CLIENT if body.is_empty() => Dialler::Client,
             _ => return Err(NoHandshake),
         };
-        let cluster = (knows_cluster == 1).then_some(cluster);
-        Ok(Hello { version, cluster, to: (knows_node == 1).then_some(to), dialler })
+        Ok(Hello { version, cluster, to, dialler })
     }
 
     /// Checks the hello against the identity of the accepting node, `me`. Limits and other
     /// connections are checked later.
     pub(crate) fn judge(&self, me: &Identity) -> Result<(), Refused> {
-        let refused = |refusal, reason| Err(Refused { refusal, reason });
         if self.version != PROTOCOL_VERSION {
             let reason = format!(
                 "protocol version {} is not supported, this node uses {PROTOCOL_VERSION}",
                 self.version
             );
-            return refused(Refusal::WrongVersion, reason);
+            return Err(Refusal::WrongVersion.because(reason));
         }
         let is_peer = matches!(self.dialler, Dialler::Peer { .. });
         if self.cluster.map_or(is_peer, |cluster| cluster != me.cluster) {
             let theirs = self.cluster.map_or("none".to_owned(), |cluster| cluster.to_string());
             let reason = format!("this is cluster {}, not {theirs}", me.cluster);
-            return refused(Refusal::WrongCluster, reason);
+            return Err(Refusal::WrongCluster.because(reason));
         }
         if let Dialler::Peer { node, incarnation, .. } = &self.dialler
             && *node == me.node
@@ -179,12 +180,12 @@ impl Hello {
             } else {
                 format!("two nodes have the id {node}")
             };
-            return refused(Refusal::SameNode, reason);
+            return Err(Refusal::SameNode.because(reason));
         }
         if self.to.map_or(is_peer, |to| to != me.node) {
             let wanted = self.to.map_or("an unnamed node".to_owned(), |to| to.to_string());
             let reason = format!("this is node {}, not {wanted}", me.node);
-            return refused(Refusal::WrongNode, reason);
+            return Err(Refusal::WrongNode.because(reason));
         }
         Ok(())
     }
@@ -215,9 +216,6 @@ impl HelloAnswer {
     }
 
     /// Decodes an answer. Its format is the same in all versions.
-    ///
-    /// # Errors
-    /// [`NoHandshake`] if the frame is not a valid answer.
     pub(crate) fn decode(mut body: Bytes) -> Result<HelloAnswer, NoHandshake> {
         if body.len() < ANSWER_BYTES || body.len() > ANSWER_BYTES + REASON_BYTES_MAX {
             return Err(NoHandshake);
@@ -230,43 +228,28 @@ impl HelloAnswer {
             incarnation: Incarnation(body.get_u64_le()),
         };
         let reason = one_line(&String::from_utf8_lossy(&body));
-        let verdict = match code {
-            0 => Ok(()),
-            code => Err(Refused { refusal: Refusal::decode(code), reason }),
-        };
+        let verdict = if code == 0 { Ok(()) } else { Err(Refusal::decode(code).because(reason)) };
         Ok(HelloAnswer { version, identity, verdict })
     }
 }
 
 impl Refusal {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Refusal::WrongVersion => "wrong version",
-            Refusal::WrongCluster => "wrong cluster",
-            Refusal::WrongNode => "wrong node",
-            Refusal::SameNode => "same node",
-            Refusal::DuplicateNode => "duplicate node",
-            Refusal::Busy => "busy",
-            Refusal::OtherIncarnation => "other incarnation",
-            Refusal::Denied => "denied",
-            Refusal::Other => "other",
-        }
+    pub(crate) fn because(self, reason: String) -> Refused {
+        Refused { refusal: self, reason }
     }
 
     fn decode(code: u8) -> Refusal {
-        [
-            Refusal::WrongVersion,
-            Refusal::WrongCluster,
-            Refusal::WrongNode,
-            Refusal::SameNode,
-            Refusal::DuplicateNode,
-            Refusal::Busy,
-            Refusal::OtherIncarnation,
-            Refusal::Denied,
-        ]
-        .into_iter()
-        .find(|known| *known as u8 == code)
-        .unwrap_or(Refusal::Other)
+        match code {
+            1 => Refusal::WrongVersion,
+            2 => Refusal::WrongCluster,
+            3 => Refusal::WrongNode,
+            4 => Refusal::SameNode,
+            5 => Refusal::DuplicateNode,
+            6 => Refusal::Busy,
+            7 => Refusal::OtherIncarnation,
+            8 => Refusal::Denied,
+            _ => Refusal::Other,
+        }
     }
 }
 

@@ -1,26 +1,25 @@
 //! Accepted connections: their handshake, and the packets of peers.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use raft_core::NodeId;
 
-use super::accepted::{PeerPlace, Place, PlaceKind, admit, welcome};
+use super::accepted::{Admission, Admitted, PeerId, admit};
 use super::batch::WriteBatch;
-use super::channel::Channel;
+use super::connection::Connection;
 use super::endpoint::Endpoint;
-use super::frame::{Frame, FrameKind};
+use super::frame::{Frame, FrameKind, GOODBYE};
 use super::handshake::{
-    Dialler, HANDSHAKE_BODY_BYTES_MAX, Hello, HelloAnswer, NoHandshake, PROTOCOL_VERSION, Refusal,
-    Refused,
+    Dialler, Hello, HelloAnswer, NoHandshake, PROTOCOL_VERSION, Refusal, Refused,
 };
-use super::pump::{CloseOnDrop, FrameReader, ReadError, add_goodbye, add_keep_alive};
+use super::reader::{FrameReader, ReadError};
 use super::runs::{Connected, Process, RunId};
-use super::security::Denial;
-use super::session::serve_client;
-use super::socket::{Listener, Network, Socket};
+use super::socket::Listener;
 use crate::codec::packet_codec::decode_packet;
-use crate::{ClusterId, Identity, Incarnation};
+use crate::sync::{OnDrop, lock};
+use crate::{ClusterId, Identity, Incarnation, Principal};
 
 /// The wait after a failed accept. The usual cause is too many open files, which is temporary.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
@@ -30,295 +29,222 @@ const UNDISCLOSED: Identity =
     Identity { cluster: ClusterId(0), node: NodeId(0), incarnation: Incarnation(0) };
 
 /// Accepts connections until the listener is stopped.
-pub(crate) async fn accept_connections<N, L>(endpoint: Arc<Endpoint<N>>, listener: Arc<L>)
-where
-    N: Network,
-    L: Listener<Socket = N::Socket>,
-{
-    let me = endpoint.identity.node;
-    let has_ended = || endpoint.tasks.is_stopped() || endpoint.accepted().is_leaving;
+pub(crate) async fn accept_connections(endpoint: Arc<Endpoint>, listener: Arc<dyn Listener>) {
+    let context = &endpoint.context;
+    let has_ended = || context.is_stopped() || lock(&endpoint.accepted).is_leaving;
     while !has_ended() {
         match listener.accept().await {
             Ok(socket) => {
-                let socket = Channel::accepted(socket, endpoint.setup.tls.clone());
-                let place = welcome(&endpoint, &socket);
-                endpoint.spawn("net-in", serve(Arc::clone(&endpoint), CloseOnDrop(socket), place));
+                let connection = Connection::accepted(socket, context.tls.clone());
+                let Some(connection) = context.track(connection) else { return };
+                let reader = FrameReader::new(Arc::clone(&connection), context);
+                let serial = lock(&endpoint.accepted).add_handshake(connection, context);
+                let owner = Arc::clone(&endpoint);
+                let slot = OnDrop(move || drop(lock(&owner.accepted).handshakes.remove(&serial)));
+                context.spawn("net-in", serve(Arc::clone(&endpoint), reader, slot));
             }
             Err(_) if has_ended() => return,
             Err(error) => {
-                tracing::warn!(%me, %error, "cannot accept a connection");
-                endpoint.setup.runtime.sleep(ACCEPT_AGAIN).await;
+                tracing::warn!(me = %endpoint.identity.node, %error, "cannot accept a connection");
+                context.runtime.sleep(ACCEPT_AGAIN).await;
             }
         }
     }
 }
 
-/// Serves one accepted connection until it ends.
-async fn serve<N: Network>(
-    endpoint: Arc<Endpoint<N>>,
-    socket: CloseOnDrop<Channel<N::Socket>>,
-    handshake: Place<N>,
-) {
-    let closing = socket.0.clone();
-    let Some(_open) = endpoint.tasks.socket(move || closing.close()) else { return };
-    let setup = &endpoint.setup;
-    let mut reader =
-        FrameReader::new(socket.0.clone(), HANDSHAKE_BODY_BYTES_MAX, Arc::clone(setup));
-    let Some((place, address, run)) = shake_hands(&endpoint, &socket.0, &mut reader).await else {
-        return;
+/// Serves one accepted connection until it ends. The connection counts towards
+/// `TcpLimits::handshakes_max` until `handshake_slot` is dropped.
+async fn serve(endpoint: Arc<Endpoint>, mut reader: FrameReader, handshake_slot: impl Send) {
+    let Some(hello) = read_hello(&endpoint, &mut reader).await else { return };
+    let Some((admission, run)) = answer_hello(&endpoint, &mut reader, &hello).await else { return };
+    drop(handshake_slot);
+    endpoint.context.counters.accepted.add(1);
+    reader.end_handshake();
+    let peer @ PeerId { node, .. } = match &admission.of {
+        Admitted::Peer(peer) => *peer,
+        Admitted::Client(requests) => {
+            let error = requests.serve(&mut reader, endpoint.delivery()).await;
+            return log_end(&endpoint, &reader.connection, "a client", &error);
+        }
     };
-    drop(handshake);
-    setup.counters.accepted.add(1);
-    reader.set_body_bytes_max(setup.limits.frame_bytes_max);
-    match &place.kind {
-        PlaceKind::Peer(peer) => {
-            let PeerPlace { node, incarnation, serial } = *peer;
-            tracing::info!(me = %endpoint.identity.node, peer = %node, ?address, "accepted a peer");
-            endpoint.heard_of(peer, address.as_deref());
-            let error = receive_packets(&endpoint, &socket.0, &mut reader, node).await;
-            drop(run);
-            closed(&endpoint, &socket.0, &format!("peer {node}"), &error);
-            // `left` allows the endpoint to remove the link to this peer. This must happen before
-            // `drop(place)` makes room for another peer, because that peer may need room for its
-            // own link.
-            endpoint.left(node, serial);
-            drop(place);
-            // Tell the node that packets of this peer may be lost. This is not necessary if the
-            // peer list names another incarnation of the peer, because the named incarnation did
-            // not use this connection. A peer that has moved to new certificates has not failed either.
-            let is_renewed = socket.0.is_tls()
-                && endpoint
-                    .accepted()
-                    .peers()
-                    .any(|(id, new)| (id, new.incarnation) == (node, incarnation));
-            if endpoint.counts(node, incarnation) && !is_renewed {
-                endpoint.disconnected(node);
-            }
-        }
-        PlaceKind::Client { session, .. } => {
-            let error = serve_client(&endpoint, session, &mut reader).await;
-            closed(&endpoint, &socket.0, "a client", &error);
-        }
-        // `shake_hands` returns the place of a client or a peer.
-        PlaceKind::Handshake { .. } => {}
+    let address = hello.dialler.address();
+    tracing::info!(me = %endpoint.identity.node, peer = %node, ?address, "accepted a peer");
+    endpoint.peer_arrived(peer, admission.serial, address);
+    let Err(error) = receive_packets(&endpoint, &mut reader, node).await;
+    drop(run);
+    log_end(&endpoint, &reader.connection, &format!("peer {node}"), &error);
+    // `peer_left` allows the endpoint to remove the link to this peer. This must happen before
+    // `drop(admission)` makes room for another peer, because that peer may need room for its own link.
+    endpoint.peer_left(node, admission.serial);
+    drop(admission);
+    // The node must know that packets of this peer may be lost. No report is needed if the peer list
+    // names another incarnation, which did not use this connection, or if the peer has only moved to
+    // a connection with new certificates.
+    let is_renewed = reader.connection.is_tls() && lock(&endpoint.accepted).has_peer(peer);
+    if endpoint.allows(peer) && !is_renewed {
+        endpoint.disconnected(node);
     }
 }
 
 /// Logs why an accepted connection has ended.
-fn closed<N: Network>(
-    endpoint: &Endpoint<N>,
-    socket: &Channel<N::Socket>,
-    whose: &str,
-    error: &EndError,
-) {
-    let (me, from) = (endpoint.identity.node, socket.peer_address());
+fn log_end(endpoint: &Endpoint, connection: &Connection, whose: &str, error: &ReadError) {
+    let (me, from) = (endpoint.identity.node, connection.peer_address);
     match error {
-        EndError::Read(ReadError::Io(error)) => {
+        ReadError::Io(error) => {
             tracing::debug!(%me, ?from, %error, "the connection of {whose} has ended");
         }
         // The cipher has reported the invalid certificate.
-        EndError::Read(ReadError::Denied(_)) => {}
-        EndError::Read(ReadError::Frame(_)) | EndError::Unexpected(_) => {
-            endpoint.setup.counters.bad_frames.add(1);
-            if endpoint.warns("bad frame") {
+        ReadError::Denied(_) => {}
+        ReadError::BadFrame(_) => {
+            endpoint.context.counters.bad_frames.add(1);
+            if endpoint.may_warn("bad frame") {
                 tracing::warn!(%me, ?from, %error, "closed the connection of {whose}");
             }
         }
     }
 }
 
-/// Why an accepted connection has ended.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum EndError {
-    #[error(transparent)]
-    Read(#[from] ReadError),
-    #[error("{0}")]
-    Unexpected(String),
+/// Reads the first frame. Logs the reason and returns `None` if no valid hello arrives.
+async fn read_hello(endpoint: &Endpoint, reader: &mut FrameReader) -> Option<Hello> {
+    let (context, from) = (&endpoint.context, reader.connection.peer_address);
+    let error = match reader.next_within(context.limits.handshake_timeout).await {
+        Ok(Frame { kind, body }) => match (kind, Hello::decode(body)) {
+            (FrameKind::Hello, Ok(hello)) => return Some(hello),
+            _ => NoHandshake.to_string(),
+        },
+        Err(ReadError::Denied(denial)) => {
+            context.tls.as_ref()?.report(&denial, from);
+            return None;
+        }
+        Err(error) => error.to_string(),
+    };
+    context.counters.failed_handshakes.add(1);
+    if endpoint.may_warn("no handshake") {
+        let me = endpoint.identity.node;
+        tracing::warn!(%me, ?from, error, "closed a connection without a valid handshake");
+    }
+    None
 }
 
-/// Reads the hello and answers it. Returns the [`Place`] of the connection, the address at which a
-/// peer asks to be dialled back, and the peer's run. Returns `None` if the connection was refused,
-/// or if no valid hello arrived.
-async fn shake_hands<N: Network>(
-    endpoint: &Arc<Endpoint<N>>,
-    socket: &Channel<N::Socket>,
-    reader: &mut FrameReader<N::Socket>,
-) -> Option<(Place<N>, Option<String>, Option<Connected>)> {
-    let (setup, me) = (&endpoint.setup, endpoint.identity.node);
-    let from = socket.peer_address();
-    let report = |denial: &Denial| {
-        if let Some(tls) = &setup.tls {
-            tls.report(denial, from);
+/// Accepts or refuses a hello. Returns the admission and the peer's run, or `None` if the connection
+/// was refused or has failed.
+async fn answer_hello(
+    endpoint: &Arc<Endpoint>,
+    reader: &mut FrameReader,
+    hello: &Hello,
+) -> Option<(Admission, Option<Connected>)> {
+    let (context, dialler) = (&endpoint.context, &hello.dialler);
+    let (identity, admitted) = match authorize(endpoint, &reader.connection, hello) {
+        Ok(client) => {
+            let admitted = async {
+                hello.judge(&endpoint.identity)?;
+                let run = admit_run(endpoint, reader, dialler).await?;
+                Ok((admit(endpoint, &reader.connection, dialler, client)?, run))
+            };
+            let admitted = admitted.await.inspect_err(|refused: &Refused| {
+                context.counters.refuse(refused.refusal);
+                if endpoint.may_warn(&format!("{:?}", refused.refusal)) {
+                    let (me, from) = (endpoint.identity.node, reader.connection.peer_address);
+                    tracing::warn!(%me, ?from, ?dialler, reason = %refused, "refused a connection");
+                }
+            });
+            (endpoint.identity, admitted)
         }
+        Err(refused) => (UNDISCLOSED, Err(refused)),
     };
-    let hello = match reader.next_within(setup.limits.handshake_timeout).await {
-        Ok(Frame { kind: FrameKind::Hello, body }) => {
-            Hello::decode(body).map_err(|error| error.to_string())
+    let verdict = admitted.as_ref().map(drop).map_err(Refused::clone);
+    let mut batch = WriteBatch::default();
+    batch.short_frame(FrameKind::HelloAnswer, |out| {
+        HelloAnswer { version: PROTOCOL_VERSION, identity, verdict }.encode(out);
+        if admitted.is_ok() && *dialler != Dialler::Client {
+            context.run.add_text(out);
         }
-        Ok(_) => Err(NoHandshake.to_string()),
-        Err(ReadError::Denied(denial)) => {
-            report(&denial);
-            return None;
-        }
-        Err(error) => Err(error.to_string()),
-    };
-    let hello = match hello {
-        Ok(hello) => hello,
-        Err(error) => {
-            setup.counters.failed_handshakes.add(1);
-            if endpoint.warns("no handshake") {
-                tracing::warn!(%me, ?from, error, "closed a connection without a valid handshake");
-            }
-            return None;
-        }
-    };
+    });
+    reader.connection.write(&mut batch, context.limits.handshake_timeout).await.ok()?;
+    admitted.ok()
+}
+
+/// Checks the certificate of the dialling side, and whether it may learn the identity of this node.
+/// Returns the client that the certificate names, if any.
+fn authorize(
+    endpoint: &Endpoint,
+    connection: &Connection,
+    hello: &Hello,
+) -> Result<Option<Principal>, Refused> {
     let client = match hello.dialler {
-        Dialler::Peer { node, .. } => socket.authenticate_node(node).map(|()| None),
-        Dialler::Client => socket.authenticate_client(),
+        Dialler::Peer { node, .. } => connection.authenticate_node(node).map(|()| None),
+        Dialler::Client => connection.authenticate_client(),
     };
-    let client = match client.inspect_err(report) {
-        Ok(client) => client,
-        Err(Denial { reason, .. }) => {
-            let refused = Refused { refusal: Refusal::Denied, reason };
-            answer(socket, UNDISCLOSED, Err(refused), None, setup.limits.handshake_timeout).await;
-            return None;
-        }
-    };
-    if hello.cluster != Some(endpoint.identity.cluster)
+    let client = client.map_err(|denial| {
+        endpoint.context.tls.as_ref().inspect(|tls| tls.report(&denial, connection.peer_address));
+        Refusal::Denied.because(denial.reason)
+    })?;
+    let Identity { cluster, node, .. } = endpoint.identity;
+    if hello.cluster != Some(cluster)
         && let Some(text) = endpoint.delivery().and_then(|delivery| delivery.service.waits_for())
     {
-        let reason = format!("node {me} has no data yet, and waits for {text}");
-        let refused = Refused { refusal: Refusal::Other, reason };
-        answer(socket, UNDISCLOSED, Err(refused), None, setup.limits.handshake_timeout).await;
-        return None;
+        let reason = format!("node {node} has no data yet, and waits for {text}");
+        return Err(Refusal::Other.because(reason));
     }
-    let verdict = async {
-        hello.judge(&endpoint.identity)?;
-        let run = admit_run(endpoint, reader, &hello.dialler).await?;
-        Ok::<_, Refused>((admit(endpoint, socket, &hello.dialler, client)?, run))
-    };
-    let (verdict, place) = match verdict.await {
-        Ok(place) => (Ok(()), Some(place)),
-        Err(refused) => {
-            setup.counters.refuse(refused.refusal);
-            if endpoint.warns(refused.refusal.name()) {
-                let dialler = &hello.dialler;
-                tracing::warn!(%me, ?from, ?dialler, reason = %refused, "refused a connection");
-            }
-            (Err(refused), None)
-        }
-    };
-    let run = (verdict.is_ok() && hello.dialler != Dialler::Client).then_some(setup.run);
-    answer(socket, endpoint.identity, verdict, run, setup.limits.handshake_timeout).await?;
-    let address = match hello.dialler {
-        Dialler::Peer { address, .. } => address,
-        Dialler::Client => None,
-    };
-    place.map(|(place, run)| (place, address, run))
+    Ok(client)
 }
 
 /// Reads the run id that follows the hello of a peer, and refuses a clone. Returns `None` for a
 /// connection without a run id.
-async fn admit_run<N: Network>(
-    endpoint: &Endpoint<N>,
-    reader: &mut FrameReader<N::Socket>,
+async fn admit_run(
+    endpoint: &Endpoint,
+    reader: &mut FrameReader,
     dialler: &Dialler,
 ) -> Result<Option<Connected>, Refused> {
     let Dialler::Peer { node, incarnation, address } = dialler.clone() else { return Ok(None) };
-    let Endpoint { runs, setup, .. } = endpoint;
+    let Endpoint { runs, context, .. } = endpoint;
     // Both frames are written at once, so they nearly always arrive together. A program without run
-    // ids sends nothing before the answer. So this node waits only if the id decides something.
+    // ids sends nothing before the answer. So this node waits for the id only if another connection
+    // of this peer has one.
     let is_contested = runs.holder(node, incarnation).flatten().is_some();
-    let wait = if is_contested { setup.limits.connect_timeout } else { Duration::ZERO };
+    let wait = if is_contested { context.limits.connect_timeout } else { Duration::ZERO };
     let run = reader.next_within(wait).await.ok().and_then(|frame| RunId::of_frame(&frame));
     if run.is_none() && !is_contested {
         return Ok(None);
     }
-    let from = || Some(reader.channel().peer_address()?.ip().to_string());
+    let from = || Some(reader.connection.peer_address?.ip().to_string());
     let address = address.or_else(from).unwrap_or_default();
-    let process = Process { node, incarnation, run, address };
-    match runs.connect(process, &*setup.runtime).await {
-        // The id may only have been late, so this connection must not exclude any run.
+    match runs.connect(Process { node, incarnation, run, address }, &*context.runtime).await {
+        // A missing id may only have been late, so such a connection must not exclude any run.
         Ok(connected) => Ok(run.map(|_| connected)),
-        Err(cloned) => Err(Refused { refusal: Refusal::DuplicateNode, reason: cloned.to_string() }),
+        Err(reason) => Err(Refusal::DuplicateNode.because(reason)),
     }
 }
 
-/// Answers a hello. Returns `None` if the connection has failed.
-async fn answer(
-    socket: &impl Socket,
-    identity: Identity,
-    verdict: Result<(), Refused>,
-    run: Option<RunId>,
-    timeout: Duration,
-) -> Option<()> {
-    let answer = HelloAnswer { version: PROTOCOL_VERSION, identity, verdict };
-    let mut batch = WriteBatch::default();
-    // The encoder cuts the reason to a length far below the limit, so this cannot fail.
-    let _ = batch.frame(FrameKind::HelloAnswer, HANDSHAKE_BODY_BYTES_MAX, |out| {
-        answer.encode(out);
-        run.inspect(|run| run.add_text(out));
-        None
-    });
-    socket.write(&mut batch, timeout).await.ok()
-}
-
-/// Delivers the packets of a peer until its connection ends. Returns the reason for the end.
-async fn receive_packets<N: Network>(
-    endpoint: &Endpoint<N>,
-    socket: &Channel<N::Socket>,
-    reader: &mut FrameReader<N::Socket>,
+/// Delivers the packets of a peer and answers its keep-alive frames, until the connection ends.
+async fn receive_packets(
+    endpoint: &Endpoint,
+    reader: &mut FrameReader,
     peer: NodeId,
-) -> EndError {
-    let limits = &endpoint.setup.limits;
+) -> Result<Infallible, ReadError> {
+    let (context, delivery) = (&endpoint.context, endpoint.delivery());
     let mut batch = WriteBatch::default();
-    let delivery = endpoint.delivery();
     loop {
-        let frame = match reader.next(limits.silence_max).await {
-            Ok(frame) => frame,
-            Err(error) => return error.into(),
-        };
-        match frame.kind {
-            FrameKind::Packet => {
-                let packet = match decode_packet(frame.body) {
-                    Ok(packet) => packet,
-                    Err(error) => return EndError::Unexpected(error.to_string()),
-                };
-                if packet.from() != peer || packet.to() != endpoint.identity.node {
-                    let way = format!(
-                        "received a packet from node {} to node {}",
-                        packet.from(),
-                        packet.to()
-                    );
-                    return EndError::Unexpected(way);
+        match reader.next().await? {
+            Frame { kind: FrameKind::Packet, body } => {
+                let packet = decode_packet(body).map_err(ReadError::bad_frame)?;
+                let (from, to) = (packet.from(), packet.to());
+                if (from, to) != (peer, endpoint.identity.node) {
+                    let reason = format!("received a packet from node {from} to node {to}");
+                    return Err(ReadError::BadFrame(reason));
                 }
-                if let Some(delivery) = &delivery
-                    && !endpoint.tasks.is_stopped()
-                {
+                if let Some(delivery) = delivery.as_ref().filter(|_| !context.is_stopped()) {
                     delivery.inbox.deliver(packet);
                 }
             }
-            FrameKind::KeepAlive => {
-                if socket.is_outdated() {
-                    add_goodbye(&mut batch);
-                } else {
-                    add_keep_alive(&mut batch);
-                }
-                if let Err(error) = socket.write(&mut batch, limits.write_timeout).await {
-                    return ReadError::Io(error).into();
-                }
-                endpoint.setup.counters.frames_out.add(1);
+            Frame { kind: FrameKind::KeepAlive, .. } => {
+                batch.keep_alive(if reader.connection.is_outdated() { GOODBYE } else { &[] });
+                let timeout = context.limits.write_timeout;
+                reader.connection.write(&mut batch, timeout).await.map_err(ReadError::Io)?;
+                context.counters.frames_out.add(1);
                 batch.clear();
             }
-            FrameKind::Hello
-            | FrameKind::HelloAnswer
-            | FrameKind::Request
-            | FrameKind::Response => {
-                return EndError::Unexpected(format!(
-                    "received an unexpected frame of kind {:?}",
-                    frame.kind
-                ));
-            }
+            Frame { kind, .. } => return Err(ReadError::unexpected(kind)),
         }
     }
 }

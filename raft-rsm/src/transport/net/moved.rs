@@ -1,7 +1,7 @@
 //! The addresses that a cluster has left when all its nodes moved at once.
 //!
-//! Such a cluster may be a copy, whose original was down at its start. If the copy dialled the
-//! addresses in its log, it would mix with the original as soon as that returns.
+//! Such a cluster may be a copy of another cluster that is down at the moment. If the copy dialled
+//! the addresses in its log, it would mix with the original when the original starts again.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use raft_core::NodeId;
 
 use crate::Cluster;
 
-/// Returns whether `listed` gives some of the `recorded` nodes an address, and none of them the
-/// recorded one.
+/// Returns whether some nodes are both in `listed` and in `recorded`, and each of them has a different
+/// address in the two.
 pub(super) fn shares_no_address<'r>(
     listed: &Cluster,
     recorded: impl Iterator<Item = (NodeId, &'r str)>,

@@ -1,22 +1,22 @@
 //! The queue in front of the task that writes to a connection.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
 
-/// The capacity, in items, to which a much larger list is reduced to free memory.
+use crate::sync::lock;
+
+/// After a burst, the consumer's list shrinks to this number of items, to free memory.
 const KEPT_ITEMS: usize = 256;
 
 /// A bounded queue with one consumer. The consumer takes many items at once, so it wakes up only
 /// once for a batch of items.
-#[derive(Debug)]
 pub(crate) struct BatchQueue<T> {
     state: Mutex<State<T>>,
     items_max: usize,
     bytes_max: usize,
 }
 
-#[derive(Debug)]
 struct State<T> {
     items: VecDeque<(T, usize)>,
     bytes: usize,
@@ -28,13 +28,11 @@ struct State<T> {
 /// Why an item was not added to the queue.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PushError {
-    /// A limit of the queue is reached.
     Full,
-    /// The queue was closed.
     Closed,
 }
 
-/// The queue was closed, and is empty.
+/// The queue was closed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Closed;
 
@@ -46,15 +44,9 @@ impl<T> BatchQueue<T> {
         BatchQueue { state: Mutex::new(state), items_max, bytes_max }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        // No callback runs under this lock, so the state is consistent even if a thread has
-        // panicked.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds an item with a size of `bytes`. Never waits.
     pub(crate) fn push(&self, item: T, bytes: usize) -> Result<(), PushError> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.closed {
             return Err(PushError::Closed);
         }
@@ -67,9 +59,7 @@ impl<T> BatchQueue<T> {
         state.items.push_back((item, bytes));
         let consumer = state.consumer.take();
         drop(state);
-        if let Some(consumer) = consumer {
-            consumer.wake();
-        }
+        consumer.into_iter().for_each(Waker::wake);
         Ok(())
     }
 
@@ -81,7 +71,7 @@ impl<T> BatchQueue<T> {
         out: &mut VecDeque<(T, usize)>,
         bytes_max: usize,
     ) -> Poll<Result<(), Closed>> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if state.items.is_empty() {
             if state.closed {
                 return Poll::Ready(Err(Closed));
@@ -91,7 +81,6 @@ impl<T> BatchQueue<T> {
         }
         if state.bytes <= bytes_max {
             state.bytes = 0;
-            // After a burst, most of the memory of `out` is released.
             if out.capacity() > 4 * KEPT_ITEMS {
                 out.shrink_to(KEPT_ITEMS);
             }
@@ -109,32 +98,13 @@ impl<T> BatchQueue<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// Completes when the queue is closed.
-    pub(crate) fn poll_closed(&self, context: &mut Context<'_>) -> Poll<()> {
-        let mut state = self.lock();
-        if state.closed {
-            return Poll::Ready(());
-        }
-        state.consumer = Some(context.waker().clone());
-        Poll::Pending
-    }
-
-    /// Wakes the consumer although there is no new item. The consumer then checks the other
-    /// conditions that it waits for.
-    pub(crate) fn wake(&self) {
-        let consumer = self.lock().consumer.take();
-        if let Some(consumer) = consumer {
-            consumer.wake();
-        }
-    }
-
     pub(crate) fn is_closed(&self) -> bool {
-        self.lock().closed
+        lock(&self.state).closed
     }
 
     /// Drops all items and returns their number.
     pub(crate) fn clear(&self) -> usize {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.bytes = 0;
         let items = std::mem::take(&mut state.items);
         drop(state);
@@ -143,16 +113,13 @@ impl<T> BatchQueue<T> {
 
     /// Drops all items and refuses new ones.
     pub(crate) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.closed = true;
-        state.bytes = 0;
         let items = std::mem::take(&mut state.items);
         let consumer = state.consumer.take();
         drop(state);
         drop(items);
-        if let Some(consumer) = consumer {
-            consumer.wake();
-        }
+        consumer.into_iter().for_each(Waker::wake);
     }
 }
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -15,6 +15,7 @@ use futures::channel::oneshot;
 use futures::future::{Shared, select};
 
 use crate::Runtime;
+use crate::sync::{OnDrop, lock};
 
 /// The maximum number of look-ups at the same time. Each one blocks a thread.
 const LOOK_UPS_MAX: usize = 16;
@@ -27,12 +28,9 @@ type LookUp = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 /// Looks up host names, and remembers their last known addresses.
 pub(crate) struct Resolver {
     look_up: Arc<LookUp>,
-    names: Arc<Names>,
+    /// The keys have the form `HOST:PORT`.
+    names: Arc<Mutex<BTreeMap<String, Name>>>,
 }
-
-/// The state of each name. The keys have the form `HOST:PORT`.
-#[derive(Default)]
-struct Names(Mutex<BTreeMap<String, Name>>);
 
 #[derive(Clone, Default)]
 struct Name {
@@ -57,8 +55,8 @@ impl Resolver {
     }
 
     /// Returns the IP addresses of `address`, `HOST:PORT`. If the look-up fails or takes too long,
-    /// returns the last known ones. If there are none, waits up to `timeout`, and otherwise up to a
-    /// quarter of it.
+    /// returns the last known ones. The wait is `timeout` for a name without known addresses, and a
+    /// quarter of that for other names.
     pub(crate) async fn resolve(
         &self,
         address: &str,
@@ -74,7 +72,7 @@ impl Resolver {
             select(look_up, runtime.sleep(timeout)).await;
         }
         let Name { known, problem, .. } =
-            self.names.lock().get(address).cloned().unwrap_or_default();
+            lock(&self.names).get(address).cloned().unwrap_or_default();
         match problem {
             _ if !known.is_empty() => Ok(known),
             Some(problem) => Err(io::Error::other(problem)),
@@ -85,7 +83,7 @@ impl Resolver {
     /// Starts a look-up, unless one is in progress or there are too many. Returns the state of the
     /// name.
     fn start(&self, address: &str, runtime: &dyn Runtime) -> Name {
-        let mut names = self.names.lock();
+        let mut names = lock(&self.names);
         let look_ups = names.values().filter(|name| name.look_up.is_some()).count();
         if names.len() >= NAMES_MAX && !names.contains_key(address) {
             names.retain(|_, name| name.look_up.is_some());
@@ -98,45 +96,28 @@ impl Resolver {
         name.look_up = Some(ended.shared());
         let started = name.clone();
         drop(names);
-        let names = Arc::clone(&self.names);
-        let running = Running { names, address: address.to_owned(), _ending: ending };
-        let look_up = Arc::clone(&self.look_up);
-        let work = move || running.store(look_up(&running.address));
+        let (look_up, names) = (Arc::clone(&self.look_up), Arc::clone(&self.names));
+        let address = address.to_owned();
+        // The look-up must end even if its thread cannot start. `ending` is dropped after that.
+        let (all, key) = (Arc::clone(&names), address.clone());
+        let end = OnDrop(move || lock(&all).entry(key.clone()).or_default().look_up = None);
+        let running = (end, ending);
+        let work = move || {
+            let found = look_up(&address);
+            lock(&names).entry(address).or_default().store(found);
+            drop(running);
+        };
         runtime.spawn_blocking("net-name", Box::new(work));
         started
     }
 }
 
-impl Names {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Name>> {
-        // No code under this lock panics, so the state is consistent even if a thread has panicked.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// A look-up in progress. It ends when this value is dropped, even if its thread could not start.
-struct Running {
-    names: Arc<Names>,
-    address: String,
-    _ending: oneshot::Sender<()>,
-}
-
-impl Running {
-    fn store(&self, found: io::Result<Vec<SocketAddr>>) {
-        let mut names = self.names.lock();
-        let name = names.entry(self.address.clone()).or_default();
+impl Name {
+    fn store(&mut self, found: io::Result<Vec<SocketAddr>>) {
         match found {
-            Ok(found) if found.is_empty() => name.problem = Some("the name has no address".into()),
-            Ok(found) => (name.known, name.problem) = (found, None),
-            Err(error) => name.problem = Some(error.to_string()),
-        }
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        if let Some(name) = self.names.lock().get_mut(&self.address) {
-            name.look_up = None;
+            Ok(found) if found.is_empty() => self.problem = Some("the name has no address".into()),
+            Ok(found) => (self.known, self.problem) = (found, None),
+            Err(error) => self.problem = Some(error.to_string()),
         }
     }
 }
@@ -173,7 +154,7 @@ mod tests {
         answer.send(Ok(vec![address(1)])).unwrap();
         resolve_until(1, resolve);
         answer.send(Err(io::ErrorKind::NotFound.into())).unwrap();
-        while resolver.names.lock()["node:1"].problem.is_none() {
+        while lock(&resolver.names)["node:1"].problem.is_none() {
             assert_eq!(resolve().unwrap(), [address(1)], "the latest look-up hangs or has failed");
         }
         answer.send(Ok(vec![address(2)])).unwrap();
@@ -196,7 +177,7 @@ mod tests {
         for id in 0..2 * NAMES_MAX {
             assert!(resolve(id).is_err());
         }
-        assert!(resolver.names.lock().len() <= NAMES_MAX);
+        assert!(lock(&resolver.names).len() <= NAMES_MAX);
         assert!(starts.try_iter().count() <= LOOK_UPS_MAX);
         drop(release);
         resolve_until(1, || resolve(2 * NAMES_MAX));

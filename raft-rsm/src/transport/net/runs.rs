@@ -1,4 +1,4 @@
-//! Tells a peer from its clone: a second process that runs on a copy of the peer's data directory.
+//! Detects a clone of a peer: a second process that runs on a copy of the peer's data directory.
 //!
 //! Both processes have the same identity, and would vote and acknowledge under one name. So each
 //! process draws a [`RunId`], and sends it in its handshakes. While a node has a connection to or
@@ -9,7 +9,6 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -50,12 +49,7 @@ impl RunId {
     /// Adds the frame that follows the hello of a node. The hello itself has no room for the id,
     /// and programs without run ids ignore the body of a keep-alive frame.
     pub(crate) fn add_frame(self, batch: &mut WriteBatch) {
-        // The body has exactly this length, so this cannot fail.
-        let _ = batch.frame(FrameKind::KeepAlive, 1 + size_of::<u64>(), |out| {
-            out.put_u8(FRAME_TAG);
-            out.put_u64_le(self.0);
-            None
-        });
+        batch.keep_alive(&[&[FRAME_TAG][..], &self.0.to_le_bytes()].concat());
     }
 
     pub(crate) fn of_frame(frame: &Frame) -> Option<RunId> {
@@ -65,18 +59,12 @@ impl RunId {
 
     /// Adds the text of an answer that accepts a node. Programs without run ids ignore this text.
     pub(crate) fn add_text(self, answer: &mut BytesMut) {
-        answer.put_slice(format!("{TEXT_TAG}{self}").as_bytes());
+        answer.put_slice(format!("{TEXT_TAG}{:016x}", self.0).as_bytes());
     }
 
     pub(crate) fn of_text(text: &[u8]) -> Option<RunId> {
         let digits = std::str::from_utf8(text).ok()?.strip_prefix(TEXT_TAG)?.get(..16)?;
         u64::from_str_radix(digits, 16).ok().map(RunId)
-    }
-}
-
-impl fmt::Display for RunId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
     }
 }
 
@@ -87,43 +75,26 @@ pub(crate) struct Process {
     pub(crate) incarnation: Incarnation,
     /// `None` if the program has no run ids.
     pub(crate) run: Option<RunId>,
-    /// Where an operator finds the process.
+    /// The address of the process, for error messages.
     pub(crate) address: String,
-}
-
-/// Why a process is refused as a clone.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Cloned {
-    #[error(
-        "two processes run as node {} with data directory {}: the one at {connected} is connected, \
-         and the one at {} is refused as a clone; stop the one that runs on a copy of the \
-         directory (after a power failure, this message ends within seconds)",
-        refused.node, refused.incarnation, refused.address
-    )]
-    Connected { connected: String, refused: Process },
-    #[error(
-        "the process at {} is refused as a clone: it has run beside another process of node {} \
-         with data directory {}; stop it, or restart it if it has the original directory",
-        .0.address, .0.node, .0.incarnation
-    )]
-    Known(Process),
 }
 
 type Key = (NodeId, Incarnation);
 
-/// The connected run of each peer, and the known clones. The simulator uses this type, which is no
+/// The connected run of each peer, and the known clones. The simulator uses this type, which is not
 /// part of the public interface.
 #[derive(Clone, Debug)]
 pub struct Runs {
     state: Arc<Mutex<State>>,
-    /// A run that is connected for this long after another one has appeared is no dead process.
+    /// The longest time for which the connection of a dead process can stay open. If two runs overlap
+    /// for longer, both are alive.
     overlap_max: Duration,
 }
 
 #[derive(Debug, Default)]
 struct State {
     holders: BTreeMap<Key, Holder>,
-    /// The runs that were alive together with a holder, the latest first.
+    /// The runs that were alive together with a connected run, the latest first.
     clones: VecDeque<RunId>,
 }
 
@@ -132,8 +103,8 @@ struct State {
 struct Holder {
     process: Process,
     connections: usize,
-    /// The runs that were refused in its favour: when this first happened, and how often.
-    rivals: BTreeMap<RunId, (Duration, u32)>,
+    /// For each other run with this identity: when it was first refused, and how often.
+    refused: BTreeMap<RunId, (Duration, u32)>,
 }
 
 /// Counts one connection in [`Runs`] until this value is dropped.
@@ -151,11 +122,12 @@ impl Runs {
     }
 
     /// Counts a connection of `process`. If another run is connected, waits a moment for its end.
+    /// The error says why the process is refused as a clone.
     pub(crate) async fn connect(
         &self,
         process: Process,
         runtime: &dyn Runtime,
-    ) -> Result<Connected, Box<Cloned>> {
+    ) -> Result<Connected, String> {
         let ends_at = runtime.now().saturating_add(END_WAIT);
         while self.holder(process.node, process.incarnation).is_some_and(|run| run != process.run)
             && runtime.now() < ends_at
@@ -174,31 +146,42 @@ impl Runs {
         Some(Box::new(self.connect_at(process, now).ok()?))
     }
 
-    fn connect_at(&self, process: Process, now: Duration) -> Result<Connected, Box<Cloned>> {
-        let key = (process.node, process.incarnation);
+    fn connect_at(&self, process: Process, now: Duration) -> Result<Connected, String> {
+        let Process { node, incarnation, address, .. } = &process;
+        let key = (*node, *incarnation);
         let State { holders, clones } = &mut *lock(&self.state);
         if process.run.is_some_and(|run| clones.contains(&run)) {
-            return Err(Box::new(Cloned::Known(process)));
+            return Err(format!(
+                "the process at {address} is refused as a clone: it has run beside another process \
+                 of node {node} with data directory {incarnation}; stop it, or restart it if it has \
+                 the original directory"
+            ));
         }
-        let first = || Holder { process: process.clone(), connections: 0, rivals: BTreeMap::new() };
+        let first =
+            || Holder { process: process.clone(), connections: 0, refused: BTreeMap::new() };
         let holder = holders.entry(key).or_insert_with(first);
         if holder.process.run == process.run {
             holder.connections += 1;
             return Ok(Connected { state: Arc::clone(&self.state), key });
         }
         if let Some(run) = process.run {
-            if holder.rivals.len() >= RUNS_MAX {
-                holder.rivals.pop_first();
+            if holder.refused.len() >= RUNS_MAX {
+                holder.refused.pop_first();
             }
-            let (since, refusals) = holder.rivals.entry(run).or_insert((now, 0));
+            let (since, refusals) = holder.refused.entry(run).or_insert((now, 0));
             *refusals = refusals.saturating_add(1);
             if *refusals >= REFUSALS_MIN && now.saturating_sub(*since) > self.overlap_max {
                 clones.truncate(RUNS_MAX - 1);
                 clones.push_front(run);
             }
         }
-        let connected = holder.process.address.clone();
-        Err(Box::new(Cloned::Connected { connected, refused: process }))
+        let connected = &holder.process.address;
+        Err(format!(
+            "two processes run as node {node} with data directory {incarnation}: the one at \
+             {connected} is connected, and the one at {address} is refused as a clone; stop the one \
+             that runs on a copy of the directory (after a power failure, this message ends within \
+             seconds)"
+        ))
     }
 
     /// Returns the run id of the connected process with this identity, if there is such a process.

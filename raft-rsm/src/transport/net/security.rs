@@ -22,10 +22,10 @@ pub(crate) type MaybeTls = Option<Arc<dyn Security>>;
 pub(crate) trait Security: Send + Sync {
     fn accepts_plain(&self) -> bool;
 
-    /// Begins a connection to the address `dialled`, or an accepted one.
+    /// Creates the cipher of a new connection. `dialled` is its address, or `None` if it was accepted.
     fn cipher(&self, dialled: Option<&str>) -> io::Result<Box<dyn Cipher>>;
 
-    /// Records that `node` uses this certificate at `address`. Fails if others will refuse the node.
+    /// Records that `node` uses this certificate at `address`. Fails if its peers will refuse it.
     fn assign(&self, node: NodeId, address: Option<&str>) -> Result<(), Denial>;
 
     fn count(&self, cause: Cause);
@@ -85,7 +85,7 @@ pub(crate) fn one_line(text: &str) -> String {
     line
 }
 
-/// The keys of [`TlsStatus::refused`].
+/// The kinds of denials.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     Plain,
@@ -100,29 +100,20 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    pub(crate) const ALL: [Cause; 9] = [
-        Cause::Plain,
-        Cause::Expired,
-        Cause::Revoked,
-        Cause::Authority,
-        Cause::HostName,
-        Cause::Cluster,
-        Cause::Identity,
-        Cause::Role,
-        Cause::Handshake,
+    /// The keys of [`TlsStatus::refused`], in the order of the variants.
+    pub(crate) const NAMES: [&str; 9] = [
+        "plain",
+        "expired",
+        "revoked",
+        "authority",
+        "host_name",
+        "cluster",
+        "identity",
+        "role",
+        "handshake",
     ];
 
     pub(crate) fn name(self) -> &'static str {
-        match self {
-            Cause::Plain => "plain",
-            Cause::Expired => "expired",
-            Cause::Revoked => "revoked",
-            Cause::Authority => "authority",
-            Cause::HostName => "host_name",
-            Cause::Cluster => "cluster",
-            Cause::Identity => "identity",
-            Cause::Role => "role",
-            Cause::Handshake => "handshake",
-        }
+        Cause::NAMES[self as usize]
     }
 }

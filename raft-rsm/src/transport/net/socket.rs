@@ -1,78 +1,118 @@
-//! The traits that separate the loops of connections from the sockets of std and tokio.
+//! One interface over the blocking sockets of std ([`threads`]) and the sockets of `tokio`.
+//!
+//! The futures of this interface may block the thread that polls them. So a task awaits one of them
+//! at a time, and never selects between two. Another task can end the wait with [`Socket::close`] or
+//! [`Listener::stop`].
 
-use std::future::Future;
+pub(crate) mod threads;
+#[cfg(feature = "tokio")]
+pub(crate) mod tokio;
+
 use std::io;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use bytes::Buf;
 use futures::future::BoxFuture;
 
 use super::batch::WriteBatch;
 use super::frame::FrameDecoder;
 
 /// Opens connections and runs the tasks that use them.
-///
-/// The futures of these traits may block the thread that polls them. So a task awaits one future at
-/// a time, and never selects between two. Another task can end the wait with [`Socket::close`] or
-/// [`Listener::stop`].
-pub(crate) trait Network: Clone + Send + Sync + 'static {
-    type Socket: Socket;
-
+#[async_trait]
+pub(crate) trait Network: Send + Sync + 'static {
     /// Runs a task that may block, in parallel to all others.
     fn spawn(&self, name: &str, task: BoxFuture<'static, ()>);
 
-    fn connect(
-        &self,
-        address: SocketAddr,
-        timeout: Duration,
-    ) -> impl Future<Output = io::Result<Self::Socket>> + Send;
+    fn listen(&self, listener: TcpListener) -> io::Result<Arc<dyn Listener>>;
+
+    async fn connect(&self, address: SocketAddr, timeout: Duration) -> io::Result<Socket>;
 }
 
 /// A listening socket.
-pub(crate) trait Listener: Send + Sync + 'static {
-    type Socket: Socket;
-
+#[async_trait]
+pub(crate) trait Listener: Send + Sync {
     /// Returns the next connection, or an error after [`Listener::stop`].
-    fn accept(&self) -> impl Future<Output = io::Result<Self::Socket>> + Send;
-
-    fn local_address(&self) -> io::Result<SocketAddr>;
+    async fn accept(&self) -> io::Result<Socket>;
 
     /// Makes the current call of [`Listener::accept`] fail. If there is none, the next call fails.
     fn stop(&self);
 }
 
-/// One connection. All clones share it: one clone reads, one writes, and any may close it.
-pub(crate) trait Socket: Clone + Send + Sync + 'static {
+/// A connected socket. One task reads, one writes, and any task may close it.
+///
+/// This is an enum, because a trait object would allocate a future for each read and write.
+pub(crate) enum Socket {
+    Blocking(threads::BlockingSocket),
+    #[cfg(feature = "tokio")]
+    Tokio(tokio::TokioSocket),
+}
+
+impl Socket {
     /// Reads the available data into the decoder, at least one byte. Returns the number of bytes.
     ///
     /// # Errors
     /// `UnexpectedEof` if the other side has closed the connection. `TimedOut` or `WouldBlock` if
     /// no data has arrived within `timeout`.
-    fn read(
+    pub(crate) async fn read(
         &self,
         decoder: &mut FrameDecoder,
         timeout: Duration,
-    ) -> impl Future<Output = io::Result<usize>> + Send;
+    ) -> io::Result<usize> {
+        let (buffer, wanted) = decoder.buffer();
+        let got = match self {
+            Socket::Blocking(socket) => socket.read(buffer, wanted, timeout)?,
+            #[cfg(feature = "tokio")]
+            Socket::Tokio(socket) => socket.read(buffer, wanted, timeout).await?,
+        };
+        if got == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        decoder.filled(wanted, got);
+        Ok(got)
+    }
 
     /// Writes the whole batch.
     ///
     /// # Errors
     /// `TimedOut` or `WouldBlock` if the other side has accepted no data for `timeout`.
-    fn write(
-        &self,
-        batch: &mut WriteBatch,
-        timeout: Duration,
-    ) -> impl Future<Output = io::Result<()>> + Send;
+    pub(crate) async fn write(&self, batch: &mut WriteBatch, timeout: Duration) -> io::Result<()> {
+        while batch.has_remaining() {
+            let written = match self {
+                Socket::Blocking(socket) => socket.write(batch, timeout)?,
+                #[cfg(feature = "tokio")]
+                Socket::Tokio(socket) => socket.write(batch, timeout).await?,
+            };
+            if written == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+            batch.advance(written);
+        }
+        Ok(())
+    }
 
     /// Closes the connection. Reads and writes that are in progress fail, and so do all later ones.
-    fn close(&self);
+    pub(crate) fn close(&self) {
+        match self {
+            Socket::Blocking(socket) => socket.close(),
+            #[cfg(feature = "tokio")]
+            Socket::Tokio(socket) => socket.closed.set(),
+        }
+    }
 
-    /// Returns the address of the other side, for logs.
-    fn peer_address(&self) -> Option<SocketAddr>;
+    pub(crate) fn peer_address(&self) -> io::Result<SocketAddr> {
+        match self {
+            Socket::Blocking(socket) => socket.stream.peer_addr(),
+            #[cfg(feature = "tokio")]
+            Socket::Tokio(socket) => socket.stream.peer_addr(),
+        }
+    }
 }
 
 /// Refuses a connection from a port to itself. Such a connection can arise if no process listens on
 /// the dialled local port, and the operating system chooses the same port for the dialling side.
-pub(crate) fn refuse_self(local: SocketAddr, peer: SocketAddr) -> io::Result<()> {
+fn refuse_self(local: SocketAddr, peer: SocketAddr) -> io::Result<()> {
     if local == peer { Err(io::ErrorKind::ConnectionRefused.into()) } else { Ok(()) }
 }

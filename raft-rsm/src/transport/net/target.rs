@@ -15,23 +15,23 @@ pub(crate) struct Target {
     /// stopped. The options then contain the only addresses at which the nodes can find each other.
     given: Option<String>,
     /// Whether the peer list contains the peer.
-    is_named: bool,
+    pub(crate) is_listed: bool,
     /// The address in the peer list.
-    named: Option<String>,
+    listed: Option<String>,
     /// The only valid incarnation, if the peer list names one.
-    incarnation: Option<Incarnation>,
+    pub(crate) incarnation: Option<Incarnation>,
     /// The address that the peer itself has reported.
-    heard: Option<String>,
-    /// The incarnation that reported `heard`.
-    heard_from: Option<Incarnation>,
-    /// Whether `heard` is more recent than `named`.
-    prefers_heard: bool,
+    pub(crate) reported: Option<String>,
+    /// The incarnation of the process that has reported that address.
+    reported_from: Option<Incarnation>,
+    /// Whether `reported` is more recent than `listed`.
+    prefers_reported: bool,
     /// The number of failed dials since the latest successful dial, or since `version` last
     /// changed. It selects the address of the next dial.
     failures: usize,
     /// The serial number of the open connection on which the peer has asked this node to dial it
     /// back. `None` if there is no such connection.
-    caller: Option<u64>,
+    return_request: Option<u64>,
     /// The serial number of the latest connection that this node has accepted from the peer.
     last_serial: u64,
     /// The latest time at which the peer stopped asking to be dialled back: its connection ended,
@@ -68,17 +68,17 @@ impl Target {
     /// that one, it counts as more recent than the address that the peer has reported, and is
     /// dialled first. If the list contains an `incarnation`, an address that another incarnation
     /// has reported is forgotten.
-    pub(crate) fn name(&mut self, address: &str, incarnation: Option<Incarnation>) -> bool {
+    pub(crate) fn list(&mut self, address: &str, incarnation: Option<Incarnation>) -> bool {
         self.change(|target| {
-            target.is_named = true;
+            target.is_listed = true;
             target.incarnation = incarnation;
-            if target.heard_from.is_some_and(|from| !target.counts(from)) {
-                (target.heard, target.heard_from, target.caller) = (None, None, None);
-                target.prefers_heard = false;
+            if target.reported_from.is_some_and(|from| !target.allows(from)) {
+                (target.reported, target.reported_from, target.return_request) = (None, None, None);
+                target.prefers_reported = false;
             }
-            if !address.is_empty() && target.named.as_deref() != Some(address) {
-                target.named = Some(address.to_owned());
-                target.prefers_heard = false;
+            if !address.is_empty() && target.listed.as_deref() != Some(address) {
+                target.listed = Some(address.to_owned());
+                target.prefers_reported = false;
             }
         })
     }
@@ -86,82 +86,69 @@ impl Target {
     /// Handles a new peer list that does not contain this peer. Returns `None` if the link to the
     /// peer must be closed, and otherwise whether to dial the peer again. The link stays if the
     /// peer asks to be dialled back, or if the previous list did not contain the peer either.
-    pub(crate) fn unname(&mut self) -> Option<bool> {
-        if self.is_named && (self.caller.is_none() || self.heard.is_none()) {
+    pub(crate) fn unlist(&mut self) -> Option<bool> {
+        if self.is_listed && (self.return_request.is_none() || self.reported.is_none()) {
             return None;
         }
         Some(self.change(|target| {
-            target.is_named = false;
+            target.is_listed = false;
             target.incarnation = None;
-            target.named = None;
-            target.prefers_heard = true;
+            target.listed = None;
+            target.prefers_reported = true;
         }))
     }
 
     /// Handles a new connection that this node has accepted from the peer, with its serial number.
     /// With `address`, the peer asks to be dialled back at this address. Returns whether to dial
     /// the peer again.
-    pub(crate) fn hear(
+    pub(crate) fn accepted(
         &mut self,
         serial: u64,
         from: Incarnation,
         address: Option<&str>,
         now: Duration,
     ) -> bool {
-        if serial < self.last_serial || !self.counts(from) {
+        if serial < self.last_serial || !self.allows(from) {
             return false;
         }
         self.last_serial = serial;
-        if self.caller.is_some() && address.is_none() {
+        if self.return_request.is_some() && address.is_none() {
             self.left_at = Some(now);
         }
-        self.caller = address.map(|_| serial);
+        self.return_request = address.map(|_| serial);
         let Some(address) = address else { return false };
         self.change(|target| {
-            target.heard = Some(address.to_owned());
-            target.heard_from = Some(from);
-            target.prefers_heard = true;
+            target.reported = Some(address.to_owned());
+            target.reported_from = Some(from);
+            target.prefers_reported = true;
         })
     }
 
     /// Handles the end of the connection with this serial number, which this node had accepted from
     /// the peer.
     pub(crate) fn left(&mut self, serial: u64, now: Duration) {
-        if self.caller == Some(serial) {
-            self.caller = None;
+        if self.return_request == Some(serial) {
+            self.return_request = None;
             self.left_at = Some(now);
         }
     }
 
-    /// Returns the address that the peer itself has reported.
-    pub(crate) fn heard(&self) -> Option<&str> {
-        self.heard.as_deref()
-    }
-
-    pub(crate) fn is_named(&self) -> bool {
-        self.is_named
-    }
-
-    /// Returns the only valid incarnation, or `None` if any is allowed.
-    pub(crate) fn incarnation(&self) -> Option<Incarnation> {
-        self.incarnation
-    }
-
     /// Returns whether this incarnation of the peer is allowed.
-    pub(crate) fn counts(&self, incarnation: Incarnation) -> bool {
-        self.incarnation.is_none_or(|named| named == incarnation)
+    pub(crate) fn allows(&self, incarnation: Incarnation) -> bool {
+        self.incarnation.is_none_or(|listed| listed == incarnation)
     }
 
     /// Returns whether the peer is connected to this node, and has asked it on this connection to
     /// dial back.
-    pub(crate) fn is_calling(&self) -> bool {
-        self.caller.is_some()
+    pub(crate) fn wants_return(&self) -> bool {
+        self.return_request.is_some()
     }
 
-    /// Returns whether this node needs a connection to the peer.
+    /// Returns whether this node needs a connection to the peer. It does while the peer is listed or
+    /// asks to be dialled back, and for `forget_after` after the peer has stopped asking.
     pub(crate) fn is_wanted(&self, now: Duration, forget_after: Duration) -> bool {
         let left_lately = || self.left_at.is_some_and(|at| now.saturating_sub(at) < forget_after);
-        self.is_named || self.is_calling() || left_lately()
+        self.is_listed || self.wants_return() || left_lately()
     }
 
     /// Returns the parameters of the next dial, or `None` if no address is known.
@@ -169,7 +156,7 @@ impl Target {
         let addresses = self.addresses();
         let address = addresses.get(self.failures % addresses.len().max(1))?;
         let address = (*address).to_owned();
-        Some(Dial { address, asks_back: self.is_named, version: self.version })
+        Some(Dial { address, asks_back: self.is_listed, version: self.version })
     }
 
     pub(crate) fn failed(&mut self) {
@@ -185,8 +172,9 @@ impl Target {
 
     /// Returns the known addresses without repetitions, the most recent one first.
     fn addresses(&self) -> Vec<&str> {
-        let (named, heard) = (self.named.as_deref(), self.heard.as_deref());
-        let (latest, other) = if self.prefers_heard { (heard, named) } else { (named, heard) };
+        let (listed, reported) = (self.listed.as_deref(), self.reported.as_deref());
+        let (latest, other) =
+            if self.prefers_reported { (reported, listed) } else { (listed, reported) };
         let all: [_; ADDRESSES_MAX] = [latest, other, self.given.as_deref()];
         let mut addresses = Vec::with_capacity(ADDRESSES_MAX);
         for address in all.into_iter().flatten() {
@@ -200,15 +188,15 @@ impl Target {
     /// Applies `change`. Returns whether the peer must be dialled again.
     fn change(&mut self, change: impl FnOnce(&mut Target)) -> bool {
         let latest = self.addresses().first().map(|address| (*address).to_owned());
-        let was_named = self.is_named;
+        let was_listed = self.is_listed;
         change(self);
         let is_moved = self.addresses().first().copied() != latest.as_deref();
-        let is_news = is_moved || self.is_named != was_named;
-        if is_news {
+        let redials = is_moved || self.is_listed != was_listed;
+        if redials {
             self.version += 1;
             self.failures = 0;
         }
-        is_news
+        redials
     }
 }
 
@@ -220,15 +208,15 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
     const INCARNATION: Incarnation = Incarnation(7);
 
-    fn named(address: &str) -> Target {
+    fn listed(address: &str) -> Target {
         let mut target = Target::default();
-        target.name(address, None);
+        target.list(address, None);
         target
     }
 
-    fn heard(address: &str) -> Target {
+    fn reported(address: &str) -> Target {
         let mut target = Target::default();
-        target.hear(1, INCARNATION, Some(address), NOW);
+        target.accepted(1, INCARNATION, Some(address), NOW);
         target
     }
 
@@ -238,26 +226,26 @@ mod tests {
 
     #[test]
     fn target_dials_most_recent_address() {
-        let mut target = named("a:1");
-        assert!(!target.name("a:1", None));
-        assert!(target.hear(1, INCARNATION, Some("b:2"), NOW));
+        let mut target = listed("a:1");
+        assert!(!target.list("a:1", None));
+        assert!(target.accepted(1, INCARNATION, Some("b:2"), NOW));
         assert_eq!(address(&target), "b:2");
-        assert!(!target.name("a:1", None), "the list had this address before");
-        assert!(!target.name("", None), "an empty address is no change");
+        assert!(!target.list("a:1", None), "the list had this address before");
+        assert!(!target.list("", None), "an empty address is no change");
         assert_eq!(address(&target), "b:2");
-        assert!(target.name("c:3", None));
+        assert!(target.list("c:3", None));
         assert_eq!(address(&target), "c:3");
-        assert!(target.hear(2, INCARNATION, Some("b:2"), NOW));
-        assert!(!target.hear(3, INCARNATION, Some("b:2"), NOW));
+        assert!(target.accepted(2, INCARNATION, Some("b:2"), NOW));
+        assert!(!target.accepted(3, INCARNATION, Some("b:2"), NOW));
         assert_eq!(address(&target), "b:2");
     }
 
     #[test]
     fn target_alternates_addresses_after_failures() {
-        let mut target = named("a:1");
+        let mut target = listed("a:1");
         target.failed();
         assert_eq!(address(&target), "a:1");
-        target.hear(1, INCARNATION, Some("b:2"), NOW);
+        target.accepted(1, INCARNATION, Some("b:2"), NOW);
         for expected in ["b:2", "a:1", "b:2"] {
             assert_eq!(address(&target), expected);
             target.failed();
@@ -265,7 +253,7 @@ mod tests {
         let version = target.dial().unwrap().version;
         assert!(target.connected(version));
         assert_eq!(address(&target), "b:2", "the most recent address comes first again");
-        target.name("c:3", None);
+        target.list("c:3", None);
         assert!(!target.connected(version), "the address has changed since the dial");
     }
 
@@ -280,67 +268,67 @@ mod tests {
             };
             (0..4).map(dial).collect()
         };
-        target.name("given:1", None);
+        target.list("given:1", None);
         assert_eq!(dialled(&mut target), ["given:1"; 4]);
-        target.name("listed:2", None);
+        target.list("listed:2", None);
         assert_eq!(dialled(&mut target), ["listed:2", "given:1", "listed:2", "given:1"]);
-        target.hear(1, INCARNATION, Some("reported:3"), NOW);
+        target.accepted(1, INCARNATION, Some("reported:3"), NOW);
         assert_eq!(dialled(&mut target), ["reported:3", "listed:2", "given:1", "reported:3"]);
     }
 
     #[test]
     fn target_keeps_unlisted_peer_until_timeout() {
-        let mut target = heard("b:2");
+        let mut target = reported("b:2");
         assert!(target.is_wanted(NOW * 9, MINUTE));
-        assert_eq!(target.unname(), Some(false), "the peer was not in the list");
-        target.hear(2, INCARNATION, Some("b:2"), NOW);
+        assert_eq!(target.unlist(), Some(false), "the peer was not in the list");
+        target.accepted(2, INCARNATION, Some("b:2"), NOW);
         target.left(1, NOW * 2);
-        assert!(target.is_calling(), "the first connection was replaced");
+        assert!(target.wants_return(), "the first connection was replaced");
         target.left(2, NOW * 2);
-        assert!(!target.is_calling());
+        assert!(!target.wants_return());
         assert!(target.is_wanted(NOW * 2 + MINUTE / 2, MINUTE));
         assert!(!target.is_wanted(NOW * 2 + MINUTE, MINUTE));
-        target.name("a:1", None);
+        target.list("a:1", None);
         assert!(target.is_wanted(NOW * 9, MINUTE));
     }
 
     #[test]
     fn target_keeps_removed_peer_while_it_requests_return() {
-        assert_eq!(named("a:1").unname(), None);
-        let mut target = named("a:1");
-        target.hear(1, INCARNATION, None, NOW);
-        assert_eq!(target.unname(), None, "the peer does not request a return connection");
-        target.hear(2, INCARNATION, Some("a:1"), NOW);
-        assert_eq!(target.unname(), Some(true), "this node stops requesting a return connection");
+        assert_eq!(listed("a:1").unlist(), None);
+        let mut target = listed("a:1");
+        target.accepted(1, INCARNATION, None, NOW);
+        assert_eq!(target.unlist(), None, "the peer does not request a return connection");
+        target.accepted(2, INCARNATION, Some("a:1"), NOW);
+        assert_eq!(target.unlist(), Some(true), "this node stops requesting a return connection");
         let dial = target.dial().unwrap();
         assert_eq!((dial.address.as_str(), dial.asks_back), ("a:1", false));
-        target.hear(3, INCARNATION, None, NOW);
-        assert!(!target.is_calling());
+        target.accepted(3, INCARNATION, None, NOW);
+        assert!(!target.wants_return());
         assert!(target.is_wanted(NOW, MINUTE) && !target.is_wanted(NOW + MINUTE, MINUTE));
     }
 
     #[test]
     fn target_requests_return_only_from_listed_peer() {
-        let mut target = heard("b:2");
+        let mut target = reported("b:2");
         assert!(!target.dial().unwrap().asks_back);
-        assert!(target.name("b:2", None), "this node starts requesting a return connection");
+        assert!(target.list("b:2", None), "this node starts requesting a return connection");
         assert!(target.dial().unwrap().asks_back);
     }
 
     #[test]
     fn target_ignores_address_from_excluded_incarnation() {
         let other = Incarnation(INCARNATION.0 + 1);
-        let mut target = named("a:1");
-        target.hear(1, other, Some("b:2"), NOW);
-        assert!(!target.name("a:1", Some(other)), "this incarnation reported the address");
+        let mut target = listed("a:1");
+        target.accepted(1, other, Some("b:2"), NOW);
+        assert!(!target.list("a:1", Some(other)), "this incarnation reported the address");
         assert_eq!(address(&target), "b:2");
-        assert!(target.name("a:1", Some(INCARNATION)));
-        assert!(!target.hear(2, other, Some("b:2"), NOW));
+        assert!(target.list("a:1", Some(INCARNATION)));
+        assert!(!target.accepted(2, other, Some("b:2"), NOW));
         assert_eq!(address(&target), "a:1");
-        assert!(!target.is_calling());
+        assert!(!target.wants_return());
         target.failed();
         assert_eq!(address(&target), "a:1", "there is no other address");
-        assert!(target.hear(3, INCARNATION, Some("c:3"), NOW));
+        assert!(target.accepted(3, INCARNATION, Some("c:3"), NOW));
         assert_eq!(address(&target), "c:3");
     }
 }

@@ -10,7 +10,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::executor::block_on;
 use raft_core::{Envelope, Message, NodeId, Term};
 
-use self::stand::{Answering, Node, Raw, Shell, cluster_of, identity, shell, wait_until};
+use self::harness::{Answering, Backend, Node, Raw, backend, cluster_of, identity, wait_until};
 use super::frame::{FrameKind, HEADER_BYTES, header};
 use super::handshake::{Dialler, Hello, HelloAnswer, PROTOCOL_VERSION, Refusal};
 use crate::runtime::ThreadRuntime;
@@ -32,25 +32,25 @@ const PEER: Hello = Hello {
 const CLIENT: Hello = Hello { dialler: Dialler::Client, ..PEER };
 
 /// Defines each test twice: on the sockets of std, and on those of tokio.
-macro_rules! on_both_shells {
+macro_rules! on_both_backends {
     ($($name:ident)*) => {
         mod std_net {
-            $(#[test] fn $name() { super::$name(&super::shell::std()); })*
+            $(#[test] fn $name() { super::$name(&super::backend::std()); })*
         }
 
         #[cfg(feature = "tokio")]
         mod tokio {
-            $(#[test] fn $name() { super::$name(&super::shell::tokio()); })*
+            $(#[test] fn $name() { super::$name(&super::backend::tokio()); })*
         }
     };
 }
 
 mod addresses;
 mod clones;
+mod harness;
 mod incarnations;
-mod stand;
 
-on_both_shells! {
+on_both_backends! {
     foreign_protocol_closes_connection
     too_long_frame_closes_connection
     damaged_frame_closes_connection
@@ -87,8 +87,8 @@ on_both_shells! {
     shutdown_releases_inbox_and_service
 }
 
-fn foreign_protocol_closes_connection(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn foreign_protocol_closes_connection(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     for bytes in [&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..], &[0; 100], b"R!", &[0xff; 5_000]] {
         let before = node.counters().failed_handshakes;
         let mut stream = node.dial();
@@ -101,9 +101,9 @@ fn foreign_protocol_closes_connection(shell: &Shell) {
     node.assert_alive();
 }
 
-fn too_long_frame_closes_connection(shell: &Shell) {
+fn too_long_frame_closes_connection(backend: &Backend) {
     let limits = TcpLimits { frame_bytes_max: 1_000, ..limits() };
-    let node = Node::start(shell, ONE, limits);
+    let node = Node::start(backend, ONE, limits);
     let mut before = Raw::new(&node);
     before.write_header(FrameKind::Hello, 5_000);
     assert_closed(before.stream);
@@ -117,12 +117,12 @@ fn too_long_frame_closes_connection(shell: &Shell) {
     node.assert_alive();
 }
 
-fn damaged_frame_closes_connection(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn damaged_frame_closes_connection(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let mut peer = Raw::accepted(&node, PEER);
     peer.send_packet(&packet(TWO, 1));
     wait_until(|| node.terms() == [1]);
-    let mut bytes = stand::packet_frame(&packet(TWO, 2));
+    let mut bytes = harness::packet_frame(&packet(TWO, 2));
     let last = bytes.len() - 1;
     bytes[last] ^= 1;
     peer.stream.write_all(&bytes).unwrap();
@@ -137,8 +137,8 @@ fn damaged_frame_closes_connection(shell: &Shell) {
     wait_until(|| node.disconnected() == [TWO, TWO]);
 }
 
-fn packet_from_wrong_sender_closes_connection(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn packet_from_wrong_sender_closes_connection(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let mut peer = Raw::accepted(&node, PEER);
     peer.send_packet(&packet(NodeId(3), 1));
     assert_closed(peer.stream);
@@ -146,8 +146,8 @@ fn packet_from_wrong_sender_closes_connection(shell: &Shell) {
     assert!(node.terms().is_empty());
 }
 
-fn node_refuses_other_protocol_version(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn node_refuses_other_protocol_version(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let mut raw = Raw::new(&node);
     let mut body = BytesMut::new();
     body.put_u16_le(0);
@@ -161,8 +161,8 @@ fn node_refuses_other_protocol_version(shell: &Shell) {
     node.assert_alive();
 }
 
-fn node_refuses_other_cluster(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn node_refuses_other_cluster(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     for hello in [PEER, CLIENT] {
         let hello = Hello { cluster: Some(ClusterId(8)), ..hello };
         assert_eq!(refused(&node, hello), Refusal::WrongCluster);
@@ -171,21 +171,21 @@ fn node_refuses_other_cluster(shell: &Shell) {
     node.assert_alive();
 }
 
-fn node_refuses_hello_for_another_node(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn node_refuses_hello_for_another_node(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     for hello in [PEER, CLIENT] {
         assert_eq!(refused(&node, Hello { to: Some(NodeId(3)), ..hello }), Refusal::WrongNode);
     }
     assert_eq!(node.counters().refused_node, 2);
     // A node with outdated addresses reaches the wrong node, and counts the refused dials.
-    let stale = Node::start(shell, TWO, limits());
+    let stale = Node::start(backend, TWO, limits());
     stale.set_peers(&[(NodeId(3), &node)]);
     wait_until(|| stale.counters().refused_dials > 0);
     assert_eq!(stale.counters().connects, 0);
 }
 
-fn node_refuses_peer_with_its_own_id(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn node_refuses_peer_with_its_own_id(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     for incarnation in [identity(ONE).incarnation, Incarnation(9)] {
         let dialler = Dialler::Peer { node: ONE, incarnation, address: None };
         assert_eq!(refused(&node, Hello { dialler, ..PEER }), Refusal::SameNode);
@@ -193,8 +193,8 @@ fn node_refuses_peer_with_its_own_id(shell: &Shell) {
     assert_eq!(node.counters().refused_same_node, 2);
 }
 
-fn node_refuses_second_peer_with_same_id(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn node_refuses_second_peer_with_same_id(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let first = Raw::accepted(&node, PEER);
     let dialler = Dialler::Peer { node: TWO, incarnation: Incarnation(201), address: None };
     let second = Hello { dialler, ..PEER };
@@ -207,8 +207,8 @@ fn node_refuses_second_peer_with_same_id(shell: &Shell) {
     wait_until(|| node.terms() == [5]);
 }
 
-fn new_connection_of_peer_replaces_old_one(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn new_connection_of_peer_replaces_old_one(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let first = Raw::accepted(&node, PEER);
     let mut second = Raw::accepted(&node, PEER);
     assert_closed(first.stream);
@@ -217,23 +217,23 @@ fn new_connection_of_peer_replaces_old_one(shell: &Shell) {
     assert_eq!(node.counters().accepted, 2);
 }
 
-fn connection_without_handshake_times_out(shell: &Shell) {
+fn connection_without_handshake_times_out(backend: &Backend) {
     let handshake_timeout = Duration::from_millis(50);
-    let node = Node::start(shell, ONE, TcpLimits { handshake_timeout, ..limits() });
+    let node = Node::start(backend, ONE, TcpLimits { handshake_timeout, ..limits() });
     assert_closed(node.dial());
     assert_eq!(node.counters().failed_handshakes, 1);
 }
 
-fn silent_connection_is_closed(shell: &Shell) {
+fn silent_connection_is_closed(backend: &Backend) {
     let silence_max = Duration::from_millis(50);
-    let node = Node::start(shell, ONE, TcpLimits { silence_max, ..limits() });
+    let node = Node::start(backend, ONE, TcpLimits { silence_max, ..limits() });
     assert_closed(Raw::accepted(&node, PEER).stream);
     wait_until(|| node.disconnected() == [TWO]);
     assert_closed(Raw::accepted(&node, CLIENT).stream);
 }
 
-fn new_client_replaces_idle_one_at_limit(shell: &Shell) {
-    let node = Node::start(shell, ONE, TcpLimits { connections_max: 2, ..limits() });
+fn new_client_replaces_idle_one_at_limit(backend: &Backend) {
+    let node = Node::start(backend, ONE, TcpLimits { connections_max: 2, ..limits() });
     let (mut first, second) = (Raw::accepted(&node, CLIENT), Raw::accepted(&node, CLIENT));
     first.send_request(1, b"request");
     assert_eq!(first.read_response().0, 1);
@@ -243,8 +243,8 @@ fn new_client_replaces_idle_one_at_limit(shell: &Shell) {
     assert_eq!(first.read_response().0, 2);
 }
 
-fn node_refuses_clients_beyond_limit(shell: &Shell) {
-    let node = Node::start(shell, ONE, TcpLimits { connections_max: 2, ..limits() });
+fn node_refuses_clients_beyond_limit(backend: &Backend) {
+    let node = Node::start(backend, ONE, TcpLimits { connections_max: 2, ..limits() });
     node.answer(Answering::Hold);
     let (mut first, mut second) = (Raw::accepted(&node, CLIENT), Raw::accepted(&node, CLIENT));
     first.send_request(1, b"request");
@@ -257,10 +257,10 @@ fn node_refuses_clients_beyond_limit(shell: &Shell) {
     wait_until(|| Raw::new(&node).shake_hands(CLIENT).verdict.is_ok());
 }
 
-fn refused_client_pauses_its_dials(shell: &Shell) {
-    let node = Node::start(shell, ONE, TcpLimits { connections_max: 0, ..limits() });
+fn refused_client_pauses_its_dials(backend: &Backend) {
+    let node = Node::start(backend, ONE, TcpLimits { connections_max: 0, ..limits() });
     let patient = TcpLimits { reconnect_min: 100 * LONG, ..limits() };
-    let connector = shell.connector(cluster_of(&[(ONE, node.address())]), None, patient);
+    let connector = backend.connector(cluster_of(&[(ONE, node.address())]), None, patient);
     for _ in 0..10 {
         let error = block_on(connector.call(ONE, Bytes::from("x"), LONG)).unwrap_err();
         assert!(error.to_string().contains("it is busy"), "{error}");
@@ -272,8 +272,8 @@ fn refused_client_pauses_its_dials(shell: &Shell) {
     assert_eq!(node.counters().refused_busy, 1);
 }
 
-fn new_handshake_replaces_oldest_one_at_limit(shell: &Shell) {
-    let node = Node::start(shell, ONE, TcpLimits { handshakes_max: 2, ..limits() });
+fn new_handshake_replaces_oldest_one_at_limit(backend: &Backend) {
+    let node = Node::start(backend, ONE, TcpLimits { handshakes_max: 2, ..limits() });
     let (oldest, waiting) = (Raw::new(&node), [Raw::new(&node), Raw::new(&node)]);
     assert_closed(oldest.stream);
     wait_until(|| node.counters().refused_busy == 1);
@@ -282,8 +282,8 @@ fn new_handshake_replaces_oldest_one_at_limit(shell: &Shell) {
     }
 }
 
-fn listed_peer_is_accepted_beyond_limit(shell: &Shell) {
-    let node = Node::start(shell, ONE, TcpLimits { connections_max: 1, ..limits() });
+fn listed_peer_is_accepted_beyond_limit(backend: &Backend) {
+    let node = Node::start(backend, ONE, TcpLimits { connections_max: 1, ..limits() });
     node.set_peer_addresses(&[(TWO, "127.0.0.1:1".to_owned())]);
     let peer = |id| {
         let dialler = Dialler::Peer { node: id, incarnation: Incarnation(1), address: None };
@@ -294,9 +294,9 @@ fn listed_peer_is_accepted_beyond_limit(shell: &Shell) {
     let _listed = Raw::accepted(&node, peer(TWO));
 }
 
-fn node_stops_reading_requests_at_inflight_limit(shell: &Shell) {
+fn node_stops_reading_requests_at_inflight_limit(backend: &Backend) {
     const REQUESTS: u64 = 50;
-    let node = Node::start(shell, ONE, TcpLimits { requests_inflight_max: 3, ..limits() });
+    let node = Node::start(backend, ONE, TcpLimits { requests_inflight_max: 3, ..limits() });
     node.answer(Answering::Hold);
     let mut client = Raw::accepted(&node, CLIENT);
     for id in 0..REQUESTS {
@@ -313,10 +313,10 @@ fn node_stops_reading_requests_at_inflight_limit(shell: &Shell) {
     assert_eq!(node.counters().requests, REQUESTS);
 }
 
-fn client_that_reads_no_answers_is_disconnected(shell: &Shell) {
+fn client_that_reads_no_answers_is_disconnected(backend: &Backend) {
     let write_timeout = Duration::from_millis(100);
     let limits = TcpLimits { answers_bytes_max: 1 << 20, write_timeout, ..limits() };
-    let node = Node::start(shell, ONE, limits);
+    let node = Node::start(backend, ONE, limits);
     node.answer(Answering::Repeat(512 << 10));
     let mut client = Raw::accepted(&node, CLIENT);
     // The answers exceed the buffers of both sockets, so some of them must wait in the node.
@@ -330,11 +330,11 @@ fn client_that_reads_no_answers_is_disconnected(shell: &Shell) {
     node.assert_alive();
 }
 
-fn client_learns_of_answers_dropped_at_limit(shell: &Shell) {
+fn client_learns_of_answers_dropped_at_limit(backend: &Backend) {
     const REQUESTS: u64 = 100;
     const ANSWER_BYTES: usize = 512 << 10;
     let limits = TcpLimits { answers_bytes_max: 1 << 20, write_timeout: LONG, ..limits() };
-    let node = Node::start(shell, ONE, limits);
+    let node = Node::start(backend, ONE, limits);
     node.answer(Answering::Repeat(ANSWER_BYTES));
     let mut client = Raw::accepted(&node, CLIENT);
     // The answers exceed the buffers of both sockets, so some of them must wait in the node.
@@ -360,16 +360,16 @@ fn client_learns_of_answers_dropped_at_limit(shell: &Shell) {
     assert_eq!(client.read_response(), (REQUESTS, Some(Bytes::from("and on"))));
 }
 
-fn hung_peer_does_not_delay_other_peers(shell: &Shell) {
+fn hung_peer_does_not_delay_other_peers(backend: &Backend) {
     let write_timeout = Duration::from_millis(100);
     let limits = TcpLimits { write_timeout, queue_bytes_max: 8 << 20, ..limits() };
-    let node = Node::start(shell, ONE, limits);
-    let other = Node::start(shell, NodeId(3), self::limits());
-    let hung = stand::HungPeer::listen(TWO);
+    let node = Node::start(backend, ONE, limits);
+    let other = Node::start(backend, NodeId(3), self::limits());
+    let hung = harness::HungPeer::listen(TWO);
     node.set_peer_addresses(&[(TWO, hung.address()), (NodeId(3), other.address())]);
     wait_until(|| node.counters().connects == 2);
     for _ in 0..200 {
-        node.send(stand::chunk(ONE, TWO, 256 << 10));
+        node.send(harness::chunk(ONE, TWO, 256 << 10));
     }
     node.send(packet_to(NodeId(3), 1));
     wait_until(|| other.terms() == [1]);
@@ -377,15 +377,15 @@ fn hung_peer_does_not_delay_other_peers(shell: &Shell) {
     wait_until(|| node.disconnected().contains(&TWO));
 }
 
-fn dropped_packets_are_counted(shell: &Shell) {
+fn dropped_packets_are_counted(backend: &Backend) {
     let limits = TcpLimits { frame_bytes_max: 10_000, queue_packets_max: 10, ..limits() };
-    let node = Node::start(shell, ONE, limits);
+    let node = Node::start(backend, ONE, limits);
     node.send(packet_to(NodeId(9), 1));
     assert_eq!(node.counters().dropped_unknown, 1);
-    let other = Node::start(shell, TWO, self::limits());
+    let other = Node::start(backend, TWO, self::limits());
     node.set_peers(&[(TWO, &other)]);
     wait_until(|| node.counters().connects == 1);
-    node.send(stand::chunk(ONE, TWO, 20_000));
+    node.send(harness::chunk(ONE, TWO, 20_000));
     wait_until(|| node.counters().dropped_too_long == 1);
     node.send(packet_to(TWO, 1));
     wait_until(|| other.terms() == [1]);
@@ -396,13 +396,13 @@ fn dropped_packets_are_counted(shell: &Shell) {
     });
 }
 
-fn peer_is_dialled_at_changed_listed_address(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
-    let before = Node::start(shell, TWO, limits());
+fn peer_is_dialled_at_changed_listed_address(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    let before = Node::start(backend, TWO, limits());
     node.set_peers(&[(TWO, &before)]);
     wait_until(|| node.counters().connects == 1);
     before.shutdown();
-    let after = Node::start(shell, TWO, limits());
+    let after = Node::start(backend, TWO, limits());
     node.set_peers(&[(TWO, &after)]);
     wait_until(|| {
         node.send(packet_to(TWO, 1));
@@ -411,70 +411,70 @@ fn peer_is_dialled_at_changed_listed_address(shell: &Shell) {
     assert!(before.terms().is_empty());
 }
 
-fn client_of_other_cluster_sends_no_request(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn client_of_other_cluster_sends_no_request(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let nodes = cluster_of(&[(ONE, node.address())]);
-    let connector = shell.connector(nodes, Some(ClusterId(8)), limits());
+    let connector = backend.connector(nodes, Some(ClusterId(8)), limits());
     let error = block_on(connector.call(ONE, Bytes::from("x"), LONG)).unwrap_err();
     assert!(matches!(error, CallError::NotSent { .. }), "{error}");
     assert!(error.to_string().contains("cluster"), "{error}");
     let nodes = cluster_of(&[(TWO, node.address())]);
-    let connector = shell.connector(nodes, Some(CLUSTER), limits());
+    let connector = backend.connector(nodes, Some(CLUSTER), limits());
     let error = block_on(connector.call(TWO, Bytes::from("x"), LONG)).unwrap_err();
     assert!(matches!(error, CallError::NotSent { .. }), "{error}");
     assert_eq!(node.counters().requests, 0);
 }
 
-fn client_without_cluster_id_is_served(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn client_without_cluster_id_is_served(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let nodes = cluster_of(&[(ONE, node.address())]);
-    let connector = shell.connector(nodes, None, limits());
+    let connector = backend.connector(nodes, None, limits());
     assert_eq!(block_on(connector.call(ONE, Bytes::from("x"), LONG)), Ok(Bytes::from("x")));
 }
 
-fn request_expired_during_dial_is_not_sent(shell: &Shell) {
+fn request_expired_during_dial_is_not_sent(backend: &Backend) {
     // The operating system accepts the connection, but no process answers.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let nodes = cluster_of(&[(ONE, listener.local_addr().unwrap().to_string())]);
-    let connector = shell.connector(nodes, None, limits());
+    let connector = backend.connector(nodes, None, limits());
     let call = connector.call(ONE, Bytes::from("x"), Duration::from_millis(20));
     let error = block_on(call).unwrap_err();
     assert!(matches!(error, CallError::NotSent { .. }), "{error}");
 }
 
-fn client_gives_up_hung_node(shell: &Shell) {
-    let hung = stand::HungPeer::listen(ONE);
+fn client_gives_up_hung_node(backend: &Backend) {
+    let hung = harness::HungPeer::listen(ONE);
     let limits = TcpLimits { silence_max: Duration::from_millis(100), ..limits() };
-    let connector = shell.connector(cluster_of(&[(ONE, hung.address())]), None, limits);
+    let connector = backend.connector(cluster_of(&[(ONE, hung.address())]), None, limits);
     let error = block_on(connector.call(ONE, Bytes::from("x"), LONG * 2)).unwrap_err();
     assert!(matches!(error, CallError::MaybeSent { .. }), "{error}");
     assert!(!error.to_string().contains("deadline"), "{error}");
 }
 
-fn dialler_refuses_connection_to_wrong_node(shell: &Shell) {
+fn dialler_refuses_connection_to_wrong_node(backend: &Backend) {
     // A `HungPeer` accepts every hello, so only the dialling side can notice that it has reached
     // the wrong node.
-    let two = stand::HungPeer::listen(TWO);
+    let two = harness::HungPeer::listen(TWO);
     let at = |id| cluster_of(&[(id, two.address())]);
     for (id, cluster) in [(ONE, None), (ONE, Some(CLUSTER)), (TWO, Some(ClusterId(8)))] {
-        let connector = shell.connector(at(id), cluster, limits());
+        let connector = backend.connector(at(id), cluster, limits());
         let error = block_on(connector.call(id, Bytes::from("x"), LONG)).unwrap_err();
         assert!(matches!(error, CallError::NotSent { .. }), "{error}");
         assert!(error.to_string().contains("is node 2 of cluster"), "{error}");
     }
     let three = NodeId(3);
-    let node = Node::start(shell, three, limits());
+    let node = Node::start(backend, three, limits());
     node.set_peer_addresses(&[(ONE, two.address())]);
     wait_until(|| node.counters().refused_dials > 0);
     assert_eq!(node.counters().connects, 0);
 }
 
-fn keep_alive_frames_keep_idle_connection_open(shell: &Shell) {
+fn keep_alive_frames_keep_idle_connection_open(backend: &Backend) {
     let limits = TcpLimits { keep_alive: Duration::from_millis(5), ..limits() };
-    let node = Node::start(shell, ONE, limits.clone());
-    let other = Node::start(shell, TWO, limits.clone());
+    let node = Node::start(backend, ONE, limits.clone());
+    let other = Node::start(backend, TWO, limits.clone());
     node.set_peers(&[(TWO, &other)]);
-    let connector = shell.connector(cluster_of(&[(TWO, other.address())]), None, limits);
+    let connector = backend.connector(cluster_of(&[(TWO, other.address())]), None, limits);
     assert!(block_on(connector.call(TWO, Bytes::new(), LONG)).is_ok());
     // `other` receives keep-alive frames from `node` and from the client. `node` receives only the
     // answers of `other`.
@@ -483,15 +483,15 @@ fn keep_alive_frames_keep_idle_connection_open(shell: &Shell) {
     assert!(node.disconnected().is_empty());
 }
 
-fn idle_client_disconnects_until_next_call(shell: &Shell) {
-    let node = Node::start(shell, ONE, TcpLimits { connections_max: 1, ..limits() });
+fn idle_client_disconnects_until_next_call(backend: &Backend) {
+    let node = Node::start(backend, ONE, TcpLimits { connections_max: 1, ..limits() });
     let limits = TcpLimits {
         keep_alive: Duration::from_millis(5),
         idle_max: Duration::from_millis(10),
         ..limits()
     };
     let nodes = cluster_of(&[(ONE, node.address())]);
-    let connector = shell.connector(nodes, None, limits);
+    let connector = backend.connector(nodes, None, limits);
     assert!(block_on(connector.call(ONE, Bytes::new(), LONG)).is_ok());
     // The node accepts only one client at a time, so it accepts this one only after the idle client
     // has disconnected.
@@ -499,28 +499,28 @@ fn idle_client_disconnects_until_next_call(shell: &Shell) {
     wait_until(|| block_on(connector.call(ONE, Bytes::new(), LONG)).is_ok());
 }
 
-fn peer_that_dials_is_dialled_back_at_once(shell: &Shell) {
+fn peer_that_dials_is_dialled_back_at_once(backend: &Backend) {
     let reconnect_min = LONG * 4;
     let slow = TcpLimits { reconnect_min, reconnect_max: reconnect_min, ..limits() };
-    let node = Node::start(shell, ONE, slow);
-    let other = Node::start(shell, TWO, limits());
+    let node = Node::start(backend, ONE, slow);
+    let other = Node::start(backend, TWO, limits());
     let address = other.address();
     other.shutdown();
     drop(other);
     node.set_peer_addresses(&[(TWO, address.clone())]);
     wait_until(|| node.counters().failed_dials == 1);
-    let other = Node::start_at(shell, TWO, &address, limits());
+    let other = Node::start_at(backend, TWO, &address, limits());
     other.set_peers(&[(ONE, &node)]);
     wait_until(|| node.counters().connects == 1);
 }
 
-fn shutdown_closes_all_kinds_of_connections(shell: &Shell) {
-    let node = Node::start(shell, ONE, TcpLimits { requests_inflight_max: 1, ..limits() });
-    let hung = stand::HungPeer::listen(TWO);
+fn shutdown_closes_all_kinds_of_connections(backend: &Backend) {
+    let node = Node::start(backend, ONE, TcpLimits { requests_inflight_max: 1, ..limits() });
+    let hung = harness::HungPeer::listen(TWO);
     node.set_peer_addresses(&[(TWO, hung.address()), (NodeId(3), "127.0.0.1:1".to_owned())]);
     wait_until(|| node.counters().connects == 1 && node.counters().failed_dials > 0);
     for _ in 0..100 {
-        node.send(stand::chunk(ONE, TWO, 256 << 10));
+        node.send(harness::chunk(ONE, TWO, 256 << 10));
     }
     node.answer(Answering::Hold);
     let (stranger, peer) = (Raw::new(&node), Raw::accepted(&node, PEER));
@@ -535,8 +535,8 @@ fn shutdown_closes_all_kinds_of_connections(shell: &Shell) {
     [stranger, peer, client].into_iter().for_each(|raw| assert_closed(raw.stream));
 }
 
-fn shutdown_releases_inbox_and_service(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn shutdown_releases_inbox_and_service(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let _peer = Raw::accepted(&node, PEER);
     let notes = node.notes();
     node.shutdown();
@@ -545,8 +545,8 @@ fn shutdown_releases_inbox_and_service(shell: &Shell) {
     assert_eq!(Arc::strong_count(&notes), 2);
 }
 
-fn dropped_transport_closes_its_connections(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn dropped_transport_closes_its_connections(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let (peer, client) = (Raw::accepted(&node, PEER), Raw::accepted(&node, CLIENT));
     let address = node.address();
     drop(node);

@@ -1,4 +1,4 @@
-//! The identities in a certificate. The caller has verified the certificate.
+//! Checks which node or client a certificate names. The caller has verified its signature and dates.
 
 use std::time::Duration;
 

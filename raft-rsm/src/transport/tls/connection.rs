@@ -79,8 +79,8 @@ impl TlsConnection {
         self.credentials.verify(self.chain(), self.dialled.as_ref())
     }
 
-    /// rustls does not verify the certificate of a resumed session, and the files may have changed
-    /// during the handshake.
+    /// Verifies the certificate again: rustls skips this for a resumed session, and the files may have
+    /// changed during the handshake.
     fn end_handshake(&mut self) -> Result<(), Denial> {
         if self.rustls.handshake_kind() == Some(HandshakeKind::Resumed) {
             lock(&self.tls.shared.status).resumed += 1;

@@ -108,8 +108,8 @@ fn parse_revocations(
     Ok(lists)
 }
 
-/// One state of the files, ready for use. Each state has its own session tickets, so no session is
-/// resumed across a change.
+/// The rustls configurations for one version of the files. Each version has its own session tickets,
+/// so no TLS session is resumed after the files have changed.
 pub(super) struct Credentials {
     pub(super) chain: Vec<CertificateDer<'static>>,
     /// The clusters that the certificate names.
@@ -160,7 +160,7 @@ impl Credentials {
         let of_clients = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
             .with_crls(lists)
             .allow_unknown_revocation_status();
-        let of_visitors = of_clients.clone().allow_unauthenticated().build().map_err(bad_list)?;
+        let of_anonymous = of_clients.clone().allow_unauthenticated().build().map_err(bad_list)?;
         let of_clients = of_clients.build().map_err(bad_list)?;
 
         let failed = |error: rustls::Error| TlsError::at(dir, error);
@@ -187,7 +187,7 @@ impl Credentials {
             clusters,
             client: Arc::new(client),
             server: server(of_clients.clone()).map_err(failed)?,
-            open_server: server(of_visitors).map_err(failed)?,
+            open_server: server(of_anonymous).map_err(failed)?,
             of_clients,
             of_servers,
             replaced_at: OnceLock::new(),
@@ -214,13 +214,13 @@ impl Credentials {
         verified.map_err(|error| explain(&error, &certificate::describe(chain)))
     }
 
-    /// Checks the certificate in these files as others would. `node` is `None` for a client.
+    /// Checks the certificate in these files as the other side would. `node` is `None` for a client.
     pub(super) fn check_own(&self, node: Option<NodeId>) -> Result<(), Denial> {
         node.map_or(Ok(()), |node| certificate::check_node(&self.chain, &self.clusters, node))?;
         self.verify(&self.chain, None)
     }
 
-    /// Checks that this certificate can do all that the valid one in `old` does.
+    /// Checks that this certificate passes all checks that the valid one in `old` passes.
     pub(super) fn check_successor_of(
         &self,
         old: &Credentials,

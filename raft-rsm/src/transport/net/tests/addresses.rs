@@ -2,12 +2,12 @@
 //! clients learn. A return connection is one that a node opens because the other node has dialled
 //! it and asked to be dialled back.
 
-use super::stand::HungPeer;
+use super::harness::HungPeer;
 use super::*;
 
 const THREE: NodeId = NodeId(3);
 
-on_both_shells! {
+on_both_backends! {
     removed_peer_receives_no_packets
     empty_listed_address_keeps_known_one
     node_without_peers_answers_dialling_node
@@ -27,9 +27,9 @@ on_both_shells! {
     client_stays_with_selected_cluster
 }
 
-fn removed_peer_receives_no_packets(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
-    let (two, three) = (Node::start(shell, TWO, limits()), Node::start(shell, THREE, limits()));
+fn removed_peer_receives_no_packets(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    let (two, three) = (Node::start(backend, TWO, limits()), Node::start(backend, THREE, limits()));
     node.set_peers(&[(TWO, &two), (THREE, &three)]);
     // Wait until the peers have also dialled the node back. `accepted` counts these connections.
     // After that, only a new peer list changes the connections.
@@ -43,10 +43,10 @@ fn removed_peer_receives_no_packets(shell: &Shell) {
     assert!(two.terms().is_empty() && three.disconnected().is_empty());
 }
 
-fn empty_listed_address_keeps_known_one(shell: &Shell) {
-    let (first, later) = (HungPeer::listen(TWO), Node::start(shell, TWO, limits()));
+fn empty_listed_address_keeps_known_one(backend: &Backend) {
+    let (first, later) = (HungPeer::listen(TWO), Node::start(backend, TWO, limits()));
     let first_peers = cluster_of(&[(TWO, first.address())]);
-    let node = Node::start_with(shell, ONE, limits(), |options| options.peers = first_peers);
+    let node = Node::start_with(backend, ONE, limits(), |options| options.peers = first_peers);
     let without = [(TWO, String::new()), (THREE, String::new())];
     wait_until(|| node.counters().connects == 1);
     node.set_peer_addresses(&[]);
@@ -60,9 +60,9 @@ fn empty_listed_address_keeps_known_one(shell: &Shell) {
     assert_eq!(node.counters().connects, 3);
 }
 
-fn node_without_peers_answers_dialling_node(shell: &Shell) {
-    let leader = Node::start(shell, ONE, limits());
-    let joiner = Node::start(shell, TWO, limits());
+fn node_without_peers_answers_dialling_node(backend: &Backend) {
+    let leader = Node::start(backend, ONE, limits());
+    let joiner = Node::start(backend, TWO, limits());
     joiner.send(packet(TWO, 1));
     assert_eq!(joiner.counters().dropped_unknown, 1);
     leader.set_peers(&[(TWO, &joiner)]);
@@ -71,10 +71,10 @@ fn node_without_peers_answers_dialling_node(shell: &Shell) {
     wait_until(|| leader.terms() == [2]);
 }
 
-fn new_peer_list_keeps_return_connection(shell: &Shell) {
-    let leader = Node::start(shell, ONE, limits());
-    let joiner = Node::start(shell, TWO, limits());
-    let three = Node::start(shell, THREE, limits());
+fn new_peer_list_keeps_return_connection(backend: &Backend) {
+    let leader = Node::start(backend, ONE, limits());
+    let joiner = Node::start(backend, TWO, limits());
+    let three = Node::start(backend, THREE, limits());
     leader.set_peers(&[(TWO, &joiner)]);
     wait_until(|| joiner.counters().connects == 1);
     // The joiner has dialled the leader only because the leader has asked to be dialled back. This
@@ -92,9 +92,9 @@ fn new_peer_list_keeps_return_connection(shell: &Shell) {
     assert_eq!(joiner.counters().dropped_unknown, 0);
 }
 
-fn disconnected_unlisted_peer_is_forgotten(shell: &Shell) {
-    let leader = Node::start(shell, ONE, limits());
-    let joiner = Node::start(shell, TWO, quick_to_forget());
+fn disconnected_unlisted_peer_is_forgotten(backend: &Backend) {
+    let leader = Node::start(backend, ONE, limits());
+    let joiner = Node::start(backend, TWO, quick_to_forget());
     leader.set_peers(&[(TWO, &joiner)]);
     wait_until(|| joiner.counters().connects == 1);
     leader.set_peers(&[]);
@@ -112,9 +112,9 @@ fn disconnected_unlisted_peer_is_forgotten(shell: &Shell) {
     });
 }
 
-fn nodes_that_remove_each_other_disconnect(shell: &Shell) {
-    let one = Node::start(shell, ONE, quick_to_forget());
-    let two = Node::start(shell, TWO, quick_to_forget());
+fn nodes_that_remove_each_other_disconnect(backend: &Backend) {
+    let one = Node::start(backend, ONE, quick_to_forget());
+    let two = Node::start(backend, TWO, quick_to_forget());
     one.set_peers(&[(TWO, &two)]);
     two.set_peers(&[(ONE, &one)]);
     wait_until(|| {
@@ -131,14 +131,14 @@ fn nodes_that_remove_each_other_disconnect(shell: &Shell) {
     });
 }
 
-fn moved_peer_is_dialled_at_reported_address(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
-    let before = Node::start(shell, TWO, limits());
+fn moved_peer_is_dialled_at_reported_address(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    let before = Node::start(backend, TWO, limits());
     let list = [(TWO, before.address())];
     node.set_peer_addresses(&list);
     wait_until(|| node.counters().connects == 1);
     before.shutdown();
-    let after = Node::start(shell, TWO, limits());
+    let after = Node::start(backend, TWO, limits());
     after.set_peers(&[(ONE, &node)]);
     wait_until(|| {
         // The list still contains the old address.
@@ -148,12 +148,12 @@ fn moved_peer_is_dialled_at_reported_address(shell: &Shell) {
     });
 }
 
-fn newer_listed_address_replaces_reported_one(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn newer_listed_address_replaces_reported_one(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let said = HungPeer::listen(TWO);
     let _peer = Raw::accepted(&node, peer_at(TWO, &said.address()));
     wait_until(|| node.counters().connects == 1);
-    let listed = Node::start(shell, TWO, limits());
+    let listed = Node::start(backend, TWO, limits());
     node.set_peers(&[(TWO, &listed)]);
     wait_until(|| {
         node.send(packet_to(TWO, 1));
@@ -161,9 +161,9 @@ fn newer_listed_address_replaces_reported_one(shell: &Shell) {
     });
 }
 
-fn unreachable_address_alternates_with_other_one(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
-    let two = Node::start(shell, TWO, limits());
+fn unreachable_address_alternates_with_other_one(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    let two = Node::start(backend, TWO, limits());
     let _peer = Raw::accepted(&node, peer_at(TWO, NOWHERE));
     wait_until(|| node.counters().failed_dials > 0);
     node.set_peers(&[(TWO, &two)]);
@@ -179,10 +179,10 @@ fn unreachable_address_alternates_with_other_one(shell: &Shell) {
 
 /// All nodes have moved while they were stopped. The peer list comes from the log, so it has only
 /// the old addresses. The options have the new ones, but the network is not up yet.
-fn given_address_is_dialled_until_peer_answers(shell: &Shell) {
+fn given_address_is_dialled_until_peer_answers(backend: &Backend) {
     let moved = HungPeer::listen_unreachable(TWO);
     let given = cluster_of(&[(TWO, moved.address())]);
-    let node = Node::start_with(shell, ONE, limits(), |options| options.peers = given);
+    let node = Node::start_with(backend, ONE, limits(), |options| options.peers = given);
     node.set_peer_addresses(&[(TWO, NOWHERE.to_owned())]);
     let before = node.counters().failed_dials;
     wait_until(|| node.counters().failed_dials >= before + 4);
@@ -190,16 +190,16 @@ fn given_address_is_dialled_until_peer_answers(shell: &Shell) {
     wait_until(|| node.counters().connects == 1);
 }
 
-fn return_connection_uses_advertised_address(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
-    let silent = Node::start_at(shell, TWO, "0.0.0.0:0", limits());
+fn return_connection_uses_advertised_address(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    let silent = Node::start_at(backend, TWO, "0.0.0.0:0", limits());
     silent.set_peers(&[(ONE, &node)]);
     silent.send(packet(TWO, 1));
     wait_until(|| node.terms() == [1]);
     node.send(packet_to(TWO, 1));
     assert_eq!(node.counters().dropped_unknown, 1);
     let seen_there = HungPeer::listen(THREE);
-    let three = Node::start_with(shell, THREE, limits(), |options| {
+    let three = Node::start_with(backend, THREE, limits(), |options| {
         options.listen = "0.0.0.0:0".to_owned();
         options.advertise = Some(seen_there.address());
         // With the same incarnation, the other process would count as a clone.
@@ -209,8 +209,8 @@ fn return_connection_uses_advertised_address(shell: &Shell) {
     wait_until(|| node.counters().connects == 1);
 }
 
-fn unlisted_peers_are_bounded(shell: &Shell) {
-    let node = Node::start(shell, ONE, TcpLimits { connections_max: 2, ..limits() });
+fn unlisted_peers_are_bounded(backend: &Backend) {
+    let node = Node::start(backend, ONE, TcpLimits { connections_max: 2, ..limits() });
     let peer = |id: u64| Raw::accepted(&node, peer_at(NodeId(id), NOWHERE));
     let is_known = |id: u64| {
         let before = node.counters().dropped_unknown;
@@ -232,12 +232,12 @@ fn unlisted_peers_are_bounded(shell: &Shell) {
     assert!(!is_known(2) && is_known(3));
 }
 
-fn client_identifies_node_at_address(shell: &Shell) {
-    let node = Node::start(shell, TWO, limits());
+fn client_identifies_node_at_address(backend: &Backend) {
+    let node = Node::start(backend, TWO, limits());
     // `identify` must work although the connector has no reachable node and belongs to another
     // cluster.
     let nodes = cluster_of(&[(ONE, NOWHERE.to_owned())]);
-    let connector = shell.connector(nodes, Some(ClusterId(8)), limits());
+    let connector = backend.connector(nodes, Some(ClusterId(8)), limits());
     for _ in 0..3 {
         assert_eq!(block_on(connector.identify(&node.address(), LONG)), Ok(identity(TWO)));
     }
@@ -247,20 +247,20 @@ fn client_identifies_node_at_address(shell: &Shell) {
     }
 }
 
-fn identify_of_silent_server_ends_at_deadline(shell: &Shell) {
+fn identify_of_silent_server_ends_at_deadline(backend: &Backend) {
     // The operating system accepts the connection, but no process answers.
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let connector = shell.connector(cluster_of(&[(ONE, NOWHERE.to_owned())]), None, limits());
+    let connector = backend.connector(cluster_of(&[(ONE, NOWHERE.to_owned())]), None, limits());
     let started = std::time::Instant::now();
     let error = block_on(connector.identify(&address, Duration::from_millis(20))).unwrap_err();
     assert!(error.to_string().contains("deadline"), "{error}");
     assert!(started.elapsed() < LONG, "the call took {:?}", started.elapsed());
 }
 
-fn client_reaches_learned_nodes(shell: &Shell) {
-    let (one, two) = (Node::start(shell, ONE, limits()), Node::start(shell, TWO, limits()));
-    let connector = shell.connector(cluster_of(&[(ONE, NOWHERE.to_owned())]), None, limits());
+fn client_reaches_learned_nodes(backend: &Backend) {
+    let (one, two) = (Node::start(backend, ONE, limits()), Node::start(backend, TWO, limits()));
+    let connector = backend.connector(cluster_of(&[(ONE, NOWHERE.to_owned())]), None, limits());
     let call = |to| block_on(connector.call(to, Bytes::from("x"), LONG));
     assert!(call(ONE).is_err() && call(TWO).is_err());
     connector.learn(&[(ONE, one.address()), (TWO, two.address())]);
@@ -269,14 +269,14 @@ fn client_reaches_learned_nodes(shell: &Shell) {
     assert_eq!(call(TWO), Ok(Bytes::from("x")));
     // Node 1 moves to another address.
     one.shutdown();
-    let moved = Node::start(shell, ONE, limits());
+    let moved = Node::start(backend, ONE, limits());
     connector.learn(&[(ONE, moved.address())]);
     assert_eq!(call(ONE), Ok(Bytes::from("x")));
 }
 
-fn client_falls_back_on_given_addresses(shell: &Shell) {
-    let (one, two) = (Node::start(shell, ONE, limits()), Node::start(shell, TWO, limits()));
-    let connector = shell.connector(cluster_of(&[(ONE, one.address())]), None, limits());
+fn client_falls_back_on_given_addresses(backend: &Backend) {
+    let (one, two) = (Node::start(backend, ONE, limits()), Node::start(backend, TWO, limits()));
+    let connector = backend.connector(cluster_of(&[(ONE, one.address())]), None, limits());
     for stale in [NOWHERE.to_owned(), two.address()] {
         connector.learn(&[(ONE, stale)]);
         let answer = block_on(connector.call(ONE, Bytes::from("x"), LONG));
@@ -300,13 +300,13 @@ fn quick_to_forget() -> TcpLimits {
 
 /// Models a cluster that lost its majority and was recovered from one node, under a new cluster id.
 /// Another node of the old cluster is running again, with the old id.
-fn client_stays_with_selected_cluster(shell: &Shell) {
-    let (one, two) = (Node::start(shell, ONE, limits()), Node::start(shell, TWO, limits()));
-    let left_behind = Node::start_with(shell, THREE, limits(), |options| {
+fn client_stays_with_selected_cluster(backend: &Backend) {
+    let (one, two) = (Node::start(backend, ONE, limits()), Node::start(backend, TWO, limits()));
+    let left_behind = Node::start_with(backend, THREE, limits(), |options| {
         options.identity.cluster = ClusterId(CLUSTER.0 + 1);
     });
     let nodes = [(ONE, one.address()), (TWO, two.address()), (THREE, left_behind.address())];
-    let connector = shell.connector(cluster_of(&nodes), None, limits());
+    let connector = backend.connector(cluster_of(&nodes), None, limits());
     let call = |to| block_on(connector.call(to, Bytes::from("hello"), Duration::from_secs(30)));
     let is_refused = |call: Result<Bytes, CallError>| matches!(&call, Err(CallError::NotSent { reason, .. }) if reason.contains("this is cluster"));
     assert!(call(THREE).is_ok() && call(ONE).is_ok(), "no cluster is selected yet");

@@ -4,16 +4,16 @@
 use super::super::runs::RunId;
 use super::*;
 
-on_both_shells! {
+on_both_backends! {
     clone_that_dials_is_refused
     clone_at_listed_address_gets_no_packets
     run_id_that_arrives_late_is_no_clone
     clone_with_program_without_run_ids_is_refused
 }
 
-fn clone_that_dials_is_refused(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
-    let [original, clone] = [(); 2].map(|()| Node::start(shell, TWO, limits()));
+fn clone_that_dials_is_refused(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    let [original, clone] = [(); 2].map(|()| Node::start(backend, TWO, limits()));
     original.set_peers(&[(ONE, &node)]);
     wait_until(|| node.counters().connects == 1);
     clone.set_peers(&[(ONE, &node)]);
@@ -33,8 +33,8 @@ fn clone_that_dials_is_refused(shell: &Shell) {
     wait_until(|| clone.counters().connects == 1);
 }
 
-fn clone_at_listed_address_gets_no_packets(shell: &Shell) {
-    let (node, clone) = (Node::start(shell, ONE, limits()), Node::start(shell, TWO, limits()));
+fn clone_at_listed_address_gets_no_packets(backend: &Backend) {
+    let (node, clone) = (Node::start(backend, ONE, limits()), Node::start(backend, TWO, limits()));
     let _original = Raw::accepted_as(&node, PEER, RunId(1));
     node.set_peers(&[(TWO, &clone)]);
     node.send(packet_to(TWO, 1));
@@ -42,8 +42,8 @@ fn clone_at_listed_address_gets_no_packets(shell: &Shell) {
     assert_eq!((node.counters().connects, clone.terms()), (0, vec![]));
 }
 
-fn run_id_that_arrives_late_is_no_clone(shell: &Shell) {
-    let node = Node::start(shell, ONE, TcpLimits { connect_timeout: LONG, ..limits() });
+fn run_id_that_arrives_late_is_no_clone(backend: &Backend) {
+    let node = Node::start(backend, ONE, TcpLimits { connect_timeout: LONG, ..limits() });
     let _first = Raw::accepted_as(&node, PEER, RunId(1));
     let (frames_in, mut second) = (node.counters().frames_in, Raw::new(&node));
     second.greet(&PEER, None);
@@ -52,9 +52,9 @@ fn run_id_that_arrives_late_is_no_clone(shell: &Shell) {
     assert_eq!(second.read_answer().verdict, Ok(()));
 }
 
-fn clone_with_program_without_run_ids_is_refused(shell: &Shell) {
+fn clone_with_program_without_run_ids_is_refused(backend: &Backend) {
     let connect_timeout = Duration::from_millis(1);
-    let node = Node::start(shell, ONE, TcpLimits { connect_timeout, ..limits() });
+    let node = Node::start(backend, ONE, TcpLimits { connect_timeout, ..limits() });
     let original = Raw::accepted_as(&node, PEER, RunId(1));
     assert_eq!(refused(&node, PEER), Refusal::DuplicateNode);
     // The node returns to the earlier program.

@@ -6,7 +6,7 @@ use raft_core::Member;
 
 use super::*;
 
-on_both_shells! {
+on_both_backends! {
     listed_incarnation_replaces_connected_one
     excluded_incarnation_is_refused
     excluded_incarnation_receives_no_packets
@@ -27,12 +27,12 @@ fn two_as(incarnation: Incarnation, address: &str) -> [Member; 1] {
 }
 
 /// Starts node 2 with this incarnation.
-fn start_two(shell: &Shell, incarnation: Incarnation) -> Node {
-    Node::start_with(shell, TWO, limits(), |options| options.identity.incarnation = incarnation)
+fn start_two(backend: &Backend, incarnation: Incarnation) -> Node {
+    Node::start_with(backend, TWO, limits(), |options| options.identity.incarnation = incarnation)
 }
 
-fn listed_incarnation_replaces_connected_one(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn listed_incarnation_replaces_connected_one(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     let old = Raw::accepted(&node, hello_as(OLD, None));
     assert_eq!(refused(&node, hello_as(NEW, None)), Refusal::DuplicateNode);
     node.set_members(&two_as(NEW, ""));
@@ -43,8 +43,8 @@ fn listed_incarnation_replaces_connected_one(shell: &Shell) {
     assert!(node.disconnected().is_empty(), "no packet of the valid incarnation was lost");
 }
 
-fn excluded_incarnation_is_refused(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
+fn excluded_incarnation_is_refused(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
     node.set_members(&two_as(NEW, ""));
     assert_eq!(refused(&node, hello_as(OLD, None)), Refusal::OtherIncarnation);
     let mut new = Raw::accepted(&node, hello_as(NEW, None));
@@ -57,9 +57,9 @@ fn excluded_incarnation_is_refused(shell: &Shell) {
     wait_until(|| node.terms() == [5]);
 }
 
-fn excluded_incarnation_receives_no_packets(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
-    let (old, new) = (start_two(shell, OLD), start_two(shell, NEW));
+fn excluded_incarnation_receives_no_packets(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    let (old, new) = (start_two(backend, OLD), start_two(backend, NEW));
     node.set_members(&[Member::new(TWO, old.address())]);
     wait_until(|| node.counters().connects == 1);
     // The address of the new incarnation is not known yet, so the list still contains the address
@@ -75,9 +75,9 @@ fn excluded_incarnation_receives_no_packets(shell: &Shell) {
     assert!(old.terms().is_empty());
 }
 
-fn address_from_excluded_incarnation_is_forgotten(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
-    let (old, new) = (start_two(shell, OLD), start_two(shell, NEW));
+fn address_from_excluded_incarnation_is_forgotten(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    let (old, new) = (start_two(backend, OLD), start_two(backend, NEW));
     // No process listens at the address in the list, so the node uses the address that node 2
     // reports.
     node.set_members(&[Member::new(TWO, "127.0.0.1:1")]);
@@ -94,9 +94,9 @@ fn address_from_excluded_incarnation_is_forgotten(shell: &Shell) {
     assert!(!old.terms().contains(&2));
 }
 
-fn listing_connected_incarnation_keeps_connection(shell: &Shell) {
-    let node = Node::start(shell, ONE, limits());
-    let two = start_two(shell, NEW);
+fn listing_connected_incarnation_keeps_connection(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    let two = start_two(backend, NEW);
     for _ in 0..10 {
         node.set_members(&[Member::new(TWO, two.address())]);
         wait_until(|| node.counters().connects == 1 && node.counters().accepted == 1);
@@ -108,9 +108,9 @@ fn listing_connected_incarnation_keeps_connection(shell: &Shell) {
     assert_eq!(node.counters().connects, 1);
 }
 
-fn incarnations_take_turns_while_none_is_listed(shell: &Shell) {
+fn incarnations_take_turns_while_none_is_listed(backend: &Backend) {
     let place_held = Duration::from_millis(20);
-    let node = Node::start(shell, ONE, TcpLimits { place_held, ..limits() });
+    let node = Node::start(backend, ONE, TcpLimits { place_held, ..limits() });
     let old = Raw::accepted(&node, hello_as(OLD, None));
     // The node refuses the new incarnation until the old one has been connected for `place_held`.
     // Then the new incarnation replaces the old one. After the same time, the old incarnation can

@@ -20,26 +20,26 @@ use crate::transport::{
 use crate::{Cluster, Identity};
 
 /// The kind of sockets under test.
-pub(super) enum Shell {
+pub(super) enum Backend {
     Std(Arc<dyn crate::Runtime>),
     #[cfg(feature = "tokio")]
     Tokio(Arc<crate::runtime::TokioRuntime>),
 }
 
-pub(super) mod shell {
+pub(super) mod backend {
     use super::*;
 
-    pub(in super::super) fn std() -> Shell {
-        Shell::Std(Arc::new(ThreadRuntime::new()))
+    pub(in super::super) fn std() -> Backend {
+        Backend::Std(Arc::new(ThreadRuntime::new()))
     }
 
     #[cfg(feature = "tokio")]
-    pub(in super::super) fn tokio() -> Shell {
+    pub(in super::super) fn tokio() -> Backend {
         use ::tokio::runtime::{Builder, Runtime};
         static RUNTIME: std::sync::OnceLock<Runtime> = std::sync::OnceLock::new();
         let build = || Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let handle = RUNTIME.get_or_init(build).handle().clone();
-        Shell::Tokio(Arc::new(crate::runtime::TokioRuntime::new(handle)))
+        Backend::Tokio(Arc::new(crate::runtime::TokioRuntime::new(handle)))
     }
 }
 
@@ -59,14 +59,14 @@ macro_rules! of_any {
     };
 }
 
-impl Shell {
+impl Backend {
     fn bind(&self, options: TcpOptions) -> AnyTransport {
         match self {
-            Shell::Std(runtime) => AnyTransport::Std(
+            Backend::Std(runtime) => AnyTransport::Std(
                 crate::transport::TcpTransport::bind(options, Arc::clone(runtime)).unwrap(),
             ),
             #[cfg(feature = "tokio")]
-            Shell::Tokio(runtime) => AnyTransport::Tokio(
+            Backend::Tokio(runtime) => AnyTransport::Tokio(
                 crate::transport::TokioTransport::bind(options, Arc::clone(runtime)).unwrap(),
             ),
         }
@@ -79,11 +79,11 @@ impl Shell {
         limits: TcpLimits,
     ) -> Arc<dyn Connector> {
         match self {
-            Shell::Std(runtime) => {
+            Backend::Std(runtime) => {
                 crate::transport::TcpConnector::new(nodes, cluster, limits, Arc::clone(runtime))
             }
             #[cfg(feature = "tokio")]
-            Shell::Tokio(runtime) => {
+            Backend::Tokio(runtime) => {
                 crate::transport::TokioConnector::new(nodes, cluster, limits, Arc::clone(runtime))
             }
         }
@@ -128,16 +128,16 @@ pub(super) enum Answering {
 }
 
 impl Node {
-    pub(super) fn start(shell: &Shell, id: NodeId, limits: TcpLimits) -> Node {
-        Node::start_at(shell, id, "127.0.0.1:0", limits)
+    pub(super) fn start(backend: &Backend, id: NodeId, limits: TcpLimits) -> Node {
+        Node::start_at(backend, id, "127.0.0.1:0", limits)
     }
 
-    pub(super) fn start_at(shell: &Shell, id: NodeId, listen: &str, limits: TcpLimits) -> Node {
-        Node::start_with(shell, id, limits, |options| options.listen = listen.to_owned())
+    pub(super) fn start_at(backend: &Backend, id: NodeId, listen: &str, limits: TcpLimits) -> Node {
+        Node::start_with(backend, id, limits, |options| options.listen = listen.to_owned())
     }
 
     pub(super) fn start_with(
-        shell: &Shell,
+        backend: &Backend,
         id: NodeId,
         limits: TcpLimits,
         change: impl FnOnce(&mut TcpOptions),
@@ -147,7 +147,7 @@ impl Node {
         let mut options =
             TcpOptions { identity: identity(id), listen, advertise: None, peers, limits };
         change(&mut options);
-        let transport = shell.bind(options);
+        let transport = backend.bind(options);
         let notes = Arc::new(Notes::default());
         let (inbox, service) = (Arc::clone(&notes), Arc::clone(&notes));
         of_any!(&transport, it => it.start(inbox, service));

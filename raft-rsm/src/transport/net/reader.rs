@@ -1,0 +1,103 @@
+//! Reads the frames of a connection.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::connection::Connection;
+use super::context::Context;
+use super::frame::{Frame, FrameDecoder, FrameKind};
+use super::handshake::HANDSHAKE_BODY_BYTES_MAX;
+use super::security::Denial;
+
+/// Why no more frames are read from a connection.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadError {
+    #[error("{0}")]
+    Io(io::Error),
+    #[error(transparent)]
+    Denied(Denial),
+    /// A frame is damaged, or cannot be handled.
+    #[error("{0}")]
+    BadFrame(String),
+}
+
+impl ReadError {
+    pub(crate) fn bad_frame(reason: impl ToString) -> ReadError {
+        ReadError::BadFrame(reason.to_string())
+    }
+
+    pub(crate) fn unexpected(kind: FrameKind) -> ReadError {
+        ReadError::BadFrame(format!("received an unexpected frame of kind {kind:?}"))
+    }
+}
+
+impl From<io::Error> for ReadError {
+    fn from(error: io::Error) -> ReadError {
+        let kind = error.kind();
+        if kind == io::ErrorKind::UnexpectedEof {
+            return ReadError::Io(io::Error::new(kind, "the other side closed the connection"));
+        }
+        // The operating system decides which of these two kinds a timeout has.
+        if [io::ErrorKind::WouldBlock, io::ErrorKind::TimedOut].contains(&kind) {
+            let reason = "the other side has sent nothing for too long";
+            return ReadError::Io(io::Error::new(io::ErrorKind::TimedOut, reason));
+        }
+        error.downcast().map_or_else(ReadError::Io, ReadError::Denied)
+    }
+}
+
+pub(crate) struct FrameReader {
+    pub(crate) connection: Arc<Connection>,
+    decoder: FrameDecoder,
+    context: Arc<Context>,
+}
+
+impl FrameReader {
+    /// Creates a reader that accepts only short frames, until [`FrameReader::end_handshake`].
+    pub(crate) fn new(connection: Arc<Connection>, context: &Arc<Context>) -> FrameReader {
+        let decoder = FrameDecoder::new(HANDSHAKE_BODY_BYTES_MAX);
+        FrameReader { connection, decoder, context: Arc::clone(context) }
+    }
+
+    pub(crate) fn end_handshake(&mut self) {
+        self.decoder.body_bytes_max = self.context.limits.frame_bytes_max;
+    }
+
+    /// Returns the next frame. Fails if no data arrives for `TcpLimits::silence_max`.
+    pub(crate) async fn next(&mut self) -> Result<Frame, ReadError> {
+        loop {
+            if let Some(frame) = self.buffered()? {
+                return Ok(frame);
+            }
+            self.read(self.context.limits.silence_max).await?;
+        }
+    }
+
+    /// Returns the next frame. Fails if the frame is not complete within `timeout`.
+    pub(crate) async fn next_within(&mut self, timeout: Duration) -> Result<Frame, ReadError> {
+        let deadline = self.context.runtime.now() + timeout;
+        loop {
+            if let Some(frame) = self.buffered()? {
+                return Ok(frame);
+            }
+            let left = deadline.saturating_sub(self.context.runtime.now());
+            if left.is_zero() {
+                return Err(io::Error::from(io::ErrorKind::TimedOut).into());
+            }
+            self.read(left).await?;
+        }
+    }
+
+    fn buffered(&mut self) -> Result<Option<Frame>, ReadError> {
+        let frame = self.decoder.next_frame().map_err(ReadError::bad_frame)?;
+        self.context.counters.frames_in.add(u64::from(frame.is_some()));
+        Ok(frame)
+    }
+
+    async fn read(&mut self, timeout: Duration) -> Result<(), ReadError> {
+        let got = self.connection.read(&mut self.decoder, timeout).await?;
+        self.context.counters.bytes_in.add_len(got);
+        Ok(())
+    }
+}

@@ -1,0 +1,238 @@
+//! The node's side of a connection from a client: reads requests and writes answers.
+//!
+//! The body of a request frame is the id of the request (8 bytes) and the request. The body of a
+//! response frame is that id, a flag that says whether there is an answer (1 byte), and the answer.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes};
+
+use super::batch::{TooLong, WriteBatch};
+use super::connection::Connection;
+use super::context::Context;
+use super::endpoint::Delivery;
+use super::frame::{Frame, FrameKind, GOODBYE};
+use super::queue::{BatchQueue, PushError};
+use super::reader::{FrameReader, ReadError};
+use super::security::{Cause, Denial};
+use super::writer::{FrameWriter, KeepAlive};
+use crate::Principal;
+use crate::sync::{OnDrop, lock};
+use crate::transport::Reply;
+
+/// The number of bytes that the queue's size limit counts for each answer, in addition to the
+/// answer's payload.
+const ANSWER_OVERHEAD_BYTES: usize = 64;
+
+/// The requests and answers on the connection of one client.
+pub(crate) struct Requests {
+    context: Arc<Context>,
+    /// The reference is weak, because a late reply must not keep the socket open.
+    connection: Weak<Connection>,
+    /// The client, or `None` on a connection without TLS.
+    client: Option<Principal>,
+    outgoing: BatchQueue<Outgoing>,
+    inflight: Mutex<Inflight>,
+}
+
+enum Outgoing {
+    Answer { id: u64, answer: Option<Bytes>, request_bytes: usize },
+    Goodbye,
+}
+
+/// Counts the requests whose answers are not written yet.
+#[derive(Default)]
+struct Inflight {
+    count: usize,
+    bytes: usize,
+    /// The time of the latest request, on the runtime's clock. Before the first one, the time at
+    /// which the connection was opened.
+    active_at: Duration,
+    closed: bool,
+    /// The reader's waker, while the reader waits at the limit.
+    reader: Option<Waker>,
+}
+
+impl Requests {
+    pub(crate) fn new(
+        connection: &Arc<Connection>,
+        client: Option<Principal>,
+        context: &Arc<Context>,
+    ) -> Arc<Requests> {
+        // A change of certificates and a shutdown can each add a goodbye frame.
+        let items_max = context.limits.requests_inflight_max.saturating_add(3);
+        let inflight = Inflight { active_at: context.runtime.now(), ..Inflight::default() };
+        Arc::new(Requests {
+            context: Arc::clone(context),
+            connection: Arc::downgrade(connection),
+            client,
+            outgoing: BatchQueue::new(items_max, context.limits.answers_bytes_max),
+            inflight: Mutex::new(inflight),
+        })
+    }
+
+    /// Asks the client to send no more requests on this connection, and to close it after the last
+    /// answer. Returns false if the queue has no room for this frame.
+    pub(crate) fn say_goodbye(&self) -> bool {
+        self.outgoing.push(Outgoing::Goodbye, 0).is_ok()
+    }
+
+    /// Returns the time of the latest request, or `None` if a request still waits for its answer.
+    pub(crate) fn idle_since(&self) -> Option<Duration> {
+        let inflight = lock(&self.inflight);
+        (inflight.count == 0).then_some(inflight.active_at)
+    }
+
+    /// Ends the reader and the writer.
+    pub(crate) fn close(&self) {
+        self.connection.upgrade().inspect(|connection| connection.close());
+        self.outgoing.close();
+        self.change_inflight(|inflight| inflight.closed = true);
+    }
+
+    /// Serves the connection until it ends. Returns the reason for the end.
+    pub(crate) async fn serve(
+        self: &Arc<Self>,
+        reader: &mut FrameReader,
+        delivery: Option<Delivery>,
+    ) -> ReadError {
+        let (writer, closer) = (Arc::clone(self), Arc::clone(self));
+        let (connection, closing) =
+            (Arc::clone(&reader.connection), OnDrop(move || closer.close()));
+        self.context.spawn("net-answers", async move {
+            writer.write_answers(connection).await;
+            drop(closing);
+        });
+        let Err(error) = self.read_requests(reader, delivery).await;
+        self.close();
+        error
+    }
+
+    async fn read_requests(
+        self: &Arc<Self>,
+        reader: &mut FrameReader,
+        delivery: Option<Delivery>,
+    ) -> Result<Infallible, ReadError> {
+        let mut said_goodbye = false;
+        loop {
+            if !said_goodbye && reader.connection.is_outdated() {
+                said_goodbye = self.say_goodbye();
+            }
+            let mut body = match reader.next().await? {
+                Frame { kind: FrameKind::Request, body } => body,
+                Frame { kind: FrameKind::KeepAlive, .. } => continue,
+                Frame { kind, .. } => return Err(ReadError::unexpected(kind)),
+            };
+            let Ok(id) = body.try_get_u64_le() else {
+                return Err(ReadError::bad_frame("received a request without an id"));
+            };
+            let request_bytes = body.len();
+            if !self.reserve(request_bytes).await {
+                return Err(ReadError::bad_frame("the answers could not be written"));
+            }
+            self.context.counters.requests.add(1);
+            let Some(delivery) = delivery.as_ref().filter(|_| !self.context.is_stopped()) else {
+                return Err(ReadError::bad_frame("this node is shutting down"));
+            };
+            let requests = Arc::clone(self);
+            let reply = Reply::new(move |answer| requests.answer(id, answer, request_bytes));
+            let (Some(client), Some(tls)) = (&self.client, &self.context.tls) else {
+                delivery.service.call(body, reply);
+                continue;
+            };
+            if let Err(reason) = delivery.service.call_as(client, body, reply) {
+                tls.report(&Denial::new(Cause::Role, reason), reader.connection.peer_address);
+            }
+        }
+    }
+
+    /// Waits until the limits allow another request. Returns false if the connection has ended.
+    async fn reserve(&self, request_bytes: usize) -> bool {
+        let Context { limits, runtime, .. } = &*self.context;
+        poll_fn(|cx| {
+            let mut inflight = lock(&self.inflight);
+            inflight.active_at = runtime.now();
+            if inflight.closed {
+                return Poll::Ready(false);
+            }
+            let bytes = inflight.bytes.saturating_add(request_bytes);
+            let is_full = inflight.count >= limits.requests_inflight_max
+                || bytes > limits.requests_inflight_bytes_max;
+            if is_full && inflight.count > 0 {
+                inflight.reader = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+            (inflight.count, inflight.bytes) = (inflight.count + 1, bytes);
+            Poll::Ready(true)
+        })
+        .await
+    }
+
+    fn change_inflight(&self, change: impl FnOnce(&mut Inflight)) {
+        let mut inflight = lock(&self.inflight);
+        change(&mut inflight);
+        let reader = inflight.reader.take();
+        drop(inflight);
+        reader.into_iter().for_each(Waker::wake);
+    }
+
+    fn answer(&self, id: u64, answer: Option<Bytes>, request_bytes: usize) {
+        let is_full = |answer, bytes| {
+            let answer = Outgoing::Answer { id, answer, request_bytes };
+            self.outgoing.push(answer, bytes) == Err(PushError::Full)
+        };
+        let bytes = ANSWER_OVERHEAD_BYTES + answer.as_ref().map_or(0, Bytes::len);
+        if is_full(answer, bytes) {
+            self.context.counters.dropped_answers.add(1);
+            // The request ends without an answer instead. That needs almost no room, so the client's
+            // other requests are not affected. If the client reads no answers at all, the write
+            // timeout closes its connection.
+            if is_full(None, 0) {
+                self.close();
+            }
+        }
+    }
+
+    async fn write_answers(&self, connection: Arc<Connection>) {
+        let context = &self.context;
+        let mut writer = FrameWriter::new(connection, &self.outgoing, KeepAlive::WhenIdle, context);
+        while writer.wait().await {
+            let (mut count, mut bytes) = (0, 0);
+            writer.encode(|item, batch| {
+                let Outgoing::Answer { id, answer, request_bytes } = item else {
+                    return batch.keep_alive(GOODBYE);
+                };
+                (count, bytes) = (count + 1, bytes + request_bytes);
+                if let Err(error) = encode(id, answer, context.limits.frame_bytes_max, batch) {
+                    context.counters.dropped_too_long.add(1);
+                    tracing::warn!(%error, "an answer is too long to be sent");
+                    let _ = encode(id, None, usize::MAX, batch);
+                }
+            });
+            if !writer.flush(|| true).await {
+                return;
+            }
+            self.change_inflight(|inflight| {
+                inflight.count -= count;
+                inflight.bytes -= bytes;
+            });
+        }
+    }
+}
+
+fn encode(
+    id: u64,
+    answer: Option<Bytes>,
+    body_bytes_max: usize,
+    batch: &mut WriteBatch,
+) -> Result<(), TooLong> {
+    batch.frame(FrameKind::Response, body_bytes_max, |out| {
+        out.put_u64_le(id);
+        out.put_u8(u8::from(answer.is_some()));
+        answer.as_ref()
+    })
+}
