@@ -1,14 +1,17 @@
 //! A network in memory, for tests. It can lose, delay, duplicate and reorder messages, and
 //! partition nodes.
+//!
+//! `node` has the transport, and `connector` the connector. `faults` draws the faults of each message,
+//! and `transit` delivers the message when it is due.
 
 mod connector;
 mod faults;
-mod flight;
 mod node;
+mod transit;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -16,12 +19,13 @@ use futures::channel::oneshot;
 use raft_core::NodeId;
 
 pub use self::connector::MemoryConnector;
-use self::faults::Dice;
 pub use self::faults::Faults;
-use self::flight::{Flight, Parcel};
-use self::node::Gate;
+use self::faults::Random;
 pub use self::node::MemoryTransport;
+use self::node::RunningNode;
+use self::transit::Transit;
 use crate::Runtime;
+use crate::sync::lock;
 
 /// The options of a [`MemoryNetwork`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,7 +34,8 @@ pub struct MemoryOptions {
     pub seed: u64,
     /// Whether each packet is encoded and decoded, as on a real network.
     pub codec: bool,
-    /// The maximum number of packets, requests and answers in transit. Further messages are lost.
+    /// The maximum number of packets, requests and answers in flight. Further messages are lost.
+    #[doc(alias = "in_flight_max")]
     pub flight_max: usize,
 }
 
@@ -39,8 +44,6 @@ pub struct MemoryOptions {
 #[derive(Clone)]
 pub struct MemoryNetwork {
     shared: Arc<Shared>,
-    /// Ends the delivery task when the last user of the network is dropped.
-    _flight: Arc<FlightGuard>,
 }
 
 /// The traffic of one node in a [`MemoryNetwork`].
@@ -64,16 +67,17 @@ pub struct MemoryCounters {
 struct Shared {
     runtime: Arc<dyn Runtime>,
     options: MemoryOptions,
-    flight: Arc<Flight>,
+    transit: Arc<Transit>,
     state: Mutex<State>,
 }
 
+#[derive(Default)]
 struct State {
-    dice: Dice,
+    faults: Faults,
+    random: Random,
     /// All nodes that a transport was created for.
     known: BTreeSet<NodeId>,
-    /// The running nodes.
-    nodes: BTreeMap<NodeId, Arc<Gate>>,
+    nodes: BTreeMap<NodeId, Arc<RunningNode>>,
     /// The pairs of nodes (from, to) between which no packet arrives.
     cut: Vec<(NodeId, NodeId)>,
     counters: BTreeMap<NodeId, MemoryCounters>,
@@ -83,20 +87,12 @@ struct State {
     /// Calls that wait for an answer. Each call is removed when its future ends.
     calls: BTreeMap<u64, Call>,
     last_call: u64,
-    last_life: u64,
+    last_start: u64,
 }
 
 struct Call {
     to: NodeId,
     answer: oneshot::Sender<Option<bytes::Bytes>>,
-}
-
-struct FlightGuard(Arc<Flight>);
-
-impl Drop for FlightGuard {
-    fn drop(&mut self) {
-        self.0.close();
-    }
 }
 
 impl Default for MemoryOptions {
@@ -111,54 +107,41 @@ impl MemoryNetwork {
     /// dropped.
     #[must_use]
     pub fn new(runtime: Arc<dyn Runtime>, options: MemoryOptions) -> MemoryNetwork {
-        let flight = Arc::new(Flight::new(options.flight_max));
-        let state = State {
-            dice: Dice::new(options.seed),
-            known: BTreeSet::new(),
-            nodes: BTreeMap::new(),
-            cut: Vec::new(),
-            counters: BTreeMap::new(),
-            last_arrival: BTreeMap::new(),
-            calls: BTreeMap::new(),
-            last_call: 0,
-            last_life: 0,
-        };
-        let (task_flight, task_runtime) = (Arc::clone(&flight), Arc::clone(&runtime));
-        let task = async move { task_flight.run(&*task_runtime).await };
-        runtime.spawn("memory-network", task.boxed());
-        let guard = Arc::new(FlightGuard(Arc::clone(&flight)));
-        let shared = Arc::new(Shared { runtime, options, flight, state: Mutex::new(state) });
-        MemoryNetwork { shared, _flight: guard }
+        let transit = Arc::new(Transit::new(options.flight_max));
+        runtime.spawn("memory-network", Arc::clone(&transit).run(Arc::clone(&runtime)).boxed());
+        let state = Mutex::new(State { random: Random(options.seed), ..State::default() });
+        MemoryNetwork { shared: Arc::new(Shared { runtime, options, transit, state }) }
     }
 
     /// Creates the transport of one node. A restarted node needs a new transport. The shutdown of a
     /// transport releases its inbox and service.
     #[must_use]
     pub fn transport(&self, id: NodeId) -> Arc<MemoryTransport> {
-        self.shared.lock().known.insert(id);
-        MemoryTransport::new(self.clone(), id)
+        lock(&self.shared.state).known.insert(id);
+        Arc::new(MemoryTransport {
+            shared: Arc::clone(&self.shared),
+            id,
+            running: Mutex::default(),
+        })
     }
 
     /// Creates a client's connector. It can call every node that a transport was created for.
     #[must_use]
     pub fn connector(&self) -> Arc<MemoryConnector> {
-        MemoryConnector::new(self.clone())
+        Arc::new(MemoryConnector { shared: Arc::clone(&self.shared), reach: Mutex::default() })
     }
 
     /// Sets the faults for all later packets, requests and answers.
     pub fn set_faults(&self, faults: Faults) {
-        self.shared.lock().dice.faults = faults;
+        lock(&self.shared.state).faults = faults;
     }
 
     /// Splits the nodes into groups. A node reaches only the nodes of its own group. A node that is
     /// in no group reaches no other node. The new groups replace all earlier partitions and cuts.
     pub fn partition(&self, groups: &[&[NodeId]]) {
-        let mut state = self.shared.lock();
+        let mut state = lock(&self.shared.state);
         let group_of = |id: &NodeId| groups.iter().position(|group| group.contains(id));
-        let mut ids: Vec<NodeId> =
-            state.known.iter().chain(groups.iter().copied().flatten()).copied().collect();
-        ids.sort_unstable();
-        ids.dedup();
+        let ids: BTreeSet<NodeId> = state.known.iter().copied().chain(groups.concat()).collect();
         let pairs = ids.iter().flat_map(|from| ids.iter().map(move |to| (*from, *to)));
         let is_cut = |(from, to): &(NodeId, NodeId)| {
             from != to && (group_of(from).is_none() || group_of(from) != group_of(to))
@@ -168,12 +151,12 @@ impl MemoryNetwork {
 
     /// Blocks all packets from one node to another. The other direction stays as it is.
     pub fn cut(&self, from: NodeId, to: NodeId) {
-        self.shared.lock().cut.push((from, to));
+        lock(&self.shared.state).cut.push((from, to));
     }
 
     /// Blocks all packets between a node and all other nodes that a transport was created for.
     pub fn isolate(&self, id: NodeId) {
-        let mut state = self.shared.lock();
+        let mut state = lock(&self.shared.state);
         let others = state.known.iter().copied().filter(|other| *other != id);
         let pairs: Vec<_> = others.flat_map(|other| [(id, other), (other, id)]).collect();
         state.cut.extend(pairs);
@@ -181,18 +164,15 @@ impl MemoryNetwork {
 
     /// Removes all cuts. Random faults remain.
     pub fn heal(&self) {
-        self.shared.lock().cut.clear();
+        lock(&self.shared.state).cut.clear();
     }
 
     /// Reports to both nodes that the connection between them was closed. Later packets still
     /// arrive.
     pub fn disconnect(&self, one: NodeId, other: NodeId) {
-        let state = self.shared.lock();
-        let gates =
-            [(state.nodes.get(&one).cloned(), other), (state.nodes.get(&other).cloned(), one)];
-        drop(state);
-        for (gate, peer) in gates {
-            gate.into_iter().for_each(|gate| gate.disconnected(peer));
+        for (id, peer) in [(one, other), (other, one)] {
+            let node = lock(&self.shared.state).nodes.get(&id).cloned();
+            node.inspect(|node| node.disconnected(peer));
         }
     }
 
@@ -200,7 +180,7 @@ impl MemoryNetwork {
     /// reset it.
     #[must_use]
     pub fn counters(&self, id: NodeId) -> MemoryCounters {
-        self.shared.lock().counters.get(&id).copied().unwrap_or_default()
+        lock(&self.shared.state).counters.get(&id).copied().unwrap_or_default()
     }
 }
 
@@ -213,27 +193,29 @@ impl fmt::Debug for MemoryNetwork {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // No callback runs under this lock, so the state is consistent even if a thread has
-        // panicked.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn count(&self, id: NodeId, change: impl FnOnce(&mut MemoryCounters)) {
-        change(self.lock().counters.entry(id).or_default());
-    }
-
-    /// Schedules `parcel` to arrive after a delay. `order` is the pair of nodes (from, to) for
-    /// which the parcel must keep its order: it arrives no earlier than the previous ordered parcel
-    /// of that pair. Returns false if the parcel is lost.
-    fn carry(&self, after: Duration, order: Option<(NodeId, NodeId)>, parcel: Parcel) -> bool {
+    /// Calls `arrive` after a delay. `order` is the pair of nodes (from, to) for which the message
+    /// must keep its order: it arrives no earlier than the previous ordered message of that pair.
+    /// Returns false if the message is lost, because too many are in transit.
+    fn carry(
+        self: &Arc<Self>,
+        after: Duration,
+        order: Option<(NodeId, NodeId)>,
+        arrive: impl FnOnce(Arc<Shared>) + Send + 'static,
+    ) -> bool {
         let mut at = self.runtime.now().saturating_add(after);
-        if let Some(way) = order {
-            let mut state = self.lock();
-            let last = state.last_arrival.entry(way).or_default();
+        if let Some(pair) = order {
+            let mut state = lock(&self.state);
+            let last = state.last_arrival.entry(pair).or_default();
             at = at.max(*last);
             *last = at;
         }
-        self.flight.add(at, parcel)
+        let shared = Arc::downgrade(self);
+        self.transit.add(at, Box::new(move || shared.upgrade().map_or((), arrive)))
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.transit.close();
     }
 }

@@ -1,7 +1,7 @@
 //! The connector of a network in memory.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -10,36 +10,21 @@ use futures::channel::oneshot;
 use futures::future::{Either, select};
 use raft_core::NodeId;
 
-use super::faults::Fate;
-use super::{Call, MemoryNetwork, Shared};
+use super::{Call, Shared};
+use crate::sync::{OnDrop, lock};
 use crate::transport::{CallError, Connector, Reply};
 
-/// A client's connector to the nodes of a [`MemoryNetwork`].
+/// A client's connector to the nodes of a [`MemoryNetwork`](super::MemoryNetwork).
 pub struct MemoryConnector {
-    network: MemoryNetwork,
-    reach: Mutex<Option<Vec<NodeId>>>,
-}
-
-/// Removes a call when its future completes or is dropped.
-struct CallGuard {
-    shared: Arc<Shared>,
-    id: u64,
+    pub(super) shared: Arc<Shared>,
+    pub(super) reach: Mutex<Option<Vec<NodeId>>>,
 }
 
 impl MemoryConnector {
-    pub(super) fn new(network: MemoryNetwork) -> Arc<MemoryConnector> {
-        Arc::new(MemoryConnector { network, reach: Mutex::new(None) })
-    }
-
     /// Limits the client to these nodes: its requests to other nodes are lost. `None` removes the
     /// limit.
     pub fn set_reach(&self, nodes: Option<&[NodeId]>) {
-        *self.reach.lock().unwrap_or_else(PoisonError::into_inner) = nodes.map(<[NodeId]>::to_vec);
-    }
-
-    fn reaches(&self, id: NodeId) -> bool {
-        let reach = self.reach.lock().unwrap_or_else(PoisonError::into_inner);
-        reach.as_ref().is_none_or(|nodes| nodes.contains(&id))
+        *lock(&self.reach) = nodes.map(<[NodeId]>::to_vec);
     }
 }
 
@@ -51,37 +36,24 @@ impl Connector for MemoryConnector {
         request: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
-        let shared = &self.network.shared;
+        let shared = &self.shared;
+        let not_sent = |reason: &str| CallError::NotSent { to, reason: reason.to_owned() };
         let maybe = |reason: &str| CallError::MaybeSent { to, reason: reason.to_owned() };
         let (answer, answered) = oneshot::channel();
-        let (fate, life, id) = {
-            let mut state = shared.lock();
-            let Some(life) = state.nodes.get(&to).map(|gate| gate.life) else {
-                return Err(CallError::NotSent {
-                    to,
-                    reason: "the node is not running".to_owned(),
-                });
-            };
-            state.last_call += 1;
-            let id = state.last_call;
+        let (arrival, start, id) = {
+            let mut state = lock(&shared.state);
+            let node = state.nodes.get(&to).ok_or_else(|| not_sent("the node is not running"))?;
+            let (start, id) = (node.start, state.last_call + 1);
+            state.last_call = id;
             state.calls.insert(id, Call { to, answer });
-            (state.dice.throw(), life, id)
+            (state.draw(), start, id)
         };
-        let _guard = CallGuard { shared: Arc::clone(shared), id };
-        match fate {
-            Fate::Arrives { after, .. } if self.reaches(to) => {
-                let network = Arc::downgrade(shared);
-                let arrive = move || {
-                    if let Some(network) = network.upgrade() {
-                        network.request(to, life, id, request);
-                    }
-                };
-                if !shared.carry(after, None, Box::new(arrive)) {
-                    let reason = "too many messages are in transit".to_owned();
-                    return Err(CallError::NotSent { to, reason });
-                }
-            }
-            Fate::Arrives { .. } | Fate::Lost => {}
+        let _end = OnDrop(|| drop(lock(&shared.state).calls.remove(&id)));
+        let is_in_reach = lock(&self.reach).as_ref().is_none_or(|nodes| nodes.contains(&to));
+        if let Some(arrival) = arrival.filter(|_| is_in_reach)
+            && !shared.carry(arrival.after, None, move |net| net.request(to, start, id, request))
+        {
+            return Err(not_sent("too many messages are in transit"));
         }
         match select(answered, shared.runtime.sleep(deadline)).await {
             Either::Left((Ok(Some(answer)), _)) => Ok(answer),
@@ -94,7 +66,7 @@ impl Connector for MemoryConnector {
     }
 
     fn nodes(&self) -> Vec<NodeId> {
-        self.network.shared.lock().known.iter().copied().collect()
+        lock(&self.shared.state).known.iter().copied().collect()
     }
 
     fn wants_to_learn(&self) -> bool {
@@ -108,17 +80,11 @@ impl fmt::Debug for MemoryConnector {
     }
 }
 
-impl Drop for CallGuard {
-    fn drop(&mut self) {
-        self.shared.lock().calls.remove(&self.id);
-    }
-}
-
 impl Shared {
     /// Passes an arrived request to its node.
-    fn request(self: &Arc<Self>, to: NodeId, life: u64, call: u64, request: Bytes) {
-        let mut state = self.lock();
-        let Some(gate) = state.nodes.get(&to).filter(|gate| gate.life == life).cloned() else {
+    fn request(self: &Arc<Self>, to: NodeId, start: u64, call: u64, request: Bytes) {
+        let mut state = lock(&self.state);
+        let Some(node) = state.nodes.get(&to).filter(|node| node.start == start).cloned() else {
             // Dropping the call tells its caller that the connection was closed.
             let call = state.calls.remove(&call);
             drop(state);
@@ -132,22 +98,17 @@ impl Shared {
                 network.answer(call, answer);
             }
         });
-        gate.call(request, reply);
+        // After the shutdown, the reply is dropped, which tells the caller that there is no answer.
+        node.if_open(|| node.service.call(request, reply));
     }
 
     /// Sends an answer to its caller. If the answer is lost, the caller waits until its deadline.
     fn answer(self: &Arc<Self>, call: u64, answer: Option<Bytes>) {
-        let fate = self.lock().dice.throw();
-        let Fate::Arrives { after, .. } = fate else { return };
-        let network = Arc::downgrade(self);
-        let arrive = move || {
-            let call = network.upgrade().and_then(|network| network.lock().calls.remove(&call));
-            if let Some(call) = call {
-                // The send fails if the caller has dropped its future.
-                let _ = call.answer.send(answer);
-            }
-        };
-        // If too many messages are in transit, the answer is lost.
-        let _ = self.carry(after, None, Box::new(arrive));
+        let Some(arrival) = lock(&self.state).draw() else { return };
+        self.carry(arrival.after, None, move |network| {
+            let Some(call) = lock(&network.state).calls.remove(&call) else { return };
+            // The send fails if the caller has dropped its future.
+            let _ = call.answer.send(answer);
+        });
     }
 }

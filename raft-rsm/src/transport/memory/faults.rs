@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// The random faults that a network applies to packets, requests and answers. Probabilities are
 /// between 0 and 1.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Faults {
     /// The probability that a message is lost. The caller of a lost request or answer waits until
     /// its deadline.
@@ -26,69 +26,50 @@ impl Faults {
     /// Returns the settings of a network without faults: all messages arrive at once and in order.
     #[must_use]
     pub fn none() -> Faults {
-        Faults {
-            loss: 0.0,
-            duplicate: 0.0,
-            delay: Duration::ZERO..Duration::ZERO,
-            reorder: 0.0,
-            reorder_delay: Duration::ZERO..Duration::ZERO,
-        }
+        Faults::default()
     }
 }
 
-impl Default for Faults {
-    fn default() -> Faults {
-        Faults::none()
-    }
+/// The random delays of a message that is not lost.
+pub(super) struct Arrival {
+    pub(super) after: Duration,
+    /// Whether the packet keeps its order among the packets from its sender to its receiver. If not,
+    /// later packets can overtake it.
+    pub(super) in_order: bool,
+    /// The delay of a duplicate, if there is one.
+    pub(super) again: Option<Duration>,
 }
 
-/// The result of the random draw for one message.
-pub(super) enum Fate {
-    Lost,
-    Arrives {
-        after: Duration,
-        /// Whether the packet keeps its order among the packets from its sender to its receiver. If
-        /// not, later packets can overtake it.
-        in_order: bool,
-        /// The delay of a duplicate, if there is one.
-        again: Option<Duration>,
-    },
-}
-
-/// The random generator of a network.
-pub(super) struct Dice {
-    pub(super) faults: Faults,
-    state: u64,
-}
-
-impl Dice {
-    pub(super) fn new(seed: u64) -> Dice {
-        Dice { faults: Faults::none(), state: seed }
-    }
-
-    /// Draws the same number of random values for each message. So a changed probability for one
-    /// kind of fault does not change the random values of later messages.
-    pub(super) fn throw(&mut self) -> Fate {
-        let (lost, twice, late) = (self.unit(), self.unit(), self.unit());
-        let (delay, second, hold) = (self.unit(), self.unit(), self.unit());
+impl super::State {
+    /// Draws the faults of one message. Returns `None` if the message is lost.
+    ///
+    /// Each message takes the same number of random values. So a changed probability for one kind of
+    /// fault does not change the random values of later messages.
+    pub(super) fn draw(&mut self) -> Option<Arrival> {
+        let [lost, twice, late, delay, second, hold] = std::array::from_fn(|_| self.random.unit());
         let faults = &self.faults;
         if lost < faults.loss {
-            return Fate::Lost;
+            return None;
         }
         let is_late = late < faults.reorder;
         let held = if is_late { between(&faults.reorder_delay, hold) } else { Duration::ZERO };
-        Fate::Arrives {
+        Some(Arrival {
             after: between(&faults.delay, delay).saturating_add(held),
             in_order: !is_late,
             again: (twice < faults.duplicate).then(|| between(&faults.delay, second)),
-        }
+        })
     }
+}
 
+/// The state of a SplitMix64 generator.
+#[derive(Default)]
+pub(super) struct Random(pub(super) u64);
+
+impl Random {
     /// Returns a random number from 0 to 1, excluding 1.
     fn unit(&mut self) -> f64 {
-        // The algorithm is splitmix64.
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.state;
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^= z >> 31;

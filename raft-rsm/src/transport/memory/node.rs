@@ -2,112 +2,84 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use raft_core::{Member, NodeId};
 
-use super::faults::Fate;
-use super::{Call, MemoryNetwork, Shared};
+use super::Shared;
+use super::faults::Arrival;
 use crate::codec::packet_codec::{decode_packet, encode_packet, packet_bytes};
+use crate::sync::lock;
 use crate::transport::net::frame::HEADER_BYTES;
-use crate::transport::{Inbox, Packet, Reply, Service, Transport};
+use crate::transport::{Inbox, Packet, Service, Transport};
 
-/// The transport of one node in a [`MemoryNetwork`].
+/// The transport of one node in a [`MemoryNetwork`](super::MemoryNetwork).
 pub struct MemoryTransport {
-    network: MemoryNetwork,
-    id: NodeId,
-    gate: Mutex<Option<Arc<Gate>>>,
+    pub(super) shared: Arc<Shared>,
+    pub(super) id: NodeId,
+    pub(super) running: Mutex<Option<Arc<RunningNode>>>,
 }
 
-/// The inbox and service of a node during one life. A life is the time from a start of the node to
-/// its next shutdown.
-pub(super) struct Gate {
-    /// Identifies this life. Packets that were sent to an earlier life of the node do not arrive.
-    pub(super) life: u64,
+/// The inbox and service of a node, from one start to the next shutdown.
+pub(super) struct RunningNode {
+    /// The number of this start. Messages that were sent before a restart of the node do not arrive.
+    pub(super) start: u64,
     inbox: Arc<dyn Inbox>,
-    service: Arc<dyn Service>,
+    pub(super) service: Arc<dyn Service>,
     /// Whether packets and requests are delivered. The shutdown sets this to false. Both a delivery
     /// and the shutdown lock this mutex, so no delivery can happen after the shutdown.
-    open: Mutex<bool>,
+    is_open: Mutex<bool>,
 }
 
-impl MemoryTransport {
-    pub(super) fn new(network: MemoryNetwork, id: NodeId) -> Arc<MemoryTransport> {
-        Arc::new(MemoryTransport { network, id, gate: Mutex::new(None) })
-    }
-
-    fn gate(&self) -> MutexGuard<'_, Option<Arc<Gate>>> {
-        self.gate.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Gate {
-    fn open(&self) -> MutexGuard<'_, bool> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn deliver(&self, packet: Packet) -> bool {
-        let open = self.open();
-        if *open {
-            self.inbox.deliver(packet);
+impl RunningNode {
+    pub(super) fn if_open(&self, deliver: impl FnOnce()) {
+        let is_open = lock(&self.is_open);
+        if *is_open {
+            deliver();
         }
-        *open
     }
 
     pub(super) fn disconnected(&self, peer: NodeId) {
-        let open = self.open();
-        if *open {
-            self.inbox.disconnected(peer);
-        }
-    }
-
-    /// Passes a request to the service. After the shutdown, `reply` is dropped instead, which tells
-    /// the caller that there is no answer.
-    pub(super) fn call(&self, request: Bytes, reply: Reply) {
-        let open = self.open();
-        if *open {
-            self.service.call(request, reply);
-        }
+        self.if_open(|| self.inbox.disconnected(peer));
     }
 }
 
 #[async_trait]
 impl Transport for MemoryTransport {
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
-        let mut state = self.network.shared.lock();
-        state.last_life += 1;
-        let gate = Arc::new(Gate { life: state.last_life, inbox, service, open: Mutex::new(true) });
-        state.nodes.insert(self.id, Arc::clone(&gate));
+        let mut state = lock(&self.shared.state);
+        state.last_start += 1;
+        let (start, is_open) = (state.last_start, Mutex::new(true));
+        let node = Arc::new(RunningNode { start, inbox, service, is_open });
+        state.nodes.insert(self.id, Arc::clone(&node));
         drop(state);
-        *self.gate() = Some(gate);
+        *lock(&self.running) = Some(node);
     }
 
     /// Does nothing, since the network finds nodes by their id.
     fn set_peers(&self, _peers: &[Member]) {}
 
     fn send(&self, packet: Packet) {
-        if self.gate().is_some() {
-            self.network.shared.send(self.id, packet);
+        if lock(&self.running).is_some() {
+            self.shared.send(self.id, packet);
         }
     }
 
     async fn shutdown(&self) {
-        let Some(gate) = self.gate().take() else { return };
-        *gate.open() = false;
-        let mut state = self.network.shared.lock();
+        let Some(node) = lock(&self.running).take() else { return };
+        *lock(&node.is_open) = false;
+        let mut state = lock(&self.shared.state);
         // The node may have been started again, with another transport. Its new entry must stay.
-        if state.nodes.get(&self.id).is_none_or(|current| current.life != gate.life) {
+        if state.nodes.get(&self.id).is_none_or(|current| current.start != node.start) {
             return;
         }
         state.nodes.remove(&self.id);
         // Dropping the calls to this node tells their callers that the connection was closed.
-        let (calls, others) =
+        let calls: BTreeMap<_, _>;
+        (calls, state.calls) =
             std::mem::take(&mut state.calls).into_iter().partition(|(_, call)| call.to == self.id);
-        let calls: BTreeMap<u64, Call> = calls;
-        state.calls = others;
         let others: Vec<_> = state.nodes.values().cloned().collect();
         drop(state);
         drop(calls);
@@ -124,56 +96,31 @@ impl fmt::Debug for MemoryTransport {
 impl Shared {
     fn send(self: &Arc<Self>, from: NodeId, packet: Packet) {
         let to = packet.to();
-        let Some((packet, bytes)) = self.on_the_wire(packet) else {
-            return self.count(from, |counters| counters.lost += 1);
-        };
-        let mut state = self.lock();
-        let fate = state.dice.throw();
+        let lose = || lock(&self.state).counters.entry(from).or_default().lost += 1;
+        let Some((packet, bytes)) = self.on_the_wire(packet) else { return lose() };
+        let mut state = lock(&self.state);
         let counters = state.counters.entry(from).or_default();
         counters.packets_out += 1;
         counters.bytes_out += bytes;
-        let life = state.nodes.get(&to).map(|gate| gate.life);
+        let fate = state.draw().zip(state.nodes.get(&to).map(|node| node.start));
         drop(state);
-        match (fate, life) {
-            (Fate::Arrives { after, in_order, again }, Some(life)) => {
-                if let Some(after) = again {
-                    self.send_to(from, life, after, false, packet.clone(), bytes);
-                }
-                self.send_to(from, life, after, in_order, packet, bytes);
-            }
-            (Fate::Lost, _) | (Fate::Arrives { .. }, None) => {
-                self.count(from, |counters| counters.lost += 1);
-            }
-        }
-    }
-
-    fn send_to(
-        self: &Arc<Self>,
-        from: NodeId,
-        life: u64,
-        after: Duration,
-        in_order: bool,
-        packet: Packet,
-        bytes: u64,
-    ) {
-        let order = in_order.then(|| (from, packet.to()));
-        let network = Arc::downgrade(self);
-        let arrive = move || {
-            if let Some(network) = network.upgrade() {
-                network.arrive(from, life, packet, bytes);
+        let Some((Arrival { after, in_order, again }, start)) = fate else { return lose() };
+        let carry = |after, order, packet| {
+            if !self.carry(after, order, move |net| net.arrive(from, start, packet, bytes)) {
+                lose();
             }
         };
-        if !self.carry(after, order, Box::new(arrive)) {
-            self.count(from, |counters| counters.lost += 1);
+        if let Some(after) = again {
+            carry(after, None, packet.clone());
         }
+        carry(after, in_order.then_some((from, to)), packet);
     }
 
-    fn arrive(&self, from: NodeId, life: u64, packet: Packet, bytes: u64) {
+    fn arrive(&self, from: NodeId, start: u64, packet: Packet, bytes: u64) {
         let to = packet.to();
-        let mut state = self.lock();
-        let gate = state.nodes.get(&to).filter(|gate| gate.life == life).cloned();
-        let is_cut = state.cut.contains(&(from, to));
-        let Some(gate) = gate.filter(|_| !is_cut) else {
+        let mut state = lock(&self.state);
+        let node = state.nodes.get(&to).filter(|node| node.start == start).cloned();
+        let Some(node) = node.filter(|_| !state.cut.contains(&(from, to))) else {
             state.counters.entry(from).or_default().lost += 1;
             return;
         };
@@ -181,7 +128,7 @@ impl Shared {
         counters.packets_in += 1;
         counters.bytes_in += bytes;
         drop(state);
-        gate.deliver(packet);
+        node.if_open(|| node.inbox.deliver(packet));
     }
 
     /// Returns the packet as its receiver decodes it, with its encoded length in bytes. Returns
