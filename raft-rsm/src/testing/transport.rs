@@ -4,7 +4,7 @@
 
 #![allow(clippy::expect_used, reason = "a check fails by a panic")]
 
-mod stand;
+mod nodes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use raft_core::{
     NodeId, Payload, ReadOutcome, SnapshotMeta, Term,
 };
 
-use self::stand::{Answering, Stand, wait_until};
+use self::nodes::{Answering, Harness, wait_until};
 use crate::Runtime;
 use crate::codec::wire::encode_packet;
 use crate::transport::{
@@ -92,16 +92,16 @@ const LONG: Duration = Duration::from_secs(30);
 
 /// `send`: a packet arrives unchanged.
 pub fn a_packet_of_each_kind_arrives_unchanged(network: &dyn Network) {
-    let stand = Stand::new(network);
+    let harness = Harness::new(network);
     for packet in packets() {
-        assert_eq!(stand.send_until_it_arrives(&packet), packet);
+        assert_eq!(harness.send_until_it_arrives(&packet), packet);
     }
-    stand.shutdown();
+    harness.shutdown();
 }
 
 /// `send`: carries packets as large as the largest messages and chunks of a snapshot.
 pub fn a_large_packet_arrives_unchanged(network: &dyn Network) {
-    let stand = Stand::new(network);
+    let harness = Harness::new(network);
     let entry = |index: u32| {
         let id = EntryId::new(Term(1), LogIndex(index.into()));
         Entry::command(id, index.to_le_bytes().repeat(64))
@@ -113,28 +113,28 @@ pub fn a_large_packet_arrives_unchanged(network: &dyn Network) {
         chunk(512 << 10),
         raft(Message::VoteResponse { candidate: Incarnation(0), granted: true }),
     ] {
-        let arrived = stand.send_until_it_arrives(&packet);
+        let arrived = harness.send_until_it_arrives(&packet);
         // `assert_eq!` would print a megabyte of text.
         assert!(arrived == packet, "a packet has changed on its way");
     }
-    stand.shutdown();
+    harness.shutdown();
 }
 
 /// `packet_bytes_max`: a packet of this length is carried.
 pub fn the_longest_packet_that_is_carried_arrives_unchanged(network: &dyn Network) {
-    let stand = Stand::new(network);
+    let harness = Harness::new(network);
     let others_bytes = encode_packet(&chunk(0)).len();
-    if let Some(bytes) = stand.transport(ONE).packet_bytes_max() {
+    if let Some(bytes) = harness.transport(ONE).packet_bytes_max() {
         let packet = chunk(bytes.checked_sub(others_bytes).expect("a chunk is carried"));
-        let arrived = stand.send_until_it_arrives(&packet);
+        let arrived = harness.send_until_it_arrives(&packet);
         assert!(arrived == packet, "a packet has changed on its way");
     }
-    stand.shutdown();
+    harness.shutdown();
 }
 
 /// `send`: each packet arrives only at its receiver.
 pub fn packets_for_several_nodes_arrive_at_each(network: &dyn Network) {
-    let stand = Stand::new(network);
+    let harness = Harness::new(network);
     for (from, to) in [(ONE, TWO), (ONE, THREE), (TWO, THREE), (THREE, ONE), (TWO, ONE)] {
         let packet = Packet::Raft(Envelope {
             from,
@@ -144,81 +144,81 @@ pub fn packets_for_several_nodes_arrive_at_each(network: &dyn Network) {
             term: Term(from.0 * 10 + to.0),
             message: Message::VoteResponse { candidate: Incarnation(0), granted: false },
         });
-        assert_eq!(stand.send_until_it_arrives(&packet), packet);
+        assert_eq!(harness.send_until_it_arrives(&packet), packet);
     }
     for id in [ONE, TWO, THREE] {
-        assert!(stand.packets(id).iter().all(|packet| packet.to() == id));
+        assert!(harness.packets(id).iter().all(|packet| packet.to() == id));
     }
-    stand.shutdown();
+    harness.shutdown();
 }
 
 /// `send`: returns at once, and drops the packet if the queue is full. (openraft #1810, #833: one
 /// hung peer stopped the node's loop.)
 pub fn sending_never_waits_however_full_the_queue_is(network: &dyn Network) {
-    let stand = Stand::new(network);
-    block_on(stand.transport(TWO).shutdown());
+    let harness = Harness::new(network);
+    block_on(harness.transport(TWO).shutdown());
     // The clones of this packet share its 256 KiB. A transport that encodes and queues all of them,
     // instead of dropping some, would need about 5 GiB.
     let packet = chunk(256 << 10);
     for _ in 0..20_000 {
-        stand.transport(ONE).send(packet.clone());
+        harness.transport(ONE).send(packet.clone());
     }
     let packet = raft_between(
         ONE,
         THREE,
         Message::VoteResponse { candidate: Incarnation(0), granted: true },
     );
-    assert_eq!(stand.send_until_it_arrives(&packet), packet, "others are reached all the same");
-    stand.shutdown();
+    assert_eq!(harness.send_until_it_arrives(&packet), packet, "others are reached all the same");
+    harness.shutdown();
 }
 
 /// `send`: reaches a peer that restarts at the same address.
 pub fn a_node_that_restarts_is_reached_again(network: &dyn Network) {
-    let mut stand = Stand::new(network);
+    let mut harness = Harness::new(network);
     let packet = raft(Message::VoteResponse { candidate: Incarnation(0), granted: true });
     for _ in 0..3 {
-        stand.send_until_it_arrives(&packet);
-        stand.restart(network, TWO);
-        assert!(stand.packets(TWO).is_empty());
+        harness.send_until_it_arrives(&packet);
+        harness.restart(network, TWO);
+        assert!(harness.packets(TWO).is_empty());
     }
-    stand.send_until_it_arrives(&packet);
+    harness.send_until_it_arrives(&packet);
     let back =
         raft_between(TWO, ONE, Message::VoteResponse { candidate: Incarnation(0), granted: true });
-    stand.send_until_it_arrives(&back);
-    stand.shutdown();
+    harness.send_until_it_arrives(&back);
+    harness.shutdown();
 }
 
 /// `set_peers`: all peers in the list are reached, even if the previous list did not contain them.
 pub fn peers_that_are_named_are_reached(network: &dyn Network) {
-    let stand = Stand::new(network);
-    let (one, peers) = (stand.transport(ONE), network.peers());
+    let harness = Harness::new(network);
+    let (one, peers) = (harness.transport(ONE), network.peers());
     let packets = [TWO, THREE].map(|to| {
         raft_between(ONE, to, Message::VoteResponse { candidate: Incarnation(0), granted: true })
     });
     for _ in 0..3 {
         let without_two: Vec<_> = peers.iter().filter(|peer| peer.id != TWO).cloned().collect();
         one.set_peers(&without_two);
-        stand.send_until_it_arrives(&packets[1]);
+        harness.send_until_it_arrives(&packets[1]);
         one.set_peers(&peers);
-        packets.iter().for_each(|packet| drop(stand.send_until_it_arrives(packet)));
+        packets.iter().for_each(|packet| drop(harness.send_until_it_arrives(packet)));
         // A list without addresses does not make a known peer unreachable.
         let ids: Vec<_> = peers.iter().map(|peer| Member::new(peer.id, "")).collect();
         one.set_peers(&ids);
-        packets.iter().for_each(|packet| drop(stand.send_until_it_arrives(packet)));
+        packets.iter().for_each(|packet| drop(harness.send_until_it_arrives(packet)));
     }
-    stand.shutdown();
+    harness.shutdown();
     one.set_peers(&peers);
 }
 
 /// `set_peers`: the same list again changes nothing, and costs little.
 pub fn naming_the_same_peers_again_disturbs_nothing(network: &dyn Network) {
     const PACKETS: usize = 1_000;
-    let stand = Stand::new(network);
-    let (one, peers) = (stand.transport(ONE), network.peers());
+    let harness = Harness::new(network);
+    let (one, peers) = (harness.transport(ONE), network.peers());
     one.set_peers(&peers);
     let packet = raft(Message::VoteResponse { candidate: Incarnation(0), granted: true });
-    stand.send_until_it_arrives(&packet);
-    stand.send_until_it_arrives(&raft_between(
+    harness.send_until_it_arrives(&packet);
+    harness.send_until_it_arrives(&raft_between(
         TWO,
         ONE,
         Message::RequestVote { last: EntryId::ZERO, transfer: false },
@@ -227,17 +227,17 @@ pub fn naming_the_same_peers_again_disturbs_nothing(network: &dyn Network) {
         one.set_peers(&peers);
         one.send(packet.clone());
     }
-    wait_until(|| stand.packets(TWO).len() >= PACKETS);
-    assert!(stand.disconnected(ONE).is_empty() && stand.disconnected(TWO).is_empty());
-    stand.shutdown();
+    wait_until(|| harness.packets(TWO).len() >= PACKETS);
+    assert!(harness.disconnected(ONE).is_empty() && harness.disconnected(TWO).is_empty());
+    harness.shutdown();
 }
 
 /// `set_peers`: if the list contains an incarnation for a peer, a process with another incarnation
 /// is not reached. It is reached again when a later list contains its own incarnation.
 pub fn a_peer_is_the_incarnation_that_is_named(network: &dyn Network) {
     const LATE: Term = Term(1_000);
-    let stand = Stand::new(network);
-    let (one, peers) = (stand.transport(ONE), network.peers());
+    let harness = Harness::new(network);
+    let (one, peers) = (harness.transport(ONE), network.peers());
     let replaced = |peer: Member| match peer.incarnation {
         Some(Incarnation(own)) if peer.id == TWO => {
             Member { incarnation: Some(Incarnation(own + 1)), ..peer }
@@ -254,69 +254,69 @@ pub fn a_peer_is_the_incarnation_that_is_named(network: &dyn Network) {
     for _ in 0..3 {
         one.set_peers(&peers);
         for (from, to) in ways {
-            stand.send_until_it_arrives(&vote(from, to, Term(7)));
+            harness.send_until_it_arrives(&vote(from, to, Term(7)));
         }
         if others == peers {
             continue;
         }
-        let before = stand.disconnected(TWO).len();
+        let before = harness.disconnected(TWO).len();
         one.set_peers(&others);
-        wait_until(|| stand.disconnected(TWO).len() > before);
+        wait_until(|| harness.disconnected(TWO).len() > before);
         for (from, to) in ways {
-            stand.transport(from).send(vote(from, to, LATE));
+            harness.transport(from).send(vote(from, to, LATE));
         }
         // The packets above must not arrive. Packets to node 3 are sent after them and take the
         // same time. So once node 3 has its packets, the ones above would have arrived too.
         for from in [ONE, TWO] {
-            stand.send_until_it_arrives(&vote(from, THREE, Term(7)));
+            harness.send_until_it_arrives(&vote(from, THREE, Term(7)));
         }
         for (from, to) in ways {
-            let is_there = stand.packets(to).contains(&vote(from, to, LATE));
+            let is_there = harness.packets(to).contains(&vote(from, to, LATE));
             assert!(!is_there, "from {from} to {to}, and node 2 is another incarnation");
         }
     }
-    stand.shutdown();
+    harness.shutdown();
 }
 
 /// `disconnected`: called when the connection to a peer closes.
 pub fn a_peer_that_goes_away_is_reported(network: &dyn Network) {
-    let stand = Stand::new(network);
-    stand.send_until_it_arrives(&raft(Message::VoteResponse {
+    let harness = Harness::new(network);
+    harness.send_until_it_arrives(&raft(Message::VoteResponse {
         candidate: Incarnation(0),
         granted: true,
     }));
-    block_on(stand.transport(TWO).shutdown());
-    wait_until(|| stand.disconnected(ONE).contains(&TWO));
-    stand.shutdown();
+    block_on(harness.transport(TWO).shutdown());
+    wait_until(|| harness.disconnected(ONE).contains(&TWO));
+    harness.shutdown();
 }
 
 /// `call`: the service receives the request, and the caller receives the answer.
 pub fn a_request_is_answered(network: &dyn Network) {
-    let stand = Stand::new(network);
+    let harness = Harness::new(network);
     for id in [ONE, TWO, THREE, ONE] {
-        let answer = stand.call(id, "hello");
+        let answer = harness.call(id, "hello");
         assert_eq!(answer, Ok(Bytes::from(format!("{id}: hello"))));
     }
-    assert_eq!(stand.call(ONE, ""), Ok(Bytes::from("1: ")));
-    stand.shutdown();
+    assert_eq!(harness.call(ONE, ""), Ok(Bytes::from("1: ")));
+    harness.shutdown();
 }
 
 /// `call`: carries a request and an answer of 1 MiB.
 pub fn a_large_request_has_a_large_answer(network: &dyn Network) {
-    let stand = Stand::new(network);
+    let harness = Harness::new(network);
     let request = "0123456789abcdef".repeat(64 << 10);
-    let answer = stand.call(ONE, &request).expect("an answer");
+    let answer = harness.call(ONE, &request).expect("an answer");
     assert!(answer == format!("1: {request}"), "the answer to a large request is wrong");
-    stand.shutdown();
+    harness.shutdown();
 }
 
 /// `call`: any number of requests may be open. A slow request does not delay the others.
 pub fn requests_in_flight_are_answered_in_any_order(network: &dyn Network) {
     const CALLS: usize = 100;
-    let stand = Stand::new(network);
-    stand.answer(ONE, Answering::HoldBack(CALLS));
+    let harness = Harness::new(network);
+    harness.answer(ONE, Answering::HoldBack(CALLS));
     let calls = (0..CALLS).map(|i| {
-        let connector = stand.connector();
+        let connector = harness.connector();
         async move { connector.call(ONE, Bytes::from(format!("{i}")), LONG).await }
     });
     // The service waits for all requests, and answers the last one first.
@@ -324,89 +324,89 @@ pub fn requests_in_flight_are_answered_in_any_order(network: &dyn Network) {
     for (i, answer) in answers.into_iter().enumerate() {
         assert_eq!(answer, Ok(Bytes::from(format!("1: {i}"))));
     }
-    stand.shutdown();
+    harness.shutdown();
 }
 
 /// [`crate::transport::Reply`]: if it is dropped without an answer, the request fails at once.
 pub fn a_request_without_an_answer_fails_at_once_and_may_have_taken_effect(network: &dyn Network) {
-    let stand = Stand::new(network);
-    stand.answer(ONE, Answering::Drop);
-    let error = stand.call(ONE, "hello").expect_err("there is no answer");
+    let harness = Harness::new(network);
+    harness.answer(ONE, Answering::Drop);
+    let error = harness.call(ONE, "hello").expect_err("there is no answer");
     assert!(matches!(error, CallError::MaybeSent { to: ONE, .. }), "{error}");
-    stand.answer(ONE, Answering::Echo);
-    assert_eq!(stand.call(ONE, "again"), Ok(Bytes::from("1: again")));
-    stand.shutdown();
+    harness.answer(ONE, Answering::Echo);
+    assert_eq!(harness.call(ONE, "again"), Ok(Bytes::from("1: again")));
+    harness.shutdown();
 }
 
 /// `call`: waits for an answer no longer than its deadline.
 pub fn a_request_fails_at_its_deadline_and_may_have_taken_effect(network: &dyn Network) {
-    let stand = Stand::new(network);
-    assert!(stand.call(ONE, "to be connected").is_ok());
-    stand.answer(ONE, Answering::HoldBack(usize::MAX));
+    let harness = Harness::new(network);
+    assert!(harness.call(ONE, "to be connected").is_ok());
+    harness.answer(ONE, Answering::HoldBack(usize::MAX));
     let deadline = Duration::from_millis(50);
-    let connector = stand.connector();
+    let connector = harness.connector();
     let call = connector.call(ONE, Bytes::from("hello"), deadline);
     let error = block_on(call).expect_err("there is no answer");
     // On a machine under load, the deadline may pass before the request is sent. In this case, the
     // request must not arrive later.
     if let CallError::NotSent { .. } = error {
-        assert!(!stand.requests(ONE).contains(&Bytes::from("hello")), "{error}");
+        assert!(!harness.requests(ONE).contains(&Bytes::from("hello")), "{error}");
     }
-    stand.answer(ONE, Answering::Echo);
-    assert_eq!(stand.call(ONE, "again"), Ok(Bytes::from("1: again")));
-    stand.shutdown();
+    harness.answer(ONE, Answering::Echo);
+    assert_eq!(harness.call(ONE, "again"), Ok(Bytes::from("1: again")));
+    harness.shutdown();
 }
 
 /// `call`: fails when the connection closes, before the deadline.
 pub fn a_request_under_way_fails_when_the_node_goes_away_and_may_have_taken_effect(
     network: &dyn Network,
 ) {
-    let stand = Stand::new(network);
-    stand.answer(ONE, Answering::HoldBack(usize::MAX));
-    let connector = stand.connector();
+    let harness = Harness::new(network);
+    harness.answer(ONE, Answering::HoldBack(usize::MAX));
+    let connector = harness.connector();
     let call = connector.call(ONE, Bytes::from("hello"), LONG);
     let (sender, result) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         scope.spawn(move || sender.send(block_on(call)));
-        wait_until(|| !stand.requests(ONE).is_empty());
-        block_on(stand.transport(ONE).shutdown());
+        wait_until(|| !harness.requests(ONE).is_empty());
+        block_on(harness.transport(ONE).shutdown());
         let error = result.recv_timeout(LONG / 2).expect("an end").expect_err("no answer");
         assert!(matches!(error, CallError::MaybeSent { to: ONE, .. }), "{error}");
     });
-    stand.shutdown();
+    harness.shutdown();
 }
 
 /// `call`: returns [`CallError::NotSent`] if the request was not sent.
 pub fn a_request_to_a_node_that_is_not_there_was_not_sent(network: &dyn Network) {
-    let stand = Stand::new(network);
-    block_on(stand.transport(ONE).shutdown());
+    let harness = Harness::new(network);
+    block_on(harness.transport(ONE).shutdown());
     for _ in 0..3 {
-        let error = stand.call(ONE, "hello").expect_err("the node is stopped");
+        let error = harness.call(ONE, "hello").expect_err("the node is stopped");
         assert!(matches!(error, CallError::NotSent { to: ONE, .. }), "{error}");
     }
-    let error = stand.call(NodeId(9), "hello").expect_err("there is no such node");
+    let error = harness.call(NodeId(9), "hello").expect_err("there is no such node");
     assert!(matches!(error, CallError::NotSent { to: NodeId(9), .. }), "{error}");
-    stand.shutdown();
+    harness.shutdown();
 }
 
 /// `call`: reaches a node that has restarted.
 pub fn a_node_that_restarts_is_called_again(network: &dyn Network) {
-    let mut stand = Stand::new(network);
+    let mut harness = Harness::new(network);
     for _ in 0..3 {
-        assert_eq!(stand.call(TWO, "hello"), Ok(Bytes::from("2: hello")));
-        stand.restart(network, TWO);
+        assert_eq!(harness.call(TWO, "hello"), Ok(Bytes::from("2: hello")));
+        harness.restart(network, TWO);
         // The client may notice the closed connection only when it sends the next request.
-        wait_until(|| stand.call(TWO, "again").is_ok());
+        wait_until(|| harness.call(TWO, "again").is_ok());
     }
-    stand.shutdown();
+    harness.shutdown();
 }
 
 /// `call`: dropping the future discards the answer. The request still arrives, and other requests
 /// are not affected.
 pub fn a_request_arrives_although_its_caller_has_gone_away(network: &dyn Network) {
-    let stand = Stand::new(network);
-    assert!(stand.call(ONE, "to be connected").is_ok());
-    let connector = stand.connector();
+    let harness = Harness::new(network);
+    assert!(harness.call(ONE, "to be connected").is_ok());
+    let connector = harness.connector();
     let runtime = network.runtime();
     block_on(async {
         let call = connector.call(ONE, Bytes::from("left alone"), LONG);
@@ -414,50 +414,50 @@ pub fn a_request_arrives_although_its_caller_has_gone_away(network: &dyn Network
         select(call, futures::future::ready(())).await;
         runtime.sleep(Duration::ZERO).await;
     });
-    wait_until(|| stand.requests(ONE).contains(&Bytes::from("left alone")));
-    assert!(stand.call(ONE, "next").is_ok());
-    stand.shutdown();
+    wait_until(|| harness.requests(ONE).contains(&Bytes::from("left alone")));
+    assert!(harness.call(ONE, "next").is_ok());
+    harness.shutdown();
 }
 
 /// `nodes`: returns the nodes that can be called, sorted. `learn`: keeps the nodes that the
 /// connector was created with.
 pub fn a_client_knows_the_nodes(network: &dyn Network) {
-    let stand = Stand::new(network);
-    assert_eq!(stand.connector().nodes(), [ONE, TWO, THREE]);
+    let harness = Harness::new(network);
+    assert_eq!(harness.connector().nodes(), [ONE, TWO, THREE]);
     let listening = network.peers().into_iter().skip(1);
-    stand.connector().learn(&listening.map(|peer| (peer.id, peer.address)).collect::<Vec<_>>());
-    assert_eq!(stand.connector().nodes(), [ONE, TWO, THREE]);
-    assert_eq!(stand.call(ONE, "hello"), Ok(Bytes::from("1: hello")));
-    assert_eq!(stand.call(TWO, "hello"), Ok(Bytes::from("2: hello")));
-    stand.shutdown();
+    harness.connector().learn(&listening.map(|peer| (peer.id, peer.address)).collect::<Vec<_>>());
+    assert_eq!(harness.connector().nodes(), [ONE, TWO, THREE]);
+    assert_eq!(harness.call(ONE, "hello"), Ok(Bytes::from("1: hello")));
+    assert_eq!(harness.call(TWO, "hello"), Ok(Bytes::from("2: hello")));
+    harness.shutdown();
 }
 
 /// `shutdown`: nothing is delivered after it has returned. A second call is allowed.
 pub fn after_a_shutdown_nothing_is_delivered(network: &dyn Network) {
-    let stand = Stand::new(network);
+    let harness = Harness::new(network);
     let packet = raft(Message::VoteResponse { candidate: Incarnation(0), granted: true });
-    stand.send_until_it_arrives(&packet);
+    harness.send_until_it_arrives(&packet);
     for _ in 0..1_000 {
-        stand.transport(ONE).send(packet.clone());
+        harness.transport(ONE).send(packet.clone());
     }
-    block_on(stand.transport(TWO).shutdown());
-    let delivered = stand.packets(TWO).len();
+    block_on(harness.transport(TWO).shutdown());
+    let delivered = harness.packets(TWO).len();
     for _ in 0..1_000 {
-        stand.transport(ONE).send(packet.clone());
+        harness.transport(ONE).send(packet.clone());
     }
     let to_one =
         raft_between(TWO, ONE, Message::VoteResponse { candidate: Incarnation(0), granted: true });
-    stand.transport(TWO).send(to_one);
-    stand.send_until_it_arrives(&raft_between(
+    harness.transport(TWO).send(to_one);
+    harness.send_until_it_arrives(&raft_between(
         ONE,
         THREE,
         Message::VoteResponse { candidate: Incarnation(0), granted: true },
     ));
-    assert!(stand.call(TWO, "hello").is_err());
-    block_on(stand.transport(TWO).shutdown());
-    assert_eq!(stand.packets(TWO).len(), delivered);
-    assert!(stand.packets(ONE).is_empty());
-    stand.shutdown();
+    assert!(harness.call(TWO, "hello").is_err());
+    block_on(harness.transport(TWO).shutdown());
+    assert_eq!(harness.packets(TWO).len(), delivered);
+    assert!(harness.packets(ONE).is_empty());
+    harness.shutdown();
 }
 
 fn raft(message: Message) -> Packet {

@@ -17,5 +17,5 @@ mod automatic;
 mod changes;
 mod connections;
 mod files;
+mod harness;
 mod refusals;
-mod stand;

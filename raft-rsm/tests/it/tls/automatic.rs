@@ -9,7 +9,7 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::transport::{Connector, TcpConnector, TcpLimits};
 use raft_rsm::{Incarnation, NodeId, ProposeError, QueryError, StopReason, block_on};
 
-use super::stand::{PATIENCE, Sockets, Stand, eventually};
+use super::harness::{Harness, PATIENCE, Sockets, eventually};
 
 on_both_transports! {
     nodes_start_one_after_the_other_and_replace_a_lost_disk
@@ -18,37 +18,37 @@ on_both_transports! {
 }
 
 fn nodes_start_one_after_the_other_and_replace_a_lost_disk(sockets: Sockets) {
-    let mut stand = Stand::new(sockets, 0, 3);
+    let mut harness = Harness::new(sockets, 0, 3);
     for id in [2, 1, 3] {
-        stand.start_auto(id);
+        harness.start_auto(id);
     }
-    stand.serves();
-    eventually("all take part", || stand.nodes.values().all(|n| n.status().waits_for.is_none()));
-    let before = stand.nodes[&1].status().incarnation;
+    harness.serves();
+    eventually("all take part", || harness.nodes.values().all(|n| n.status().waits_for.is_none()));
+    let before = harness.nodes[&1].status().incarnation;
 
     // The founder loses its files, except hidden ones, as with `rm -r DIR/*`.
-    block_on(stand.nodes[&1].shutdown());
-    for file in fs::read_dir(stand.data(1)).unwrap().map(Result::unwrap) {
+    block_on(harness.nodes[&1].shutdown());
+    for file in fs::read_dir(harness.data(1)).unwrap().map(Result::unwrap) {
         if !file.file_name().to_string_lossy().starts_with('.') {
             fs::remove_file(file.path()).or_else(|_| fs::remove_dir_all(file.path())).unwrap();
         }
     }
-    stand.start_auto(1);
-    eventually("node 1 takes part", || stand.nodes[&1].status().waits_for.is_none());
-    let status = stand.nodes[&1].status();
+    harness.start_auto(1);
+    eventually("node 1 takes part", || harness.nodes[&1].status().waits_for.is_none());
+    let status = harness.nodes[&1].status();
     assert_ne!(status.incarnation, before);
     assert!(status.configuration.is_voter_as(NodeId(1), status.incarnation));
     assert_eq!(status.configuration.voters().len(), 3);
-    eventually("node 1 has the command", || block_on(stand.nodes[&1].query(())) == Ok(1));
+    eventually("node 1 has the command", || block_on(harness.nodes[&1].query(())) == Ok(1));
 
-    stand.start_auto(1);
-    assert_eq!(stand.nodes[&1].status().incarnation, status.incarnation, "a restart keeps it");
+    harness.start_auto(1);
+    assert_eq!(harness.nodes[&1].status().incarnation, status.incarnation, "a restart keeps it");
 }
 
 fn waiting_node_refuses_requests_and_keeps_its_incarnation(sockets: Sockets) {
-    let mut stand = Stand::new(sockets, 0, 2);
-    stand.start_auto(1);
-    let node = stand.nodes[&1].clone();
+    let mut harness = Harness::new(sockets, 0, 2);
+    harness.start_auto(1);
+    let node = harness.nodes[&1].clone();
     let names_node_2 = |text: String| text.contains("node 2 does not answer");
     eventually("the reason", || node.status().waits_for.is_some_and(names_node_2));
     assert!(node.status().tls.is_some());
@@ -58,19 +58,19 @@ fn waiting_node_refuses_requests_and_keeps_its_incarnation(sockets: Sockets) {
     );
     assert_eq!(block_on(node.query(())), Err(QueryError::NotLeader { leader: None }));
 
-    let hidden = |stand: &Stand| fs::read(stand.data(1).join(".incarnation")).unwrap();
-    let before = hidden(&stand);
-    stand.start_auto(1);
+    let hidden = |harness: &Harness| fs::read(harness.data(1).join(".incarnation")).unwrap();
+    let before = hidden(&harness);
+    harness.start_auto(1);
     assert_eq!(block_on(node.stopped()), StopReason::Shutdown);
     assert_eq!(block_on(node.propose(String::new())), Err(ProposeError::Stopped));
-    assert_eq!(hidden(&stand), before);
+    assert_eq!(hidden(&harness), before);
 }
 
 fn node_cannot_rejoin_in_the_name_of_another(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
+    let harness = Harness::new(sockets, 1, 1);
     let asks = |owner: &str, id| {
-        let (nodes, runtime) = (stand.cluster.clone(), ThreadRuntime::new());
-        let (limits, tls) = (TcpLimits::default(), stand.tls(owner));
+        let (nodes, runtime) = (harness.cluster.clone(), ThreadRuntime::new());
+        let (limits, tls) = (TcpLimits::default(), harness.tls(owner));
         let connector = TcpConnector::with_tls(nodes, None, limits, tls, Arc::new(runtime));
         let member = Member::of_incarnation(NodeId(id), Incarnation(7), "h:1");
         let request = postcard::to_extend(&member, vec![1, 14]).unwrap();

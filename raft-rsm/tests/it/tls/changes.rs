@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use raft_rsm::{NodeId, block_on};
 
-use super::stand::{Authority, Load, Sockets, Stand, certificate, eventually, expiring};
+use super::harness::{Authority, Harness, Load, Sockets, certificate, eventually, expiring};
 
 on_both_transports! {
     two_rotations_under_load_fail_no_request
@@ -21,14 +21,14 @@ on_both_transports! {
 
 /// Each rotation replaces the authority, and all certificates and keys.
 fn two_rotations_under_load_fail_no_request(sockets: Sockets) {
-    let mut stand = Stand::new(sockets, 0, 3);
+    let mut harness = Harness::new(sockets, 0, 3);
     let owners = ["node/1", "node/2", "node/3", "write"];
-    let all = owners.map(|owner| stand.tls(owner));
-    (1..=3).zip(&all).for_each(|(id, tls)| stand.start(id, tls.clone()));
-    let client = stand.client(all[3].clone());
+    let all = owners.map(|owner| harness.tls(owner));
+    (1..=3).zip(&all).for_each(|(id, tls)| harness.start(id, tls.clone()));
+    let client = harness.client(all[3].clone());
     let load = Load::start(&client);
     for name in ["second", "third"] {
-        let old = std::mem::replace(&mut stand.authority, Authority::new(name));
+        let old = std::mem::replace(&mut harness.authority, Authority::new(name));
         let change_each = |change: &dyn Fn(&str)| {
             for (owner, tls) in owners.iter().zip(&all) {
                 change(owner);
@@ -37,97 +37,99 @@ fn two_rotations_under_load_fail_no_request(sockets: Sockets) {
             }
         };
         let trust = |pem: &str| {
-            change_each(&|owner| fs::write(stand.folder(owner).join("ca.crt"), pem).unwrap())
+            change_each(&|owner| fs::write(harness.folder(owner).join("ca.crt"), pem).unwrap())
         };
-        trust(&(old.0.pem() + &stand.authority.0.pem()));
-        let connects = |id| stand.nodes[&id].metrics().transport.unwrap().connects;
+        trust(&(old.0.pem() + &harness.authority.0.pem()));
+        let connects = |id| harness.nodes[&id].metrics().transport.unwrap().connects;
         let before = [1, 2, 3].map(connects);
-        change_each(&|owner| drop(stand.tls(owner)));
+        change_each(&|owner| drop(harness.tls(owner)));
         eventually("new links", || {
             (1..).zip(before).all(|(id, before)| connects(id) >= before + 2)
         });
-        trust(&stand.authority.0.pem());
+        trust(&harness.authority.0.pem());
     }
     // A connection that had kept an old certificate would end within this time.
     std::thread::sleep(Duration::from_secs(4));
     load.advances();
     assert_eq!(Ok(load.stop()), block_on(client.query(&())));
-    assert!((1..=3).all(|id| stand.status(id).reloads == 6));
+    assert!((1..=3).all(|id| harness.status(id).reloads == 6));
 }
 
 fn move_from_plain_under_load_fails_no_request(sockets: Sockets) {
-    let mut stand = Stand::new(sockets, 0, 3);
-    (1..=3).for_each(|id| stand.start(id, None));
-    assert_eq!(stand.nodes[&1].status().tls, None);
-    let restart_all = |stand: &mut Stand, load: &Load, accepts_plain| {
+    let mut harness = Harness::new(sockets, 0, 3);
+    (1..=3).for_each(|id| harness.start(id, None));
+    assert_eq!(harness.nodes[&1].status().tls, None);
+    let restart_all = |harness: &mut Harness, load: &Load, accepts_plain| {
         for id in 1..=3 {
-            stand.start(id, stand.tls(&format!("node/{id}")).accept_plain(accepts_plain));
-            eventually("the node follows", || stand.nodes[&id].status().leader.is_some());
-            assert_eq!(stand.status(id).accepts_plain, accepts_plain);
+            harness.start(id, harness.tls(&format!("node/{id}")).accept_plain(accepts_plain));
+            eventually("the node follows", || harness.nodes[&id].status().leader.is_some());
+            assert_eq!(harness.status(id).accepts_plain, accepts_plain);
             load.advances();
         }
     };
-    let plain = Load::start(&stand.client(None));
-    restart_all(&mut stand, &plain, true);
-    assert!((1..=3).any(|id| stand.status(id).plain_connections > 0));
+    let plain = Load::start(&harness.client(None));
+    restart_all(&mut harness, &plain, true);
+    assert!((1..=3).any(|id| harness.status(id).plain_connections > 0));
 
-    let client = stand.client(stand.tls("write"));
+    let client = harness.client(harness.tls("write"));
     let (secure, before) = (Load::start(&client), plain.stop());
-    eventually("no plain connection", || (1..=3).all(|id| stand.status(id).plain_connections == 0));
-    restart_all(&mut stand, &secure, false);
+    eventually("no plain connection", || {
+        (1..=3).all(|id| harness.status(id).plain_connections == 0)
+    });
+    restart_all(&mut harness, &secure, false);
     assert_eq!(Ok(before + secure.stop()), block_on(client.query(&())));
 }
 
 fn revocation_ends_connection_of_client(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
+    let harness = Harness::new(sockets, 1, 1);
     let mut stolen = certificate("raft://test/write/carol");
     stolen.serial_number = Some(7.into());
-    let client = stand.client(stand.tls_with("carol", &stolen));
+    let client = harness.client(harness.tls_with("carol", &stolen));
     block_on(client.query(&())).unwrap();
-    stand.authority.revoke(&stand.folder("node/1"), 7);
+    harness.authority.revoke(&harness.folder("node/1"), 7);
     eventually("the refusal", || {
         block_on(client.status(NodeId(1))).is_err_and(|error| error.to_string().contains("revoked"))
     });
-    stand.has_refused("revoked", r#"the certificate of the client "carol" is revoked"#);
-    stand.serves();
+    harness.has_refused("revoked", r#"the certificate of the client "carol" is revoked"#);
+    harness.serves();
 }
 
 fn revocation_ends_connections_of_node(sockets: Sockets) {
-    let mut stand = Stand::new(sockets, 2, 3);
+    let mut harness = Harness::new(sockets, 2, 3);
     let mut stolen = certificate("raft://test/node/3");
     stolen.serial_number = Some(7.into());
-    stand.start(3, stand.tls_with("node/3", &stolen));
-    eventually("node 3 takes part", || stand.nodes[&3].status().applied.0 > 0);
+    harness.start(3, harness.tls_with("node/3", &stolen));
+    eventually("node 3 takes part", || harness.nodes[&3].status().applied.0 > 0);
     for folder in ["node/1", "node/2"] {
-        stand.authority.revoke(&stand.folder(folder), 7);
+        harness.authority.revoke(&harness.folder(folder), 7);
     }
-    stand.has_refused("revoked", "the certificate of node 3 is revoked");
-    eventually("node 3 is cut off", || stand.nodes[&3].status().leader.is_none());
-    stand.serves();
+    harness.has_refused("revoked", "the certificate of node 3 is revoked");
+    eventually("node 3 is cut off", || harness.nodes[&3].status().leader.is_none());
+    harness.serves();
 }
 
 fn expiry_ends_connection_and_resumption(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
+    let harness = Harness::new(sockets, 1, 1);
     // On a slow machine, the first certificate can expire before its first use.
     let lives = [1, 4, 16]
         .into_iter()
         .map(|seconds| expiring(certificate("raft://test/read/dave"), seconds));
-    let mut clients = lives.map(|params| stand.client(stand.tls_with("dave", &params)));
+    let mut clients = lives.map(|params| harness.client(harness.tls_with("dave", &params)));
     let client = clients.find(|client| block_on(client.status(NodeId(1))).is_ok()).unwrap();
     eventually("the refusal", || {
         block_on(client.status(NodeId(1))).is_err_and(|error| error.to_string().contains("expired"))
     });
-    stand.has_refused("expired", r#"the certificate of the client "dave" has expired"#);
-    assert!(stand.status(1).resumed > 0);
+    harness.has_refused("expired", r#"the certificate of the client "dave" has expired"#);
+    assert!(harness.status(1).resumed > 0);
 }
 
 fn broken_files_leave_earlier_ones_in_use(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
-    fs::write(stand.folder("node/1").join("tls.key"), "").unwrap();
+    let harness = Harness::new(sockets, 1, 1);
+    fs::write(harness.folder("node/1").join("tls.key"), "").unwrap();
     eventually("the error", || {
-        stand.status(1).reload_error.is_some_and(|error| error.contains("tls.key"))
+        harness.status(1).reload_error.is_some_and(|error| error.contains("tls.key"))
     });
-    stand.serves();
+    harness.serves();
 
     let mut nameless = certificate("raft://test/node/1");
     nameless.subject_alt_names.remove(0);
@@ -137,41 +139,41 @@ fn broken_files_leave_earlier_ones_in_use(sockets: Sockets) {
         (expiring(certificate("raft://test/node/1"), -60), "has expired"),
         (certificate("raft://test/node/2"), "of node 2"),
     ] {
-        stand.tls_with("node/1", &bad);
+        harness.tls_with("node/1", &bad);
         eventually(problem, || {
-            stand.status(1).reload_error.is_some_and(|error| error.contains(problem))
+            harness.status(1).reload_error.is_some_and(|error| error.contains(problem))
         });
-        stand.serves();
+        harness.serves();
     }
 
     let renewed = expiring(certificate("raft://test/node/1"), 3600);
-    stand.tls_with("node/1", &renewed);
-    eventually("the reload", || stand.status(1).reload_error.is_none());
+    harness.tls_with("node/1", &renewed);
+    eventually("the reload", || harness.status(1).reload_error.is_none());
     assert_eq!(
-        Ok(stand.status(1).expires_at_seconds),
+        Ok(harness.status(1).expires_at_seconds),
         renewed.not_after.unix_timestamp().try_into()
     );
 }
 
 fn resumed_session_carries_long_frames(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
-    let tls = stand.tls("write");
+    let harness = Harness::new(sockets, 1, 1);
+    let tls = harness.tls("write");
     for (resumed, numbers) in (0..).zip([1, 5_000, 150_000]) {
         let text: String = (0..numbers).map(|number| number.to_string()).collect();
-        assert_eq!(block_on(stand.client(tls.clone()).propose(&text)), Ok(text));
-        assert_eq!(stand.status(1).resumed, resumed);
+        assert_eq!(block_on(harness.client(tls.clone()).propose(&text)), Ok(text));
+        assert_eq!(harness.status(1).resumed, resumed);
     }
 }
 
-/// The leader writes each of these commands as a slice of its own.
+/// These commands are long, so the leader writes each one as a separate slice, without a copy.
 fn followers_get_many_long_commands(sockets: Sockets) {
-    let stand = Stand::new(sockets, 3, 3);
-    stand.serves();
-    let client = stand.client(stand.tls("write"));
+    let harness = Harness::new(sockets, 3, 3);
+    harness.serves();
+    let client = harness.client(harness.tls("write"));
     let texts: Vec<String> = (0..200).map(|number| format!("{number:5}").repeat(1000)).collect();
     let answers = block_on(try_join_all(texts.iter().map(|text| client.propose(text))));
     assert!(answers.unwrap() == texts);
-    for node in stand.nodes.values() {
+    for node in harness.nodes.values() {
         eventually("all commands", || block_on(node.query(())).is_ok_and(|count| count > 200));
         assert_eq!(node.metrics().transport.unwrap().bad_frames, 0);
     }

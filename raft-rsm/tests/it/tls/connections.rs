@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use super::stand::{PATIENCE, Sockets, Stand, certificate, eventually};
+use super::harness::{Harness, PATIENCE, Sockets, certificate, eventually};
 use crate::transport_tcp::options;
 
 on_both_transports! {
@@ -30,17 +30,17 @@ fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
 
 /// Connects to node 1 as a client, with the certificate in `folder`.
 fn connect(
-    stand: &Stand,
+    harness: &Harness,
     folder: Option<&str>,
 ) -> std::io::Result<StreamOwned<ClientConnection, TcpStream>> {
     let mut roots = RootCertStore::empty();
-    roots.add(stand.authority.0.der().clone()).unwrap();
+    roots.add(harness.authority.0.der().clone()).unwrap();
     let config =
         ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots);
-    let config = match folder.map(|folder| stand.folder(folder)) {
+    let config = match folder.map(|folder| harness.folder(folder)) {
         Some(dir) => {
             let chain = vec![CertificateDer::from_pem_file(dir.join("tls.crt")).unwrap()];
             config
@@ -52,7 +52,7 @@ fn connect(
         }
         None => config.with_no_client_auth(),
     };
-    let socket = TcpStream::connect(stand.cluster.address(NodeId(1)).unwrap()).unwrap();
+    let socket = TcpStream::connect(harness.cluster.address(NodeId(1)).unwrap()).unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
     let mut stream = StreamOwned::new(
         ClientConnection::new(config.into(), "127.0.0.1".try_into().unwrap()).unwrap(),
@@ -65,15 +65,15 @@ fn connect(
     Ok(stream)
 }
 
-/// A thief's client ignores the request to leave.
+/// A client with a stolen certificate may ignore the node's request to close the connection.
 fn node_cuts_off_revoked_client_that_stays(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
+    let harness = Harness::new(sockets, 1, 1);
     let mut stolen = certificate("raft://test/write");
     stolen.serial_number = Some(7.into());
-    stand.tls_with("stolen", &stolen);
-    let mut stream = connect(&stand, Some("stolen")).unwrap();
-    stand.authority.revoke(&stand.folder("node/1"), 7);
-    eventually("the reload", || stand.status(1).reloads > 0);
+    harness.tls_with("stolen", &stolen);
+    let mut stream = connect(&harness, Some("stolen")).unwrap();
+    harness.authority.revoke(&harness.folder("node/1"), 7);
+    eventually("the reload", || harness.status(1).reloads > 0);
     // The client sends a request four seconds after the reload. A slow machine only adds to this time.
     for _ in 0..4 {
         let _ = stream.write_all(&frame(6, &[]));
@@ -83,14 +83,14 @@ fn node_cuts_off_revoked_client_that_stays(sockets: Sockets) {
     eventually("the end of the connection", || {
         stream.write_all(&frame(6, &[])).and_then(|()| stream.flush()).is_err()
     });
-    assert_eq!(stand.nodes[&1].metrics().transport.unwrap().requests, 0);
-    assert_eq!(stand.status(1).refused["revoked"], 1);
+    assert_eq!(harness.nodes[&1].metrics().transport.unwrap().requests, 0);
+    assert_eq!(harness.status(1).refused["revoked"], 1);
 }
 
 fn client_without_certificate_is_refused(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
-    assert!(connect(&stand, None).is_err());
-    stand.has_refused("identity", "the other side has no certificate");
+    let harness = Harness::new(sockets, 1, 1);
+    assert!(connect(&harness, None).is_err());
+    harness.has_refused("identity", "the other side has no certificate");
 }
 
 #[derive(Default)]
@@ -116,9 +116,10 @@ impl Service for Seen {
 /// Followers start an election when the connection of their leader closes.
 #[test]
 fn new_certificate_renews_links_without_loss() {
-    let (stand, seen) = (Stand::new(Sockets::Std, 0, 1), Arc::new(Seen::default()));
+    let (harness, seen) = (Harness::new(Sockets::Std, 0, 1), Arc::new(Seen::default()));
     let nodes = [1, 2].map(|id| {
-        let (options, tls) = (options(NodeId(id), "127.0.0.1:0"), stand.tls(&format!("node/{id}")));
+        let (options, tls) =
+            (options(NodeId(id), "127.0.0.1:0"), harness.tls(&format!("node/{id}")));
         TcpTransport::bind_with_tls(options, tls, Arc::new(ThreadRuntime::new())).unwrap()
     });
     let peers: Vec<_> = (1..)
@@ -131,7 +132,7 @@ fn new_certificate_renews_links_without_loss() {
     }
     let has_connects = |count| nodes.iter().all(|node| node.counters().connects >= count);
     eventually("the first connections", || has_connects(1));
-    stand.tls("node/1");
+    harness.tls("node/1");
     let (from, to, mut sent) = (NodeId(1), NodeId(2), 0);
     eventually("new connections", || {
         for _ in 0..1000 {

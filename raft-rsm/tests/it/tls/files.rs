@@ -6,36 +6,42 @@ use std::{fs, io};
 use raft_rsm::transport::Tls;
 use raft_rsm::{NodeId, block_on};
 
-use super::stand::{Authority, Sockets, Stand, certificate};
+use super::harness::{Authority, Harness, Sockets, certificate};
 
 #[test]
 fn files_from_an_editor_are_read() {
-    let stand = Stand::new(Sockets::Std, 1, 1);
-    stand.tls("read");
+    let harness = Harness::new(Sockets::Std, 1, 1);
+    harness.tls("read");
     let edited = |pem: &str| format!("\u{feff}{}\r\n", pem.replace('\n', " \r\n  "));
     for (name, before) in [
         ("tls.crt", String::new()),
         ("tls.key", String::new()),
         ("ca.crt", edited(&Authority::new("other").0.pem())),
     ] {
-        let path = stand.folder("read").join(name);
+        let path = harness.folder("read").join(name);
         fs::write(&path, before + edited(&fs::read_to_string(&path).unwrap()).trim_end()).unwrap();
     }
-    assert_eq!(block_on(stand.client(Tls::open(stand.folder("read")).unwrap()).query(&())), Ok(0));
+    assert_eq!(
+        block_on(harness.client(Tls::open(harness.folder("read")).unwrap()).query(&())),
+        Ok(0)
+    );
 }
 
 /// `cat` joins two files in one line if the first one lacks its last line end.
 #[test]
 fn joined_files_keep_all_their_items() {
-    let stand = Stand::new(Sockets::Std, 1, 1);
-    stand.tls("read");
+    let harness = Harness::new(Sockets::Std, 1, 1);
+    harness.tls("read");
     let joined = format!(
         "subject=CN = other\n{}{}\n\n",
         Authority::new("other").0.pem().trim_end(),
-        stand.authority.0.pem()
+        harness.authority.0.pem()
     );
-    fs::write(stand.folder("read").join("ca.crt"), joined).unwrap();
-    assert_eq!(block_on(stand.client(Tls::open(stand.folder("read")).unwrap()).query(&())), Ok(0));
+    fs::write(harness.folder("read").join("ca.crt"), joined).unwrap();
+    assert_eq!(
+        block_on(harness.client(Tls::open(harness.folder("read")).unwrap()).query(&())),
+        Ok(0)
+    );
 }
 
 #[test]
@@ -49,18 +55,18 @@ fn revocation_applies_in_spite_of_missing_key() {
 }
 
 fn revocation_applies_after(break_key: fn(PathBuf) -> io::Result<()>) {
-    let mut stand = Stand::new(Sockets::Std, 0, 1);
-    let tls = stand.tls("node/1");
-    stand.start(1, tls.clone());
+    let mut harness = Harness::new(Sockets::Std, 0, 1);
+    let tls = harness.tls("node/1");
+    harness.start(1, tls.clone());
     let mut stolen = certificate("raft://test/write");
     stolen.serial_number = Some(7.into());
-    let client = stand.client(stand.tls_with("stolen", &stolen));
-    break_key(stand.folder("node/1").join("tls.key")).unwrap();
-    stand.authority.revoke(&stand.folder("node/1"), 7);
+    let client = harness.client(harness.tls_with("stolen", &stolen));
+    break_key(harness.folder("node/1").join("tls.key")).unwrap();
+    harness.authority.revoke(&harness.folder("node/1"), 7);
     assert!(tls.reload().unwrap_err().to_string().contains("tls.key"));
     let error = block_on(client.status(NodeId(1))).unwrap_err().to_string();
     assert!(error.contains("revoked"), "{error}");
-    stand.serves();
+    harness.serves();
 }
 
 /// A named pipe gives the first read another key, and lets the test replace the file during this read.
@@ -69,9 +75,9 @@ fn revocation_applies_after(break_key: fn(PathBuf) -> io::Result<()>) {
 fn open_succeeds_while_files_are_replaced() {
     use std::io::Write;
 
-    let stand = Stand::new(Sockets::Std, 0, 1);
-    let dir = stand.folder("read");
-    stand.authority.issue(&dir, &certificate("raft://test/read"));
+    let harness = Harness::new(Sockets::Std, 0, 1);
+    let dir = harness.folder("read");
+    harness.authority.issue(&dir, &certificate("raft://test/read"));
     let (key, new_key) = (dir.join("tls.key"), dir.join("new.key"));
     fs::rename(&key, &new_key).unwrap();
     // A child process would briefly hold the sockets and locks of all other tests.
@@ -86,11 +92,11 @@ fn open_succeeds_while_files_are_replaced() {
 
 #[test]
 fn error_names_the_unusable_file() {
-    let stand = Stand::new(Sockets::Std, 0, 1);
-    stand.authority.revoke(&stand.folder(""), 1);
-    let list = fs::read(stand.folder("ca.crl")).unwrap();
+    let harness = Harness::new(Sockets::Std, 0, 1);
+    harness.authority.revoke(&harness.folder(""), 1);
+    let list = fs::read(harness.folder("ca.crl")).unwrap();
     let other_key = rcgen::KeyPair::generate().unwrap().serialize_pem();
-    let wide = stand.authority.0.pem().encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let wide = harness.authority.0.pem().encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (number, (name, contents, problem)) in [
         ("tls.key", Some(other_key.into_bytes()), "not a usable key"),
         ("tls.key", None, "TLS needs a folder with"),
@@ -109,10 +115,10 @@ fn error_names_the_unusable_file() {
     .enumerate()
     {
         let owner = format!("read/{number}");
-        stand.tls(&owner);
-        let path = stand.folder(&owner).join(name);
+        harness.tls(&owner);
+        let path = harness.folder(&owner).join(name);
         contents.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
-        let error = Tls::open(stand.folder(&owner)).unwrap_err().to_string();
+        let error = Tls::open(harness.folder(&owner)).unwrap_err().to_string();
         assert!(error.starts_with(path.to_str().unwrap()) && error.contains(problem), "{error}");
     }
 }

@@ -9,8 +9,8 @@ use raft_rsm::{
     Access, Client, ClientError, LogIndex, MembershipChange, NodeId, Principal, block_on,
 };
 
-use super::stand::{
-    Authority, Echo, Load, PATIENCE, Sockets, Stand, certificate, eventually, expiring,
+use super::harness::{
+    Authority, Echo, Harness, Load, PATIENCE, Sockets, certificate, eventually, expiring,
 };
 use crate::logs::has_line;
 
@@ -55,78 +55,82 @@ fn not_admitted<T: std::fmt::Debug>(
 }
 
 fn plain_client_is_refused(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
-    cannot_connect(&stand.client(None), 1, "this node requires TLS");
-    stand.has_refused("plain", "this node requires TLS");
-    stand.serves();
+    let harness = Harness::new(sockets, 1, 1);
+    cannot_connect(&harness.client(None), 1, "this node requires TLS");
+    harness.has_refused("plain", "this node requires TLS");
+    harness.serves();
 }
 
 fn tls_client_refuses_plain_node(sockets: Sockets) {
-    let mut stand = Stand::new(sockets, 0, 1);
-    stand.start(1, None);
-    cannot_connect(&stand.client(stand.tls("read")), 1, "the node has no TLS");
+    let mut harness = Harness::new(sockets, 0, 1);
+    harness.start(1, None);
+    cannot_connect(&harness.client(harness.tls("read")), 1, "the node has no TLS");
     eventually("the line", || has_line(&["uses TLS, but this node has no certificate"]));
 }
 
 fn expired_certificate_is_refused(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
-    let old = stand.tls_with("old", &expiring(certificate("raft://test/write"), -60));
-    cannot_connect(&stand.client(old), 1, "our certificate has expired");
-    stand.has_refused("expired", "the certificate of the other side has expired");
-    stand.serves();
+    let harness = Harness::new(sockets, 1, 1);
+    let old = harness.tls_with("old", &expiring(certificate("raft://test/write"), -60));
+    cannot_connect(&harness.client(old), 1, "our certificate has expired");
+    harness.has_refused("expired", "the certificate of the other side has expired");
+    harness.serves();
 }
 
 fn certificate_of_another_cluster_is_refused(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
-    let other = stand.tls_with("other", &certificate("raft://other/operator"));
+    let harness = Harness::new(sockets, 1, 1);
+    let other = harness.tls_with("other", &certificate("raft://other/operator"));
     let line = r#"belongs to the cluster "other", not to "test""#;
-    cannot_connect(&stand.client(other), 1, line);
-    stand.has_refused("cluster", line);
-    stand.serves();
+    cannot_connect(&harness.client(other), 1, line);
+    harness.has_refused("cluster", line);
+    harness.serves();
 }
 
 fn certificate_of_another_authority_is_refused(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
+    let harness = Harness::new(sockets, 1, 1);
     let (ours, theirs) = ("our certificate is not signed by", "of the other side is not signed by");
     // The folder `write` trusts the authority of the node, and the folder `foreign` does not.
-    stand.tls("write");
+    harness.tls("write");
     for (folder, at_client, at_node) in [("write", ours, theirs), ("foreign", theirs, ours)] {
-        Authority::new("other").issue(&stand.folder(folder), &certificate("raft://test/write"));
-        cannot_connect(&stand.client(Tls::open(stand.folder(folder)).unwrap()), 1, at_client);
-        stand.has_refused("authority", at_node);
+        Authority::new("other").issue(&harness.folder(folder), &certificate("raft://test/write"));
+        cannot_connect(&harness.client(Tls::open(harness.folder(folder)).unwrap()), 1, at_client);
+        harness.has_refused("authority", at_node);
     }
-    stand.serves();
+    harness.serves();
 }
 
 fn certificate_marked_as_authority_is_refused(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
+    let harness = Harness::new(sockets, 1, 1);
     let mut marked = certificate("raft://test/write");
     marked.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    cannot_connect(&stand.client(stand.tls_with("marked", &marked)), 1, "lacks CA:FALSE");
-    stand.has_refused("authority", "is marked as an authority");
-    stand.serves();
+    cannot_connect(&harness.client(harness.tls_with("marked", &marked)), 1, "lacks CA:FALSE");
+    harness.has_refused("authority", "is marked as an authority");
+    harness.serves();
 }
 
 fn wrong_host_name_is_refused(sockets: Sockets) {
-    let mut stand = Stand::new(sockets, 1, 1);
-    let by_name = stand.cluster.to_string().replace("127.0.0.1", "localhost").parse().unwrap();
-    let by_address = std::mem::replace(&mut stand.cluster, by_name);
-    cannot_connect(&stand.client(stand.tls("read")), 1, r#"does not name the host "localhost""#);
-    stand.has_refused("host_name", "our certificate does not name the host");
-    stand.cluster = by_address;
-    stand.serves();
+    let mut harness = Harness::new(sockets, 1, 1);
+    let by_name = harness.cluster.to_string().replace("127.0.0.1", "localhost").parse().unwrap();
+    let by_address = std::mem::replace(&mut harness.cluster, by_name);
+    cannot_connect(
+        &harness.client(harness.tls("read")),
+        1,
+        r#"does not name the host "localhost""#,
+    );
+    harness.has_refused("host_name", "our certificate does not name the host");
+    harness.cluster = by_address;
+    harness.serves();
 }
 
 /// Node 3 presents the certificate of `uri`, both when it dials and when it accepts.
 fn impostor_is_refused(sockets: Sockets, uri: &str, cause: &str, line: &str) {
-    let mut stand = Stand::new(sockets, 2, 3);
-    stand.start(3, stand.tls_with("impostor", &certificate(uri)));
-    stand.has_refused(cause, line);
-    let first = stand.cluster.address(NodeId(1)).unwrap();
+    let mut harness = Harness::new(sockets, 2, 3);
+    harness.start(3, harness.tls_with("impostor", &certificate(uri)));
+    harness.has_refused(cause, line);
+    let first = harness.cluster.address(NodeId(1)).unwrap();
     eventually("the line of node 3", || has_line(&["cannot connect", "me=3", first, line]));
-    cannot_connect(&stand.client(stand.tls("read")), 3, line);
-    stand.serves();
-    assert_eq!(stand.nodes[&3].status().commit, LogIndex::ZERO);
+    cannot_connect(&harness.client(harness.tls("read")), 3, line);
+    harness.serves();
+    assert_eq!(harness.nodes[&3].status().commit, LogIndex::ZERO);
 }
 
 fn node_with_certificate_of_another_node_is_refused(sockets: Sockets) {
@@ -153,65 +157,72 @@ fn node_with_certificate_of_another_cluster_is_refused(sockets: Sockets) {
 
 /// Starts node 3 with `tls`. `at_first` and `at_third` are the lines of the nodes 1 and 3.
 fn third_node_is_refused(
-    mut stand: Stand,
+    mut harness: Harness,
     tls: Option<Tls>,
     cause: &str,
     [at_first, at_third]: [&str; 2],
 ) {
-    stand.start(3, tls);
-    stand.has_refused(cause, at_first);
-    let first = stand.cluster.address(NodeId(1)).unwrap();
+    harness.start(3, tls);
+    harness.has_refused(cause, at_first);
+    let first = harness.cluster.address(NodeId(1)).unwrap();
     eventually("the line of node 3", || has_line(&["cannot connect", "me=3", first, at_third]));
-    stand.serves();
-    assert_eq!(stand.nodes[&3].status().commit, LogIndex::ZERO);
+    harness.serves();
+    assert_eq!(harness.nodes[&3].status().commit, LogIndex::ZERO);
 }
 
 fn node_without_tls_is_refused(sockets: Sockets) {
-    third_node_is_refused(Stand::new(sockets, 2, 3), None, "plain", ["this node requires TLS"; 2]);
+    third_node_is_refused(
+        Harness::new(sockets, 2, 3),
+        None,
+        "plain",
+        ["this node requires TLS"; 2],
+    );
 }
 
 fn node_with_expired_certificate_is_refused(sockets: Sockets) {
-    let stand = Stand::new(sockets, 2, 3);
-    let tls = stand.tls_with("old", &expiring(certificate("raft://test/node/3"), -60));
+    let harness = Harness::new(sockets, 2, 3);
+    let tls = harness.tls_with("old", &expiring(certificate("raft://test/node/3"), -60));
     let lines = ["of the other side has expired", "our certificate has expired"];
-    third_node_is_refused(stand, Some(tls), "expired", lines);
+    third_node_is_refused(harness, Some(tls), "expired", lines);
 }
 
 fn node_of_another_authority_is_refused(sockets: Sockets) {
-    let stand = Stand::new(sockets, 2, 3);
-    Authority::new("other").issue(&stand.folder("foreign"), &certificate("raft://test/node/3"));
-    let tls = Tls::open(stand.folder("foreign")).unwrap();
+    let harness = Harness::new(sockets, 2, 3);
+    Authority::new("other").issue(&harness.folder("foreign"), &certificate("raft://test/node/3"));
+    let tls = Tls::open(harness.folder("foreign")).unwrap();
     let lines = ["our certificate is not signed by", "of the other side is not signed by"];
-    third_node_is_refused(stand, Some(tls), "authority", lines);
+    third_node_is_refused(harness, Some(tls), "authority", lines);
 }
 
 /// Only the dialling side checks a host name.
 fn node_with_wrong_host_name_is_refused(sockets: Sockets) {
-    let mut stand = Stand::new(sockets, 2, 3);
+    let mut harness = Harness::new(sockets, 2, 3);
     let mut nameless = certificate("raft://test/node/3");
     nameless.subject_alt_names.remove(0);
-    stand.start(3, stand.tls_with("nameless", &nameless));
-    let third = stand.cluster.address(NodeId(3)).unwrap();
+    harness.start(3, harness.tls_with("nameless", &nameless));
+    let third = harness.cluster.address(NodeId(3)).unwrap();
     eventually("the line of node 1", || {
         has_line(&["cannot connect", "me=1", third, "does not name the host"])
     });
-    eventually("the counts", || [1, 3].iter().all(|id| stand.status(*id).refused["host_name"] > 0));
+    eventually("the counts", || {
+        [1, 3].iter().all(|id| harness.status(*id).refused["host_name"] > 0)
+    });
     eventually("the line of node 3", || has_line(&["our certificate does not name the host"]));
-    stand.serves();
-    assert_eq!(stand.nodes[&3].status().commit, LogIndex::ZERO);
+    harness.serves();
+    assert_eq!(harness.nodes[&3].status().commit, LogIndex::ZERO);
 }
 
 fn roles_limit_requests(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
+    let harness = Harness::new(sockets, 1, 1);
     let [reader, node, writer, operator] =
-        ["read/bob", "node/2", "write", "operator"].map(|owner| stand.client(stand.tls(owner)));
+        ["read/bob", "node/2", "write", "operator"].map(|owner| harness.client(harness.tls(owner)));
     let text = "text".to_owned();
     for client in [&reader, &node] {
         not_admitted(client.propose(&text), "needs the role write");
         not_admitted(client.propose_once(b"name", &text), "needs the role write");
         not_admitted(client.session().propose(&text), "needs the role write");
     }
-    stand.has_refused("role", r#"the client "bob" has the role read"#);
+    harness.has_refused("role", r#"the client "bob" has the role read"#);
     for client in [&reader, &writer] {
         let line = "needs the role operator";
         not_admitted(
@@ -226,56 +237,56 @@ fn roles_limit_requests(sockets: Sockets) {
     block_on(operator.snapshot(NodeId(1), PATIENCE)).unwrap();
     assert_eq!(block_on(reader.query(&())), Ok(2));
 
-    cannot_connect(&stand.client(stand.tls("admin")), 1, "has no role");
+    cannot_connect(&harness.client(harness.tls("admin")), 1, "has no role");
 }
 
 fn own_function_assigns_roles(sockets: Sockets) {
-    let mut stand = Stand::new(sockets, 0, 1);
-    let tls = stand.tls("node/1").roles(|client| {
+    let mut harness = Harness::new(sockets, 0, 1);
+    let tls = harness.tls("node/1").roles(|client| {
         let name = client.uris.iter().find_map(|uri| uri.strip_prefix("spiffe://example/"))?;
         Some(Principal::new(name, Access::Write))
     });
-    stand.start(1, tls);
-    let alice = stand.client(stand.tls_with("alice", &certificate("spiffe://example/alice")));
+    harness.start(1, tls);
+    let alice = harness.client(harness.tls_with("alice", &certificate("spiffe://example/alice")));
     block_on(alice.propose(&"private".to_owned())).unwrap();
-    cannot_connect(&stand.client(stand.tls("operator")), 1, "has no role");
+    cannot_connect(&harness.client(harness.tls("operator")), 1, "has no role");
 }
 
 fn machine_refuses_command_by_its_sender(sockets: Sockets) {
-    let mut stand = Stand::new(sockets, 0, 1);
-    stand.start(1, stand.tls("node/1").accept_plain(true));
-    let (alice, private) = (stand.client(stand.tls("write/alice")), "private".to_owned());
-    not_admitted(stand.client(stand.tls("operator/bob")).propose(&private), "bob is not alice");
-    not_admitted(stand.client(None).propose(&private), "a stranger is not alice");
-    stand.has_refused("role", "bob is not alice");
+    let mut harness = Harness::new(sockets, 0, 1);
+    harness.start(1, harness.tls("node/1").accept_plain(true));
+    let (alice, private) = (harness.client(harness.tls("write/alice")), "private".to_owned());
+    not_admitted(harness.client(harness.tls("operator/bob")).propose(&private), "bob is not alice");
+    not_admitted(harness.client(None).propose(&private), "a stranger is not alice");
+    harness.has_refused("role", "bob is not alice");
     block_on(alice.propose(&private)).unwrap();
     assert_eq!(block_on(alice.query(&())), Ok(1));
 }
 
 fn name_in_certificate_cannot_forge_log_lines(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
-    let named = stand.tls_with("named", &certificate("raft://test/write/a\nERROR \x1b[2J"));
-    not_admitted(stand.client(named).propose(&"private".to_owned()), "is not alice");
-    stand.has_refused("role", r"a\nERROR \u{1b}[2J is not alice");
+    let harness = Harness::new(sockets, 1, 1);
+    let named = harness.tls_with("named", &certificate("raft://test/write/a\nERROR \x1b[2J"));
+    not_admitted(harness.client(named).propose(&"private".to_owned()), "is not alice");
+    harness.has_refused("role", r"a\nERROR \u{1b}[2J is not alice");
 
-    let foreign = stand.tls_with("foreign", &certificate("raft://a\"\r\nb/write"));
-    cannot_connect(&stand.client(foreign), 1, r#""a\"\r\nb""#);
-    stand.has_refused("cluster", r#""a\"\r\nb""#);
+    let foreign = harness.tls_with("foreign", &certificate("raft://a\"\r\nb/write"));
+    cannot_connect(&harness.client(foreign), 1, r#""a\"\r\nb""#);
+    harness.has_refused("cluster", r#""a\"\r\nb""#);
 }
 
 fn stalled_handshakes_lock_out_no_client(sockets: Sockets) {
-    let stand = Stand::new(sockets, 1, 1);
-    let load = Load::start(&stand.client(stand.tls("write")));
+    let harness = Harness::new(sockets, 1, 1);
+    let load = Load::start(&harness.client(harness.tls("write")));
     // The node keeps far fewer handshakes than this queue, which spares the test's limit of open files.
     let mut stalled = VecDeque::new();
     for number in 1..=10_000 {
-        let mut stream = TcpStream::connect(stand.cluster.address(NodeId(1)).unwrap()).unwrap();
+        let mut stream = TcpStream::connect(harness.cluster.address(NodeId(1)).unwrap()).unwrap();
         // This is the header of a handshake record of 16 KiB.
         stream.write_all(&[22, 3, 1, 64, 0]).unwrap();
         stalled.push_front(stream);
         stalled.truncate(150);
         if number % 500 == 0 {
-            stand.serves();
+            harness.serves();
         }
     }
     load.stop();

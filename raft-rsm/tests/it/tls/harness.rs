@@ -145,31 +145,31 @@ fn reserve_port() -> TcpListener {
 }
 
 /// A cluster with the name `test`.
-pub(super) struct Stand {
+pub(super) struct Harness {
     sockets: Sockets,
     pub(super) cluster: Cluster,
     pub(super) authority: Authority,
     pub(super) nodes: BTreeMap<u64, Raft<Echo>>,
-    /// Keeps the ports of the nodes that have not started from other tests.
+    /// Reserves the ports of the nodes that have not started, so that no other test takes them.
     reserved: BTreeMap<u64, TcpListener>,
     dir: tempfile::TempDir,
 }
 
-impl Stand {
+impl Harness {
     /// Starts the first `running` of `count` nodes, with TLS.
-    pub(super) fn new(sockets: Sockets, running: u64, count: u64) -> Stand {
+    pub(super) fn new(sockets: Sockets, running: u64, count: u64) -> Harness {
         record_logs();
         let reserved: BTreeMap<_, _> = (1..=count).map(|id| (id, reserve_port())).collect();
         let members =
             reserved.iter().map(|(id, port)| format!("{id}={}", port.local_addr().unwrap()));
         let cluster = members.collect::<Vec<_>>().join(",").parse().unwrap();
         let (authority, dir) = (Authority::new("first"), tempfile::tempdir().unwrap());
-        let mut stand =
-            Stand { sockets, cluster, authority, nodes: BTreeMap::new(), reserved, dir };
+        let mut harness =
+            Harness { sockets, cluster, authority, nodes: BTreeMap::new(), reserved, dir };
         for id in 1..=running {
-            stand.start(id, stand.tls(&format!("node/{id}")));
+            harness.start(id, harness.tls(&format!("node/{id}")));
         }
-        stand
+        harness
     }
 
     pub(super) fn folder(&self, name: &str) -> PathBuf {
@@ -264,7 +264,7 @@ impl Stand {
     }
 }
 
-impl Drop for Stand {
+impl Drop for Harness {
     fn drop(&mut self) {
         block_on(futures::future::join_all(self.nodes.values().map(Raft::shutdown)));
     }

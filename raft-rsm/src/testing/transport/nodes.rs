@@ -12,7 +12,7 @@ use super::{LONG, Network, ONE, THREE, TWO};
 use crate::transport::{CallError, Connector, Inbox, Packet, Reply, Service, Transport};
 
 /// Three nodes and a client.
-pub(super) struct Stand {
+pub(super) struct Harness {
     nodes: BTreeMap<NodeId, Node>,
     connector: Arc<dyn Connector>,
 }
@@ -50,11 +50,11 @@ pub(super) enum Answering {
     HoldBack(usize),
 }
 
-impl Stand {
-    pub(super) fn new(network: &dyn Network) -> Stand {
+impl Harness {
+    pub(super) fn new(network: &dyn Network) -> Harness {
         let transports = [ONE, TWO, THREE].map(|id| (id, network.transport(id)));
         let nodes = transports.map(|(id, transport)| (id, Node::start(id, transport)));
-        Stand { nodes: nodes.into(), connector: network.connector() }
+        Harness { nodes: nodes.into(), connector: network.connector() }
     }
 
     pub(super) fn restart(&mut self, network: &dyn Network, id: NodeId) {
