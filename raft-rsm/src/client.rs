@@ -1,36 +1,38 @@
 //! The client of a cluster. It finds the leader, and repeats a failed request if this is safe.
 //!
-//! `Router::execute_within` in `router.rs` finds the leader. It calls the nodes in turn, follows
-//! their hints to the leader, and pauses after each round without success.
+//! `Router::execute` in `router.rs` finds the leader. It calls the nodes in turn, follows their
+//! hints to the leader, and pauses after each round without success.
 //!
 //! | file | contents |
 //! |---|---|
-//! | `choice.rs` | the choice of one cluster, if the nodes belong to several |
 //! | `router.rs` | the search for the leader, or for another node that can carry out a request |
 //! | `route.rs` | the order of the calls, and the pauses between rounds |
-//! | `memory.rs` | the last known leader and members, remembered between operations |
-//! | `call.rs` | one call to one node, and its result |
+//! | `call.rs` | one call to one node, and whether it is safe to repeat |
+//! | `leader_cache.rs` | the last known leader and members, remembered between operations |
+//! | `choice.rs` | the choice of one cluster, if the nodes belong to several |
 //! | `session.rs` | [`Session`], which applies each command exactly once |
 
 mod call;
 mod choice;
-mod memory;
+mod leader_cache;
 mod route;
 mod router;
 mod session;
 
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::TryFutureExt;
 use raft_core::{Configuration, EntryId, NodeId};
+use serde::de::DeserializeOwned;
 
-pub(crate) use self::call::status_of;
-use self::call::{ask_once, decode, encode, encode_bare, encode_for};
-use self::memory::RequiredNode;
-use self::router::{AfterMaybe, Router};
+pub(crate) use self::call::ask_once;
+use self::call::{decode, encode, encode_for, without_effect};
+use self::leader_cache::RequiredNode;
+use self::router::{AfterMaybe, Plan, Router};
 pub use self::session::Session;
-use crate::codec::protocol::Kind;
+use crate::codec::protocol::{self, Kind};
 use crate::consistency::Consistency;
 use crate::error::{MembershipError, SnapshotError, TransferError};
 use crate::membership::MembershipChange;
@@ -142,9 +144,10 @@ pub enum ClientError {
         /// Why the request is invalid.
         reason: String,
     },
-    /// *Definitely not*: another command was already sent under this name
-    /// ([`Client::propose_once`]).
+    /// *Definitely not*: another command was already sent with this name (idempotency key): see
+    /// [`Client::propose_once`].
     #[error("another command was sent with this name")]
+    #[doc(alias = "idempotency key")]
     NameTaken,
     /// *Definitely not*: the session has ended. [`Session::propose`] does not return this error,
     /// but opens a new session.
@@ -230,11 +233,7 @@ impl<M: StateMachine> Client<M> {
         // The command is encoded outside the future, so that the future does not borrow it. The
         // future is therefore `Send` for every type of command.
         let request = encode_for::<M>(Kind::Propose, command);
-        async move {
-            let (answer, _) =
-                self.router.execute(request?, RequiredNode::Leader, AfterMaybe::GiveUp).await?;
-            decode(&answer)
-        }
+        self.run(request, self.router.plan(RequiredNode::Leader, AfterMaybe::GiveUp))
     }
 
     /// Applies `command` at least once. The client sends the command again until there is an
@@ -251,15 +250,15 @@ impl<M: StateMachine> Client<M> {
         command: &M::Command,
     ) -> impl Future<Output = Result<Answered<M::Response>, ClientError>> + Send + use<'c, M> {
         let request = encode_for::<M>(Kind::Propose, command);
+        let plan = self.router.plan(RequiredNode::Leader, AfterMaybe::SendAgain);
         async move {
-            let (answer, resent) =
-                self.router.execute(request?, RequiredNode::Leader, AfterMaybe::SendAgain).await?;
-            Ok(Answered { response: decode(&answer)?, resent })
+            let Answered { response, resent } = self.router.execute(request?, plan).await?;
+            Ok(Answered { response: decode(&response)?, resent })
         }
     }
 
-    /// Applies `command` exactly once, even if several clients send it under the same `name`. Each
-    /// of them gets the same response.
+    /// Applies `command` exactly once, even if several clients send it with the same `name`
+    /// (idempotency key). Each of them gets the same response.
     ///
     /// The replicas remember a name for [`crate::Options::name_age_max`]. If the command is sent
     /// again after that time, it takes effect again. A name has 1 to 255 bytes. It should contain a
@@ -269,17 +268,14 @@ impl<M: StateMachine> Client<M> {
     /// # Errors
     /// [`ClientError::may_take_effect`] returns whether the command may still take effect. In this
     /// case, the command can be sent again under the same name without taking effect twice.
+    #[doc(alias = "idempotency key")]
     pub fn propose_once<'c>(
         &'c self,
         name: &[u8],
         command: &M::Command,
     ) -> impl Future<Output = Result<M::Response, ClientError>> + Send + use<'c, M> {
         let request = encode_for::<M>(Kind::ProposeOnce, &(name, command));
-        async move {
-            let (answer, _) =
-                self.router.execute(request?, RequiredNode::Leader, AfterMaybe::SendAgain).await?;
-            decode(&answer)
-        }
+        self.run(request, self.router.plan(RequiredNode::Leader, AfterMaybe::SendAgain))
     }
 
     /// Returns a new session, which applies each command exactly once. The client sends nothing
@@ -316,18 +312,12 @@ impl<M: StateMachine> Client<M> {
         consistency: Consistency,
     ) -> impl Future<Output = Result<M::Answer, ClientError>> + Send + use<'c, M> {
         let request = encode_for::<M>(Kind::Query(consistency), query);
-        let asked = match consistency {
+        let required = match consistency {
             Consistency::Linearizable => RequiredNode::AnyMember,
             Consistency::Stale => RequiredNode::AnyNode,
             Consistency::Lease => RequiredNode::Leader,
         };
-        async move {
-            match self.router.execute(request?, asked, AfterMaybe::SendAgain).await {
-                Ok((answer, _)) => decode(&answer),
-                Err(ClientError::Maybe { reason }) => Err(ClientError::Unavailable { reason }),
-                Err(error) => Err(error),
-            }
-        }
+        self.run(request, self.router.plan(required, AfterMaybe::SendAgain)).map_err(without_effect)
     }
 
     /// Runs a linearizable query that waits at the node until [`StateMachine::is_ready`] returns
@@ -345,27 +335,10 @@ impl<M: StateMachine> Client<M> {
         wait: Duration,
     ) -> impl Future<Output = Result<M::Answer, ClientError>> + Send + use<'c, M> {
         let request = encode_for::<M>(Kind::QueryWhenReady, &(wait, query));
-        let ClientOptions { deadline, call_timeout, .. } = self.router.options;
-        let (deadline, call_timeout) =
-            (deadline.saturating_add(wait), call_timeout.saturating_add(wait));
-        async move {
-            let after_maybe = AfterMaybe::SendAgain;
-            let asked = self
-                .router
-                .execute_within(
-                    request?,
-                    RequiredNode::AnyMember,
-                    after_maybe,
-                    deadline,
-                    call_timeout,
-                )
-                .await;
-            match asked {
-                Ok((answer, _)) => decode(&answer),
-                Err(ClientError::Maybe { reason }) => Err(ClientError::Unavailable { reason }),
-                Err(error) => Err(error),
-            }
-        }
+        let mut plan = self.router.plan(RequiredNode::AnyMember, AfterMaybe::SendAgain);
+        plan.deadline = plan.deadline.saturating_add(wait);
+        plan.call_timeout = plan.call_timeout.saturating_add(wait);
+        self.run(request, plan).map_err(without_effect)
     }
 
     /// Queries the state of one node, which may be outdated. The client calls the node once and
@@ -379,11 +352,7 @@ impl<M: StateMachine> Client<M> {
         query: &M::Query,
     ) -> impl Future<Output = Result<M::Answer, ClientError>> + Send + use<'c, M> {
         let request = encode_for::<M>(Kind::Query(Consistency::Stale), query);
-        async move {
-            let request = request?;
-            let left = self.router.before_call(node, self.router.options.call_timeout).await?;
-            ask_once(&*self.router.connector, node, request, left).await
-        }
+        async move { self.router.ask_node(node, request?, self.router.options.call_timeout).await }
     }
 
     /// Returns the status of one node, with its view of the cluster. The client calls the node once
@@ -392,8 +361,8 @@ impl<M: StateMachine> Client<M> {
     /// # Errors
     /// The node did not answer, or the client cannot read the answer.
     pub async fn status(&self, node: NodeId) -> Result<Status, ClientError> {
-        let left = self.router.before_call(node, self.router.options.call_timeout).await?;
-        status_of(&*self.router.connector, node, left).await
+        let timeout = self.router.options.call_timeout;
+        self.router.ask_node(node, protocol::encode_status_request(), timeout).await
     }
 
     /// Changes the members of the cluster, as [`crate::Raft::change_membership`] does. The client
@@ -414,12 +383,7 @@ impl<M: StateMachine> Client<M> {
         let began_at = self.router.runtime.now();
         let change = self.with_incarnation(change, patience).await;
         let patience = patience.saturating_sub(self.router.runtime.now().saturating_sub(began_at));
-        let request = encode(Kind::Change, &change)?;
-        let (answer, _) = self
-            .router
-            .execute_within(request, RequiredNode::Leader, AfterMaybe::GiveUp, patience, patience)
-            .await?;
-        decode(&answer)
+        self.run(encode(Kind::Change, &change), self.slow_plan(patience)).await
     }
 
     /// Completes a change that adds a member without an incarnation, if the member answers.
@@ -449,14 +413,9 @@ impl<M: StateMachine> Client<M> {
     /// [`ClientError::Transfer`] contains the error of the leader. After [`ClientError::Maybe`],
     /// the leader may have changed.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
-        let request = encode(Kind::Transfer, &to)?;
-        let deadline = self.router.options.deadline;
-        let (answer, _) = self
-            .router
-            .execute_within(request, RequiredNode::Leader, AfterMaybe::GiveUp, deadline, deadline)
-            .await?;
-        let leader = decode(&answer)?;
-        lock(&self.router.memory).remember(RequiredNode::Leader, leader);
+        let plan = self.slow_plan(self.router.options.deadline);
+        let leader = self.run(encode(Kind::Transfer, &to), plan).await?;
+        lock(&self.router.cache).remember(RequiredNode::Leader, leader);
         Ok(leader)
     }
 
@@ -467,9 +426,7 @@ impl<M: StateMachine> Client<M> {
     /// The node did not answer within `patience`, or did not complete a snapshot. After `patience`,
     /// the node may still complete the snapshot.
     pub async fn snapshot(&self, node: NodeId, patience: Duration) -> Result<EntryId, ClientError> {
-        let request = encode_bare(Kind::Snapshot)?;
-        let left = self.router.before_call(node, patience).await?;
-        ask_once(&*self.router.connector, node, request, left).await
+        self.router.ask_node(node, encode(Kind::Snapshot, &())?, patience).await
     }
 
     /// Returns the connector, through which the client calls the nodes.
@@ -483,6 +440,20 @@ impl<M: StateMachine> Client<M> {
     #[must_use]
     pub fn nodes(&self) -> Vec<NodeId> {
         self.router.connector.nodes()
+    }
+
+    async fn run<T: DeserializeOwned>(
+        &self,
+        request: Result<Bytes, ClientError>,
+        plan: Plan,
+    ) -> Result<T, ClientError> {
+        decode(&self.router.execute(request?, plan).await?.response)
+    }
+
+    /// Returns the plan for an operator's request, for which a single call may take all the time.
+    fn slow_plan(&self, deadline: Duration) -> Plan {
+        let plan = self.router.plan(RequiredNode::Leader, AfterMaybe::GiveUp);
+        Plan { deadline, call_timeout: deadline, ..plan }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The members of a cluster, and how a node starts in it or joins it.
+//! Starts a node: opens its storage and its port, finds its cluster, and launches the replica.
 //!
 //! | file | contents |
 //! |---|---|
@@ -7,13 +7,13 @@
 //! | `auto.rs` | an automatic start finds out by itself whether to restart, to found or to join |
 //! | `sockets.rs` | opens the port and the connections of a node |
 //! | `join.rs` | how a new node learns the id of its cluster from the other nodes |
-//! | `repair.rs` | whether other nodes can replace the damaged data of a node |
-//! | `copy.rs` | refuses a copy of a node that runs |
+//! | `restart.rs` | opens an existing data directory, and starts `storage/repair.rs` if it is damaged |
+//! | `copy.rs` | refuses to start from a copy of a running node's directory |
 
 pub(crate) mod auto;
 pub(crate) mod begin;
 pub(crate) mod copy;
 pub(crate) mod join;
-mod repair;
+mod restart;
 pub(crate) mod serve;
 mod sockets;

@@ -1,13 +1,16 @@
 //! The ids and limits with which clients and replicas recognize a repeated command. The table that
 //! remembers the commands is in `replica/sessions.rs`.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of commands in flight in one session. The replicas store at most this many
 /// responses for each session.
 pub const IN_FLIGHT_MAX: u64 = 64;
 
-/// The maximum length of a name for [`crate::Raft::propose_once`], in bytes.
+/// The maximum length of a name (idempotency key) for [`crate::Raft::propose_once`], in bytes.
+#[doc(alias = "idempotency key")]
 pub const ONCE_KEY_BYTES_MAX: usize = 255;
 
 /// Identifies a client's session. The number is the [index](crate::Context::index) of the entry
@@ -48,25 +51,18 @@ pub(crate) struct TableLimits {
 }
 
 impl TableLimits {
-    pub(crate) const BYTES: usize = 24;
-
     /// Returns the limits in the format of log entries and images.
-    pub(crate) fn to_bytes(self) -> [u8; TableLimits::BYTES] {
-        let TableLimits { age_max_nanos, count_max, bytes_max } = self;
-        let mut bytes = [0; TableLimits::BYTES];
-        for (place, number) in bytes.chunks_exact_mut(8).zip([age_max_nanos, count_max, bytes_max])
-        {
-            place.copy_from_slice(&number.to_le_bytes());
-        }
-        bytes
+    pub(crate) fn to_bytes(self) -> [[u8; 8]; 3] {
+        [self.age_max_nanos, self.count_max, self.bytes_max].map(u64::to_le_bytes)
     }
 
-    pub(crate) fn from_bytes(bytes: [u8; TableLimits::BYTES]) -> TableLimits {
-        let mut numbers = [0; 3];
-        for (number, place) in numbers.iter_mut().zip(bytes.as_chunks().0) {
-            *number = u64::from_le_bytes(*place);
-        }
-        let [age_max_nanos, count_max, bytes_max] = numbers;
-        TableLimits { age_max_nanos, count_max, bytes_max }
+    /// Reads the limits with a function that returns the next number.
+    pub(crate) fn read<E>(mut next: impl FnMut() -> Result<u64, E>) -> Result<TableLimits, E> {
+        Ok(TableLimits { age_max_nanos: next()?, count_max: next()?, bytes_max: next()? })
     }
+}
+
+/// Converts a time to the nanoseconds of the stored formats. A longer time becomes `u64::MAX`.
+pub(crate) fn nanos(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }

@@ -79,8 +79,9 @@ pub enum ProposeError {
     /// ([`crate::SessionRequest::answered_below`]).
     #[error("an earlier transmission took effect or was given up, and its response is not kept")]
     ResponseForgotten,
-    /// *Definitely not*: another command has this name.
+    /// *Definitely not*: another command has this name (idempotency key).
     #[error("another command was sent with this name")]
+    #[doc(alias = "idempotency key")]
     NameTaken,
     /// *Maybe*: the outcome of the command is not known, for the contained reason.
     #[error("the command may have taken effect: {0}")]

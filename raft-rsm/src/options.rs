@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft_core::{Configuration, Member, NodeId};
 
-use crate::deduplication::TableLimits;
+use crate::deduplication::{TableLimits, nanos};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -106,8 +106,9 @@ pub struct Options {
     /// limit, packets are dropped and counted in [`crate::Refused::packets`]. If no other packet
     /// waits, the node accepts a packet of any size.
     pub packets_pending_bytes_max: usize,
-    /// The most reads of old log entries from storage that run at once. Default: 16. The node reads
+    /// The most concurrent log fetches: reads of old entries from storage. Default: 16. The node reads
     /// these entries for lagging followers and for its state machine. Further reads wait.
+    #[doc(alias = "concurrent log fetches")]
     pub reads_at_once_max: usize,
     /// The interval, in entries, at which the replicas compare a running checksum of their commands
     /// and responses. Default: 1024. A replica that differs from the majority stops: see
@@ -146,15 +147,16 @@ pub struct Options {
     /// refuse new commands of sessions if these records of 64 bytes alone reach the limit. So all
     /// together can have up to twice this size.
     pub session_bytes_max: u64,
-    /// How long the replicas remember the name of a command, in log time
+    /// How long the replicas remember the name (idempotency key) of a command, in log time
     /// ([`crate::Context::time`]). Default: 10 minutes. See [`crate::Client::propose_once`].
     ///
     /// The value should be many times the deadline of a client. A command that is sent again after
     /// this time takes effect again. Each command has its own name, so this value and `names_max`
     /// limit the rate of named commands: the defaults allow about 400 per second.
     pub name_age_max: Duration,
-    /// The most names of commands that the replicas remember. Default: 250,000. Beyond this limit,
-    /// commands with new names are refused. No name is removed early to make room.
+    /// The most names of commands (idempotency keys) that the replicas remember. Default: 250,000.
+    /// Beyond this limit, commands with new names are refused. No name is removed early to make room.
+    #[doc(alias = "idempotency keys")]
     pub names_max: u64,
     /// The most bytes of names and their responses that the replicas keep. Default: 64 MiB. Each
     /// name counts as its length, plus the length of its response, plus 200 bytes.
@@ -265,10 +267,6 @@ impl Options {
         }
         Ok(())
     }
-}
-
-fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

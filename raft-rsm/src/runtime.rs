@@ -1,8 +1,11 @@
 //! The trait [`Runtime`], by which a node runs tasks and blocking work, reads the time, and draws
 //! random numbers.
+//!
+//! `threads.rs` and `tokio.rs` implement it. Both use `pool.rs` for blocking work, `random.rs`, and
+//! `suspension.rs` for their clock. `timer.rs` serves the sleeps of [`ThreadRuntime`].
 
-mod chance;
 mod pool;
+mod random;
 mod suspension;
 mod threads;
 mod timer;
@@ -19,8 +22,9 @@ pub use self::threads::ThreadRuntime;
 #[cfg(feature = "tokio")]
 pub use self::tokio::TokioRuntime;
 
-/// Runs tasks and blocking work, and provides time and random numbers. All other code of this crate
-/// starts threads, reads a clock and draws random numbers only through this trait.
+/// Runs tasks and blocking work, and provides time and random numbers. Replicas, clients and
+/// storages get all of these only through this trait, so a simulator can control them. TLS does not:
+/// it starts a thread that watches its files, and uses the clocks and random numbers of the system.
 ///
 /// The conformance suite [`crate::testing::runtime`] tests each sentence of the methods below.
 pub trait Runtime: Send + Sync + 'static {
@@ -74,13 +78,8 @@ pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, WorkLost> {
     let (sender, receiver) = oneshot::channel();
-    runtime.spawn_blocking(
-        name,
-        Box::new(move || {
-            // Sending fails if the caller has stopped waiting. The result is not needed then.
-            let _ = sender.send(work());
-        }),
-    );
+    // Sending fails if the caller has stopped waiting. The result is not needed then.
+    runtime.spawn_blocking(name, Box::new(move || drop(sender.send(work()))));
     receiver.await.map_err(|_| WorkLost)
 }
 

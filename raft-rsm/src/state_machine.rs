@@ -27,16 +27,18 @@ pub trait StateMachine: Send + 'static {
     /// that a new version adds must be marked with [`Since`](crate::Since). Otherwise the node
     /// cannot read its own log and stops with [`crate::StopReason::Unreadable`].
     type Command: Serialize + DeserializeOwned + Send + 'static;
-    /// The result of a command.
+    /// The command result: the value that [`StateMachine::apply`] returns.
     ///
     /// The nodes compare serialized responses ([`crate::Options::divergence_check_entries`]), so
     /// these must be the same on all nodes. A response must not contain a `HashMap`. Nodes that
     /// serialize the response to the same command differently count as diverged. Fields that are
     /// marked with [`Since`](crate::Since) count only once their version is in force.
+    #[doc(alias = "command result")]
     type Response: Serialize + DeserializeOwned + Send + 'static;
     /// A question about the state.
     type Query: Serialize + DeserializeOwned + Send + 'static;
-    /// The result of a query.
+    /// The query result: the value that [`StateMachine::query`] returns.
+    #[doc(alias = "query result")]
     type Answer: Serialize + DeserializeOwned + Send + 'static;
 
     /// Returns the version of this machine's commands. Default: 1.
@@ -101,7 +103,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns the earliest deadline in the state, in log time ([`Context::time`]).
     ///
-    /// If no command arrives by then, the leader writes an entry that contains only the time. It
+    /// If no command arrives by then, the leader writes a tick entry, which holds only the time. It
     /// also writes such an entry whenever a quarter of the remaining wait has passed, but at most
     /// one per second. A new leader continues from the last time in the log, so the time since that
     /// entry is lost. Each change of leader can therefore delay a deadline by up to a quarter of
@@ -164,13 +166,14 @@ pub trait StateMachine: Send + 'static {
     /// The image cannot be read or is invalid. The node stops.
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()>;
 
-    /// For a machine with a database of its own: returns the bookmark of the last
+    /// For a machine with a database of its own: returns the bookmark (checkpoint) of the last
     /// [`StateMachine::save_with_bookmark`], or no bytes if the database is new. By default, the
     /// method returns `None`, which means that the state is only in memory.
     ///
     /// A *bookmark* names the last entry that the saved state contains, and holds the sessions at
     /// that entry. The node calls this method once, when it starts. It then applies only the entries
     /// after the bookmark. [`crate::testing::check_database`] tests the rules of both methods.
+    #[doc(alias = "checkpoint")]
     fn saved_bookmark(&self) -> Option<Vec<u8>> {
         None
     }
@@ -204,12 +207,13 @@ pub type Authorization<C> = Arc<dyn Fn(Option<&Principal>, &C) -> Result<(), Str
 
 /// A frozen view of the state, from which the node writes a snapshot.
 pub trait SnapshotView: Send + 'static {
-    /// Writes the image. The image should not be much larger than the state, and the method should
-    /// need little memory.
+    /// Writes the image (the snapshot data). The image should not be much larger than the state, and
+    /// the method should need little memory.
     ///
     /// # Errors
     /// Writing to `image` failed. If the disk is full, the node tries again later. Otherwise it
     /// stops.
+    #[doc(alias = "snapshot data")]
     fn write_to(&self, image: &mut dyn io::Write) -> io::Result<()>;
 }
 
@@ -241,7 +245,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Returns the version of the state machine that is in force at this command
+    /// Returns the active version of the state machine: the version that is in force at this command
     /// ([`StateMachine::version`]). It is the same on every node.
     ///
     /// A machine that applies an existing command in a new way must do so only from the new version
@@ -249,6 +253,7 @@ impl Context {
     /// a test that creates a `Context`, the result is `u32::MAX`. This is also the case on other
     /// threads than the one on which the node calls the machine, so ask before you start a thread.
     #[must_use]
+    #[doc(alias = "active version")]
     pub fn version(&self) -> u32 {
         versions::in_force()
     }

@@ -43,7 +43,7 @@ pub struct Status {
     pub snapshot: Option<EntryId>,
     /// The size of the image of the newest snapshot in bytes, or 0 if the size is not known.
     pub snapshot_bytes: u64,
-    /// The sessions and the names of commands that the replicas remember.
+    /// The sizes of the deduplication tables, which hold the sessions and the names of commands.
     pub remembered: Remembered,
     /// The latest configuration in the node's log.
     pub configuration: Configuration,
@@ -63,10 +63,10 @@ pub struct Status {
     /// How many messages and inputs the node's protocol has refused since it started. In a healthy
     /// cluster, all of these counts stay zero.
     pub counters: Counters,
-    /// The version of the state machine that is in force, up to [`Status::applied`]:
-    /// [`crate::StateMachine::version`]. 0 as long as some member has a program that knows no
-    /// versions.
+    /// The active version of the state machine (the version *in force*) at [`Status::applied`]: see
+    /// [`crate::StateMachine::version`]. It is 0 while some member's program knows no versions.
     #[serde(with = "crate::Since::<2>")]
+    #[doc(alias = "active version")]
     pub version: u32,
     /// The version of the state machine that this node has. If it is greater than
     /// [`Status::version`], the cluster puts it in force as soon as all members have it.
@@ -80,10 +80,11 @@ pub struct Status {
     /// cannot lead until a leader has replaced the data. The value is then `None` again.
     #[serde(with = "crate::Since::<2>")]
     pub lost: Option<EntryId>,
-    /// The members that have started from an old copy of their disk, as far as this node has noticed
-    /// since its own start. A leader notices its followers, and a follower only itself. Such a member
-    /// does not count or vote while its own status shows [`Status::lost`].
+    /// The members whose disks were rolled back: they have started from an old copy. The list has
+    /// those that this node has noticed since its own start. A leader notices its followers, and a
+    /// follower only itself. Such a member does not count or vote while it shows [`Status::lost`].
     #[serde(with = "crate::Since::<2>")]
+    #[doc(alias = "rolled back", alias = "amnesia")]
     pub forgetful: Vec<NodeId>,
     /// Whether the node's disk has no room for more commands.
     #[serde(with = "crate::Since::<2>")]
@@ -145,10 +146,12 @@ pub(crate) fn has_member(
     configuration.is_voter_as(id, incarnation) || configuration.learners().iter().any(learns)
 }
 
-/// The sessions and the names of commands that the replicas remember, so that no command takes
-/// effect twice. The numbers describe the state after the last entry that this node has applied.
+/// The sizes of the deduplication tables: the sessions and the names of commands that the replicas
+/// remember, so that no command takes effect twice. The numbers describe the state after the last
+/// entry that this node has applied.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[doc(alias = "deduplication tables")]
 pub struct Remembered {
     /// The open sessions, with the responses that are kept for them.
     pub sessions: TableStatus,
@@ -214,7 +217,8 @@ pub struct Refused {
     /// Packets that were dropped because too many were waiting for the node's event loop
     /// ([`crate::Options::packets_pending_max`]).
     pub packets: u64,
-    /// Packets that were meant for another node, or that did not come from another member.
+    /// Misrouted packets: they were meant for another node, or did not come from another member.
+    #[doc(alias = "misrouted packets")]
     pub packets_senseless: u64,
     /// Chunks of a snapshot with a wrong checksum: a machine or the network has damaged them. The
     /// leader sends them again.

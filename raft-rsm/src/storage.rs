@@ -1,44 +1,47 @@
 //! The durable state of a node: its log, its hard state and its snapshots.
 //!
-//! `Writer::sync` in `wal.rs` syncs each write to the log, before the write is acknowledged.
-//! `Writer::make_durable` in `snapshots.rs` syncs each snapshot. Both call [`fs::File::sync`].
+//! [`FileStorage`] keeps them in a data directory. It syncs each write in `Writer::sync` (`wal.rs`),
+//! and each snapshot in `Writer::make_durable` (`snapshots.rs`). `repair.rs` repairs a damaged log.
 //!
 //! | file | contents |
 //! |---|---|
-//! | `file.rs` | [`FileStorage`], which combines the log and the snapshots in one directory |
+//! | `file.rs` | [`FileStorage`], which combines the log and the snapshots |
 //! | `wal.rs` | the write-ahead log |
 //! | `snapshots.rs` | the snapshot files |
 //! | `data_dir.rs` | the identity and the lock of the data directory |
-//! | `check.rs` | notices files that are removed or replaced while the node runs |
-//! | `remedy.rs` | what an operator can do about an error |
-//! | `reserve.rs` | disk space for the log, for the time when the disk is full |
-//! | `survey.rs` | finds the intact part of a data directory |
-//! | `inspection.rs` | [`Inspection`] checks the directory of a running node |
-//! | `backup.rs` | copies such a directory, with a list of its files |
-//! | `repair.rs` | removes damaged data that other nodes can replace |
-//! | `recovery.rs` | a new cluster from the data of a surviving node |
-//! | `log_state.rs` | the effect of a [`Write`] on the state of a log |
+//! | `empty_dir.rs` | the directory of an automatic node that has no data yet |
+//! | `reserve.rs` | disk space that the log can use when the disk is full |
+//! | `file_check.rs` | notices files that are removed or replaced while the node runs |
+//! | `scan.rs` | reads a whole data directory, and finds its first damage |
+//! | `repair.rs` | removes damaged data, so that the leader can send it again |
+//! | `disaster_recovery.rs` | [`Recovery`] starts a new cluster from the data of one node |
+//! | `inspection.rs` | [`Inspection`] reads the directory of a running node |
+//! | `backup.rs` | copies the directory of a running node |
+//! | `advice.rs` | adds to an error what the operator can do |
+//! | `env.rs` | the options, the file system and the runtime of a [`FileStorage`] |
 //! | `fs.rs` | the interface to the file system |
+//! | `log_state.rs` | the effect of a [`Write`] on the state of a log, for all storages |
 //! | `memory.rs` | [`MemoryStorage`] |
 //! | `redb.rs` | `RedbStorage`, with the feature `redb` |
 
+mod advice;
 mod backup;
-mod check;
 mod data_dir;
+mod disaster_recovery;
 mod empty_dir;
+mod env;
 mod file;
+mod file_check;
 pub mod fs;
 mod inspection;
 mod log_state;
 mod memory;
-mod recovery;
 #[cfg(feature = "redb")]
 mod redb;
-mod remedy;
 pub(crate) mod repair;
 mod reserve;
+mod scan;
 pub(crate) mod snapshots;
-mod survey;
 mod wal;
 
 use std::io;
@@ -49,11 +52,12 @@ use raft_core::{Entry, EntryId, LogIndex, Restored, SnapshotMeta, Write};
 
 pub(crate) use data_dir::IDENTITY;
 pub use data_dir::is_unused;
+pub use disaster_recovery::{Recovered, Recovery};
 pub(crate) use empty_dir::EmptyDir;
+pub(crate) use env::Env;
 pub use file::{FileStorage, FileStorageOptions};
 pub use inspection::{DataFile, Inspection};
 pub use memory::MemoryStorage;
-pub use recovery::{Recovered, Recovery};
 #[cfg(feature = "redb")]
 pub use redb::RedbStorage;
 
@@ -109,12 +113,13 @@ pub trait Storage: Send + Sync + 'static {
     /// limit this additional length.
     fn log_bytes(&self) -> u64;
 
-    /// Returns how many more bytes of entries or snapshots fit on the disk. The storage should keep
-    /// a reserve beyond this, because elections and followers write even if the result is 0.
+    /// Returns the free space: how many more bytes of entries or snapshots fit on the disk. The
+    /// storage should keep a reserve, because elections and followers write even if the result is 0.
     ///
     /// The node calls this method about twice a second, and refuses commands that do not fit
     /// ([`crate::ProposeError::DiskFull`]). The default implementation returns `None`: the node then
     /// writes until a write fails. A storage that wraps a [`FileStorage`] should forward the call.
+    #[doc(alias = "free space")]
     async fn room_bytes(&self) -> Option<u64> {
         None
     }
@@ -171,7 +176,7 @@ impl StorageError {
         StorageError::Damaged { path: path.to_owned(), offset, problem: problem.to_owned() }
     }
 
-    /// Adds to the description of a damage what the operator can do.
+    /// Appends advice for the operator to the text of a [`StorageError::Damaged`].
     pub(crate) fn with_advice(mut self, advice: &str) -> StorageError {
         if let StorageError::Damaged { problem, .. } = &mut self {
             *problem = format!("{problem}; {advice}");
@@ -179,8 +184,8 @@ impl StorageError {
         self
     }
 
-    fn refused(path: &Path, problem: String) -> StorageError {
-        StorageError::Refused { path: path.to_owned(), problem }
+    fn refused(path: &Path, problem: impl Into<String>) -> StorageError {
+        StorageError::Refused { path: path.to_owned(), problem: problem.into() }
     }
 
     /// The error for a file `identity` that a newer program has written.
@@ -188,7 +193,7 @@ impl StorageError {
         let problem = format!(
             "it has format {found}, but this program reads format {known}; start the version that \
              wrote it, or a newer one; if there is none, the file is damaged: {}",
-            remedy::JOIN_AGAIN
+            advice::JOIN_AGAIN
         );
         StorageError::refused(path, problem)
     }
@@ -198,4 +203,12 @@ impl StorageError {
     fn unknown_format(path: &Path, offset: u64, found: u32, known: u32) -> StorageError {
         StorageError::damaged(path, offset, &format!("its format is {found} instead of {known}"))
     }
+}
+
+/// Returns the CRC32 of `salt`, in little-endian order, followed by `bytes`.
+fn salted_checksum(bytes: &[u8], salt: u64) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&salt.to_le_bytes());
+    hasher.update(bytes);
+    hasher.finalize()
 }

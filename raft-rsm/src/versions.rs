@@ -130,7 +130,7 @@ pub(crate) fn in_force() -> u32 {
     IN_FORCE.get()
 }
 
-/// Marks a field that a later version of a state machine has added, for example in version 2:
+/// Marks a field as added in a later version of a state machine, for example in version 2:
 ///
 /// ```
 /// # use serde::{Deserialize, Serialize};
@@ -157,6 +157,7 @@ pub(crate) fn in_force() -> u32 {
 /// Nodes refuse such a command until the version is in force: see
 /// [`StateMachine::version`](crate::StateMachine::version).
 #[derive(Debug)]
+#[doc(alias = "added in version")]
 pub struct Since<const VERSION: u32>(());
 
 impl<const VERSION: u32> Since<VERSION> {

@@ -17,18 +17,18 @@ use raft_core::NodeId;
 
 use self::tally::Tally;
 use super::ClientError;
-use super::call::status_of;
-use super::memory::Memory;
+use super::leader_cache::LeaderCache;
 use super::route::{Route, jitter};
 use super::router::{REFUSED_FOR_MAX, Router};
 use crate::ClusterId;
 use crate::sync::lock;
+use crate::transport::request::status_of;
 
 /// The longest wait for further answers after the first one.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The client asks a node for its members after the wait for further answers divided by this
-/// number. By then, most healthy clusters have shown their majority without this request.
+/// The client asks the first answering node for its members after this fraction (one tenth) of the
+/// wait for further answers. Most healthy clusters show their majority earlier, without the request.
 const ASK_MEMBERS_PART: u32 = 10;
 
 /// The rounds of questions of one client. Concurrent operations share a round.
@@ -111,7 +111,7 @@ impl Router {
     /// Returns the cluster if no round is needed.
     fn settled(&self) -> Option<Option<ClusterId>> {
         let cluster = self.connector.cluster_id();
-        let is_sure = cluster.is_some() && lock(&self.memory).doubt.is_none();
+        let is_sure = cluster.is_some() && lock(&self.cache).recheck.is_none();
         (is_sure || self.connector.addresses_to_compare().is_empty()).then_some(cluster)
     }
 
@@ -145,7 +145,7 @@ impl Router {
         let mut tally = Tally::new(self.connector.addresses_to_compare());
         tally.foreign.clone_from(&lock(&self.rounds.foreign));
         if let Some(current) = current {
-            tally.continue_with(current, lock(&self.memory).doubt.unwrap_or(0));
+            tally.continue_with(current, lock(&self.cache).recheck.unwrap_or(0));
         }
         let Some(chosen) = self.ask(&mut tally, ends_at).await else { return Err(tally) };
         let disagreement = tally.disagreement();
@@ -154,13 +154,13 @@ impl Router {
             let others = tally.clusters().into_iter().filter(|cluster| *cluster != chosen);
             *lock(&self.rounds.foreign) = others.collect();
         }
-        let mut memory = lock(&self.memory);
+        let mut cache = lock(&self.cache);
         if let Some(before) = current.filter(|current| *current != chosen) {
             tracing::warn!(%before, now = %chosen, "the client moves to another cluster");
-            *memory = Memory::default();
+            *cache = LeaderCache::default();
         }
-        (memory.doubt, memory.disagreement) = (None, disagreement);
-        drop(memory);
+        (cache.recheck, cache.disagreement) = (None, disagreement);
+        drop(cache);
         self.connector.stay_in(chosen);
         Ok(Some(chosen))
     }
@@ -205,7 +205,7 @@ impl Router {
 
     async fn members_of(&self, node: NodeId, wait: Duration) -> Option<crate::Status> {
         self.runtime.sleep(wait / ASK_MEMBERS_PART).await;
-        status_of(&*self.connector, node, wait).await.ok()
+        status_of(&*self.connector, node, wait).await
     }
 }
 

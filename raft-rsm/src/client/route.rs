@@ -7,21 +7,8 @@ use raft_core::NodeId;
 
 use super::ClientOptions;
 
-/// Which nodes an operation calls after a pause.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Search {
-    /// The known members.
-    Members,
-    /// The known members. Before the pause, the client asks this node for the current members.
-    MembersBy(NodeId),
-    /// All known nodes, members or not, because calling only the members has failed for several
-    /// rounds. Before the pause, the client asks this node for the current members.
-    AllBy(NodeId),
-    /// All known nodes, members or not, because no node has answered since the previous pause.
-    All,
-}
-
 /// The state of one operation's search for a node that carries out its request.
+#[derive(Default)]
 pub(super) struct Route {
     /// The number of failed calls since the last pause.
     tries: usize,
@@ -32,39 +19,30 @@ pub(super) struct Route {
     pub(super) silent: Option<NodeId>,
     /// The latest node that has answered since the last pause. It has not carried out the request,
     /// but the client can ask it for the members.
-    spoke: Option<NodeId>,
+    responder: Option<NodeId>,
     /// Whether a node has tried to carry out the request, or was too busy to try. A node that only
     /// answers that it is not the leader does not count. If this is `false` at the deadline,
     /// another cluster may have replaced this one, so the next operation accepts nodes of any
     /// cluster.
-    pub(super) was_taken_up: bool,
+    pub(super) was_attempted: bool,
     pauses: u32,
 }
 
 impl Route {
     pub(super) fn new(options: &ClientOptions) -> Route {
-        let (backoff, backoff_max) = (options.backoff_min, options.backoff_max);
-        Route {
-            tries: 0,
-            backoff,
-            backoff_max,
-            silent: None,
-            spoke: None,
-            was_taken_up: false,
-            pauses: 0,
-        }
+        Route { backoff: options.backoff_min, backoff_max: options.backoff_max, ..Route::default() }
     }
 
     /// Records that `node` has answered, but has not carried out the request.
     pub(super) fn hear(&mut self, node: NodeId) {
-        self.spoke = Some(node);
+        self.responder = Some(node);
     }
 
     /// Records that `node` has tried to carry out the request without success, or was too busy to
     /// try.
-    pub(super) fn is_taken_up(&mut self, node: NodeId) {
+    pub(super) fn attempted_by(&mut self, node: NodeId) {
         self.hear(node);
-        self.was_taken_up = true;
+        self.was_attempted = true;
     }
 
     /// Moves on to `hint`, the node that `node` has named as the leader. If the hint is of no use,
@@ -95,17 +73,15 @@ impl Route {
         self.count(nodes)
     }
 
-    /// Returns which nodes to call after a pause.
-    pub(super) fn search(&mut self) -> Search {
-        const PATIENCE: u32 = 4;
-        match self.spoke.take() {
-            // After the first round, an election may be in progress. So the client calls the
-            // members that it knows, and does not ask for the current members yet.
-            Some(_) if self.pauses == 1 => Search::Members,
-            Some(spoke) if self.pauses < PATIENCE => Search::MembersBy(spoke),
-            Some(spoke) => Search::AllBy(spoke),
-            None => Search::All,
-        }
+    /// Prepares the round after a pause. Returns the node to ask for the current members, if any,
+    /// and whether the round also calls the known nodes that are no members.
+    pub(super) fn next_round(&mut self) -> (Option<NodeId>, bool) {
+        const ROUNDS_OF_MEMBERS: u32 = 4;
+        let responder = self.responder.take();
+        let calls_all = responder.is_none() || self.pauses >= ROUNDS_OF_MEMBERS;
+        // After the first round, an election may be in progress. So the client calls the members
+        // that it knows, and does not ask for the current members yet.
+        (responder.filter(|_| self.pauses != 1), calls_all)
     }
 
     fn count(&mut self, nodes: &[NodeId]) -> Option<Duration> {

@@ -2,17 +2,19 @@
 //! client's part. The replicated table of sessions is in `replica/sessions.rs`.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::future::Future;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::channel::oneshot;
+use futures::future::{Either, select};
 
-use super::memory::RequiredNode;
-use super::router::{AfterMaybe, Router};
-use super::{Client, ClientError, decode, encode, encode_bare};
-use crate::codec::protocol::{Kind, ProtocolError, SessionCommand};
+use super::call::{decode, encode, refused, without_effect};
+use super::leader_cache::RequiredNode;
+use super::router::{AfterMaybe, Plan, Router};
+use super::{Client, ClientError};
+use crate::codec::protocol::{Kind, SessionCommand};
 use crate::deduplication::{IN_FLIGHT_MAX, SessionId, SessionRequest};
 use crate::sync::lock;
 use crate::{ClusterId, StateMachine};
@@ -59,12 +61,6 @@ impl State {
 
     fn has_room(&self) -> bool {
         self.next - self.answered_below() < IN_FLIGHT_MAX
-    }
-
-    /// Forgets the session and its commands in flight. Waiting commands wake up and continue in a
-    /// new session.
-    fn end(&mut self) {
-        *self = State::default();
     }
 
     fn wake(&mut self) {
@@ -167,10 +163,6 @@ impl<M: StateMachine> Session<M> {
     }
 }
 
-fn refused(error: ProtocolError) -> ClientError {
-    ClientError::Refused { reason: error.to_string() }
-}
-
 impl Commands {
     async fn propose(&self, command: &SessionCommand) -> Result<Bytes, ClientError> {
         let ends_at = self.router.runtime.now().saturating_add(self.router.options.deadline);
@@ -190,13 +182,9 @@ impl Commands {
     }
 
     async fn close(&self) -> Result<(), ClientError> {
-        let (id, cluster) = {
-            let mut state = lock(&self.state);
-            let Some(id) = state.id else { return Ok(()) };
-            let cluster = state.cluster;
-            state.end();
-            (id, cluster)
-        };
+        // Without an id, the state is empty already.
+        let State { id, cluster, .. } = std::mem::take(&mut *lock(&self.state));
+        let Some(id) = id else { return Ok(()) };
         let request = encode(Kind::CloseSession, &id)?;
         let ends_at = self.router.runtime.now().saturating_add(self.router.options.deadline);
         match self.execute(cluster, request, ends_at).await {
@@ -215,14 +203,11 @@ impl Commands {
         if let Some(id) = lock(&self.state).id {
             return Ok(id);
         }
-        let request = encode_bare(Kind::OpenSession)?;
+        let request = encode(Kind::OpenSession, &())?;
         let cluster = self.router.cluster(ends_at).await?;
         // `Maybe` means that the answer was lost. The request may have opened a session, which
         // expires unused. So it is safe to open another one.
-        let answer = match self.execute(None, request, ends_at).await {
-            Err(ClientError::Maybe { reason }) => return Err(ClientError::Unavailable { reason }),
-            answer => answer?,
-        };
+        let answer = self.execute(None, request, ends_at).await.map_err(without_effect)?;
         let id = decode(&answer)?;
         *lock(&self.state) = State { id: Some(id), cluster, ..State::default() };
         Ok(id)
@@ -262,11 +247,12 @@ impl Commands {
         }
     }
 
-    /// Records that the session `id` has ended.
+    /// Forgets the session `id` and its commands in flight. Waiting commands wake up and continue in
+    /// a new session.
     fn ended(&self, id: SessionId) {
         let mut state = lock(&self.state);
         if state.id == Some(id) {
-            state.end();
+            *state = State::default();
         }
     }
 
@@ -276,20 +262,10 @@ impl Commands {
         request: Bytes,
         ends_at: Duration,
     ) -> Result<Bytes, ClientError> {
-        let router = &self.router;
-        let left = ends_at.saturating_sub(router.runtime.now());
-        let call_timeout = router.options.call_timeout;
-        let (answer, _) = router
-            .execute_in(
-                cluster,
-                request,
-                RequiredNode::Leader,
-                AfterMaybe::SendAgain,
-                left,
-                call_timeout,
-            )
-            .await?;
-        Ok(answer)
+        let deadline = ends_at.saturating_sub(self.router.runtime.now());
+        let plan = self.router.plan(RequiredNode::Leader, AfterMaybe::SendAgain);
+        let plan = Plan { deadline, session_of: cluster, ..plan };
+        Ok(self.router.execute(request, plan).await?.response)
     }
 
     /// Waits until `done` completes, but no longer than until `ends_at`.
@@ -305,12 +281,9 @@ impl Commands {
     ) -> Result<F::Output, ClientError> {
         let runtime = &self.router.runtime;
         let late = runtime.sleep(ends_at.saturating_sub(runtime.now()));
-        futures::pin_mut!(done);
-        match futures::future::select(done, late).await {
-            futures::future::Either::Left((output, _)) => Ok(output),
-            futures::future::Either::Right(_) => {
-                Err(ClientError::Unavailable { reason: why_not.to_owned() })
-            }
+        match select(pin!(done), late).await {
+            Either::Left((output, _)) => Ok(output),
+            Either::Right(_) => Err(ClientError::Unavailable { reason: why_not.to_owned() }),
         }
     }
 }

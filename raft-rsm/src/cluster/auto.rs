@@ -26,7 +26,7 @@ use self::decision::{Decision, Own};
 use self::empty::{Empty, EmptyNode, NO_CLUSTER};
 use self::round::Asker;
 use crate::storage::fs::FileSystem;
-use crate::storage::{EmptyDir, FileStorage, FileStorageOptions};
+use crate::storage::{EmptyDir, Env, FileStorage, FileStorageOptions};
 use crate::transport::{BindError, Connector};
 use crate::{Cluster, ClusterId, Identity, Runtime, ServeError, Transport};
 
@@ -70,17 +70,11 @@ impl Automatic {
         fs: Arc<dyn FileSystem>,
         waits_for: &(dyn Fn(String) + Sync),
     ) -> Result<Option<FileStorage>, ServeError> {
-        let runtime = Arc::clone(&self.runtime);
-        let Some(dir) = EmptyDir::open(&options, &fs, &runtime).await? else { return Ok(None) };
-        let identity =
-            Identity { cluster: NO_CLUSTER, node: options.node, incarnation: dir.incarnation };
-        let own = Own {
-            id: identity.node,
-            incarnation: identity.incarnation,
-            address: self.address.as_deref(),
-            list: &self.cluster,
-            pinned: options.cluster,
-        };
+        let (node, pinned) = (options.node, options.cluster);
+        let mut env = Env { options, fs, runtime: Arc::clone(&self.runtime) };
+        let Some(dir) = EmptyDir::open(&env).await? else { return Ok(None) };
+        let identity = Identity { cluster: NO_CLUSTER, node, incarnation: dir.incarnation };
+        let own = Own { pinned, ..self.own(identity) };
         let empty = Arc::new(EmptyNode::new(Empty::of(&own)));
         let transport = self.ports.listen(identity).await?;
         transport.set_peers(&[]);
@@ -89,8 +83,8 @@ impl Automatic {
         transport.shutdown().await;
         drop(transport);
         tracing::info!(node = %own.id, %cluster, incarnation = %own.incarnation, "creating the data directory");
-        let options = FileStorageOptions { cluster: Some(cluster), ..options };
-        Ok(Some(dir.create(options, configuration, fs, runtime).await?))
+        env.options.cluster = Some(cluster);
+        Ok(Some(dir.create(&env, configuration).await?))
     }
 
     /// Returns the cluster of the node, and the configuration with which its log begins.

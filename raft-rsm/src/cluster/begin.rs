@@ -7,9 +7,9 @@ use raft_core::{Configuration, NodeId};
 
 use crate::cluster::copy::refuse_copy;
 use crate::cluster::join::{cluster_of_majority, known_already};
-use crate::cluster::repair;
+use crate::cluster::restart;
 use crate::storage::fs::FileSystem;
-use crate::storage::{FileStorage, FileStorageOptions, IDENTITY, StorageError, is_unused};
+use crate::storage::{Env, FileStorage, FileStorageOptions, IDENTITY, StorageError};
 use crate::transport::{BindError, Connector};
 use crate::{Cluster, Incarnation, JoinError, Runtime, StartError, cluster_to_join};
 
@@ -32,13 +32,16 @@ const RAN_BEFORE_WAIT: Duration = Duration::from_secs(1);
 /// [`crate::ServeOptions::auto`] needs no `Begin`, because it asks the other nodes.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Begin {
-    /// The first start of a node in a new cluster. The data directory must be empty or absent.
+    /// Bootstrap: the first start of a node in a new cluster. The data directory must be empty or
+    /// absent.
     ///
     /// The node asks the other nodes whether they know it from an earlier start. If none of them
     /// answers, the node trusts the caller that this is its first start.
+    #[doc(alias = "bootstrap")]
     Anew,
     /// A restart. The data directory must hold the data of the node, which includes the id of its
     /// cluster.
+    #[doc(alias = "restart")]
     Again,
     /// The first start of a node in a cluster that runs, or the start of a node that has lost its
     /// disk. The data directory must be empty or absent. The node gets a new incarnation.
@@ -72,42 +75,42 @@ impl Begin {
     pub async fn storage(
         self,
         cluster: &Cluster,
-        mut options: FileStorageOptions,
+        options: FileStorageOptions,
         connector: &dyn Connector,
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, ServeError> {
+        let own = options.node;
+        let mut env = Env { options, fs, runtime: Arc::clone(&runtime) };
         if self != Begin::Again {
-            FileStorage::check_new(&options, &fs, &*runtime).await?;
-        } else if options.cluster.is_none()
-            && FileStorage::cluster_of(&options, &fs, &*runtime)
-                .await
-                .is_some_and(|id| id != cluster.default_id())
+            FileStorage::check_new(&env).await?;
+        } else if env.options.cluster.is_none()
+            && FileStorage::cluster_of(&env).await.is_some_and(|id| id != cluster.default_id())
         {
             // Either the members have changed since the first start, or this is the wrong directory.
-            options.cluster =
-                cluster_of_majority(connector, cluster, options.node, RAN_BEFORE_WAIT).await;
+            env.options.cluster =
+                cluster_of_majority(connector, cluster, own, RAN_BEFORE_WAIT).await;
         }
-        let (members, id) = match (self, options.cluster) {
+        let (members, id) = match (self, env.options.cluster) {
             (Begin::Again, _) => {
-                let storage = repair::open(options, connector, fs, runtime).await?;
+                let storage = restart::open(&env, connector).await?;
                 refuse_copy(&storage, cluster, connector).await?;
                 return Ok(storage);
             }
-            (Begin::Anew, told) => {
-                let (id, own) = (told.unwrap_or(cluster.default_id()), options.node);
+            (Begin::Anew, given) => {
+                let id = given.unwrap_or(cluster.default_id());
                 let known = known_already(connector, cluster, id, own, RAN_BEFORE_WAIT).await;
                 if let Some((by, incarnation)) = known {
                     return Err(ServeError::RanBefore { id: own, incarnation, by });
                 }
                 (cluster.configuration(), id)
             }
-            (Begin::Join, Some(told)) => (Configuration::default(), told),
+            (Begin::Join, Some(given)) => (Configuration::default(), given),
             (Begin::Join, None) => {
                 let ends_at = runtime.now().saturating_add(CLUSTER_ID_WAIT);
                 let joined = loop {
                     let left = ends_at.saturating_sub(runtime.now());
-                    match cluster_to_join(connector, cluster, options.node, left).await {
+                    match cluster_to_join(connector, cluster, own, left).await {
                         // The other nodes may be about to start.
                         Err(JoinError::NoAnswer { .. }) if left > ASK_AGAIN => {
                             runtime.sleep(ASK_AGAIN).await;
@@ -118,28 +121,21 @@ impl Begin {
                 (Configuration::default(), joined)
             }
         };
-        let options = FileStorageOptions { cluster: Some(id), ..options };
-        Ok(FileStorage::create(options, members, fs, runtime).await?)
+        env.options.cluster = Some(id);
+        Ok(FileStorage::create_as(&env, None, members).await?)
     }
 
-    /// If the data directory needs another variant of [`Begin`], replaces the error by one that
-    /// names this variant.
-    pub(super) fn explain(self, error: ServeError) -> ServeError {
-        let ServeError::Storage(StorageError::Refused { path, .. }) = &error else { return error };
-        let problem = match self {
-            Begin::Anew | Begin::Join if path.join(IDENTITY).exists() => {
-                "it is a data directory already, because the node has run before; restart the node \
-                 with this data (`Begin::Again`), or empty the directory if its data is damaged"
-            }
-            Begin::Again if is_unused(path) => {
-                "there is no data of a node here; for the first start of a node in a new cluster, \
-                 create it (`Begin::Anew`); a node that is new in a running cluster, or has lost \
-                 its data, must join (`Begin::Join`)"
-            }
-            Begin::Anew | Begin::Again | Begin::Join => return error,
-        };
-        let (path, problem) = (path.clone(), problem.to_owned());
-        ServeError::Storage(StorageError::Refused { path, problem })
+    /// If a first start has found the data of an earlier run, changes the error to say so.
+    pub(super) fn explain(self, mut error: ServeError) -> ServeError {
+        if let ServeError::Storage(StorageError::Refused { path, problem }) = &mut error
+            && self != Begin::Again
+            && path.join(IDENTITY).exists()
+        {
+            "it is a data directory already, because the node has run before; restart the node with \
+             this data (`Begin::Again`), or empty the directory if its data is damaged"
+                .clone_into(problem);
+        }
+        error
     }
 }
 

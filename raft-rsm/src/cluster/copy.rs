@@ -24,7 +24,7 @@ pub(super) async fn refuse_copy(
     connector: &dyn Connector,
 ) -> Result<(), ServeError> {
     let own @ Identity { node: id, incarnation, .. } = storage.identity();
-    // `load` starts no task, but fails during a repair.
+    // `load_partial` starts a task, so it is used only if `load` fails, as it does during a repair.
     let restored = match storage.load().await {
         Ok(restored) => restored,
         Err(_) => storage.load_partial().await?.0,

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use raft_core::NodeId;
 
-use crate::client::status_of;
 use crate::transport::Connector;
+use crate::transport::request::status_of;
 use crate::{Cluster, ClusterId, Incarnation};
 
 /// Why a joining node could not find out the id of its cluster. The node has not created a data
@@ -109,7 +109,7 @@ pub(crate) async fn known_already(
         if identity.node != other {
             return None;
         }
-        let status = status_of(connector, other, patience).await.ok()?;
+        let status = status_of(connector, other, patience).await?;
         let member = status.configuration.member(own)?;
         // An automatic founding or a recovery gives the cluster another id than the list does.
         if identity.cluster != id && cluster.address(own) != Some(&member.address) {

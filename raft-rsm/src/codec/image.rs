@@ -4,8 +4,8 @@
 //! [6: u8][version of the state machine: u32 LE][skipped indexes: u64 LE][log time: u64 LE, nanoseconds][has a checksum: u8][running checksum: u32 LE]
 //! ```
 //!
-//! The image has format 5, which lacks the first two fields, as long as both are 0. Programs that
-//! know only format 5 can be members until then.
+//! While the version and the skipped indexes are both 0, the image has format 5, which lacks these
+//! two fields. So older programs that know only format 5 can still read it.
 //!
 //! The table of sessions (`sessions/image.rs`) follows the header.
 //!
@@ -15,6 +15,7 @@
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
+use crate::deduplication::nanos;
 use crate::error::is_full;
 use crate::versions;
 
@@ -24,9 +25,6 @@ pub(crate) const STUB_BYTES: u64 = STUB.len() as u64;
 
 const FORMAT_VERSION: u8 = 6;
 const FORMAT_WITHOUT_VERSION: u8 = 5;
-
-/// The length of the fields after the versions, in bytes.
-const FIELDS_BYTES: usize = 13;
 
 /// The state of a replica apart from the state machine and the sessions.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -45,7 +43,6 @@ pub(crate) struct ImageHeader {
 
 impl ImageHeader {
     pub(crate) fn write_to(&self, image: &mut dyn Write) -> io::Result<()> {
-        let nanoseconds = u64::try_from(self.time.as_nanos()).unwrap_or(u64::MAX);
         if self.version == versions::UNKNOWN && self.skipped == 0 {
             image.write_all(&[FORMAT_WITHOUT_VERSION])?;
         } else {
@@ -53,7 +50,7 @@ impl ImageHeader {
             image.write_all(&self.version.to_le_bytes())?;
             image.write_all(&self.skipped.to_le_bytes())?;
         }
-        image.write_all(&nanoseconds.to_le_bytes())?;
+        image.write_all(&nanos(self.time).to_le_bytes())?;
         image.write_all(&[u8::from(self.checksum.is_some())])?;
         image.write_all(&self.checksum.unwrap_or_default().to_le_bytes())
     }
@@ -61,42 +58,41 @@ impl ImageHeader {
     /// # Errors
     /// The image cannot be read, or this version does not know its format.
     pub(crate) fn read_from(image: &mut dyn Read) -> io::Result<ImageHeader> {
-        let mut format = [0; 1];
-        image.read_exact(&mut format)?;
-        let (version, skipped) = match format {
+        let invalid = |problem: &str| Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+        let (version, skipped) = match read_array(image)? {
             [FORMAT_WITHOUT_VERSION] => (versions::UNKNOWN, 0),
-            [FORMAT_VERSION] => {
-                let (mut version, mut skipped) = ([0; 4], [0; 8]);
-                image.read_exact(&mut version)?;
-                image.read_exact(&mut skipped)?;
-                (u32::from_le_bytes(version), u64::from_le_bytes(skipped))
-            }
+            [FORMAT_VERSION] => (u32::from_le_bytes(read_array(image)?), read_number(image)?),
             STUB => {
-                let problem = "its state was saved in the state machine's own database, which is missing or older; use that database, or let the node join again with an empty disk";
-                return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+                return invalid(
+                    "its state was saved in the state machine's own database, which is missing or older; use that database, or let the node join again with an empty disk",
+                );
             }
             [format] => {
-                let problem = format!(
+                return invalid(&format!(
                     "the image has format version {format}, this program knows {FORMAT_WITHOUT_VERSION} and {FORMAT_VERSION}"
-                );
-                return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+                ));
             }
         };
-        let mut fields = [0; FIELDS_BYTES];
-        image.read_exact(&mut fields)?;
-        let [n0, n1, n2, n3, n4, n5, n6, n7, has_checksum, c0, c1, c2, c3] = fields;
-        let nanoseconds = u64::from_le_bytes([n0, n1, n2, n3, n4, n5, n6, n7]);
-        let checksum = [c0, c1, c2, c3];
-        let checksum = match has_checksum {
-            0 => None,
-            1 => Some(u32::from_le_bytes(checksum)),
-            other => {
-                let problem = format!("the checksum flag of the image is {other}, not 0 or 1");
-                return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+        let time = Duration::from_nanos(read_number(image)?);
+        let checksum = match read_array::<5>(image)? {
+            [0, ..] => None,
+            [1, checksum @ ..] => Some(u32::from_le_bytes(checksum)),
+            [flag, ..] => {
+                return invalid(&format!("the checksum flag of the image is {flag}, not 0 or 1"));
             }
         };
-        Ok(ImageHeader { version, skipped, time: Duration::from_nanos(nanoseconds), checksum })
+        Ok(ImageHeader { version, skipped, time, checksum })
     }
+}
+
+pub(crate) fn read_number(image: &mut dyn Read) -> io::Result<u64> {
+    read_array(image).map(u64::from_le_bytes)
+}
+
+pub(crate) fn read_array<const N: usize>(image: &mut dyn Read) -> io::Result<[u8; N]> {
+    let mut array = [0; N];
+    image.read_exact(&mut array)?;
+    Ok(array)
 }
 
 /// A writer that counts the bytes written to `inner`.
@@ -129,6 +125,9 @@ impl<W: Write> Write for Counting<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The length of the fields after the versions, in bytes.
+    const FIELDS_BYTES: usize = 13;
 
     #[test]
     fn header_round_trips_with_and_without_version() {

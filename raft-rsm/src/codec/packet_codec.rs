@@ -92,9 +92,8 @@ pub(crate) fn encode_packet_with<'p>(
         Packet::SnapshotChunk(chunk) => {
             let SnapshotChunk { from, to, transfer, meta, image_bytes, offset, checksum, data } =
                 chunk;
-            encode_addresses(kind::SNAPSHOT_CHUNK, *from, *to, out);
-            out.put_u64_le(*transfer);
-            encode_entry_id(meta.last, out);
+            let EntryId { term, index } = meta.last;
+            put_tagged(out, kind::SNAPSHOT_CHUNK, &[from.0, to.0, *transfer, term.0, index.0]);
             encode_configuration(&meta.configuration, out);
             out.put_u64_le(*image_bytes);
             out.put_u64_le(*offset);
@@ -102,27 +101,22 @@ pub(crate) fn encode_packet_with<'p>(
             put(data, out);
         }
         Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status }) => {
-            encode_addresses(kind::SNAPSHOT_RESPONSE, *from, *to, out);
-            out.put_u64_le(*transfer);
+            put_tagged(out, kind::SNAPSHOT_RESPONSE, &[from.0, to.0, *transfer]);
             match status {
                 SnapshotStatus::Continue { reception, offset, held } => {
-                    out.put_u8(kind::CONTINUE);
-                    out.put_u64_le(*reception);
-                    out.put_u64_le(*offset);
+                    put_tagged(out, kind::CONTINUE, &[*reception, *offset]);
                     encode_count(held.len(), out);
                     held.iter().for_each(|offset| out.put_u64_le(*offset));
                 }
                 SnapshotStatus::Done => out.put_u8(kind::DONE),
                 SnapshotStatus::Refused => out.put_u8(kind::REFUSED),
                 SnapshotStatus::TooLong { image_bytes_max } => {
-                    out.put_u8(kind::TOO_LONG);
-                    out.put_u64_le(*image_bytes_max);
+                    put_tagged(out, kind::TOO_LONG, &[*image_bytes_max]);
                 }
             }
         }
         Packet::Checksum(Checksum { from, to, index, checksum }) => {
-            encode_addresses(kind::CHECKSUM, *from, *to, out);
-            out.put_u64_le(index.0);
+            put_tagged(out, kind::CHECKSUM, &[from.0, to.0, index.0]);
             out.put_u32_le(*checksum);
         }
     }
@@ -135,8 +129,8 @@ pub(crate) fn encode_packet_with<'p>(
 pub(crate) fn decode_packet(body: Bytes) -> Result<Packet, DecodePacketError> {
     let mut fields = Fields(body);
     let kind = fields.u8()?;
-    let from = fields.node()?;
-    let to = fields.node()?;
+    let from = NodeId(fields.u64()?);
+    let to = NodeId(fields.u64()?);
     let packet = match kind {
         kind::SNAPSHOT_CHUNK => {
             let transfer = fields.u64()?;
@@ -150,7 +144,7 @@ pub(crate) fn decode_packet(body: Bytes) -> Result<Packet, DecodePacketError> {
                 image_bytes: fields.u64()?,
                 offset: fields.u64()?,
                 checksum: fields.u32()?,
-                data: fields.rest(),
+                data: std::mem::take(&mut fields.0),
             })
         }
         kind::SNAPSHOT_RESPONSE => Packet::SnapshotResponse(SnapshotResponse {
@@ -163,7 +157,7 @@ pub(crate) fn decode_packet(body: Bytes) -> Result<Packet, DecodePacketError> {
             Packet::Checksum(Checksum { from, to, index: fields.index()?, checksum: fields.u32()? })
         }
         _ => {
-            let incarnation = fields.incarnation()?;
+            let incarnation = Incarnation(fields.u64()?);
             let is_meant = fields.bool()?;
             let term = fields.term()?;
             let message = fields.message(kind)?;
@@ -197,37 +191,30 @@ fn encode_envelope<'p>(
     put: &mut impl FnMut(&'p Bytes, &mut BytesMut),
 ) {
     let Envelope { from, incarnation, is_meant, to, term, message } = envelope;
-    let mut start = |kind| {
-        encode_addresses(kind, *from, *to, out);
-        out.put_u64_le(incarnation.0);
-        out.put_u8(u8::from(*is_meant));
-        out.put_u64_le(term.0);
+    // Writes the envelope, and the numbers with which the message begins.
+    let mut start = |kind, numbers: &[u64]| {
+        put_tagged(out, kind, &[from.0, to.0, incarnation.0]);
+        put_tagged(out, u8::from(*is_meant), &[term.0]);
+        numbers.iter().for_each(|number| out.put_u64_le(*number));
     };
     match message {
         Message::PreVote { campaign, last } => {
-            start(kind::PRE_VOTE);
-            out.put_u64_le(campaign.0);
-            encode_entry_id(*last, out);
+            start(kind::PRE_VOTE, &[campaign.0, last.term.0, last.index.0]);
         }
         Message::PreVoteResponse { campaign, granted } => {
-            start(kind::PRE_VOTE_RESPONSE);
-            out.put_u64_le(campaign.0);
+            start(kind::PRE_VOTE_RESPONSE, &[campaign.0]);
             out.put_u8(u8::from(*granted));
         }
         Message::RequestVote { last, transfer } => {
-            start(kind::REQUEST_VOTE);
-            encode_entry_id(*last, out);
+            start(kind::REQUEST_VOTE, &[last.term.0, last.index.0]);
             out.put_u8(u8::from(*transfer));
         }
         Message::VoteResponse { candidate, granted } => {
-            start(kind::VOTE_RESPONSE);
-            out.put_u64_le(candidate.0);
+            start(kind::VOTE_RESPONSE, &[candidate.0]);
             out.put_u8(u8::from(*granted));
         }
         Message::AppendEntries { previous, entries, commit } => {
-            start(kind::APPEND_ENTRIES);
-            encode_entry_id(*previous, out);
-            out.put_u64_le(commit.0);
+            start(kind::APPEND_ENTRIES, &[previous.term.0, previous.index.0, commit.0]);
             encode_count(entries.len(), out);
             for entry in entries {
                 if let Some(command) = encode_without_command(entry, out) {
@@ -236,40 +223,24 @@ fn encode_envelope<'p>(
             }
         }
         Message::AppendResponse(AppendOutcome::Accepted { matched }) => {
-            start(kind::APPEND_ACCEPTED);
-            out.put_u64_le(matched.0);
+            start(kind::APPEND_ACCEPTED, &[matched.0]);
         }
         Message::AppendResponse(AppendOutcome::Rejected { previous, hint }) => {
-            start(kind::APPEND_REJECTED);
-            out.put_u64_le(previous.0);
-            encode_entry_id(*hint, out);
+            start(kind::APPEND_REJECTED, &[previous.0, hint.term.0, hint.index.0]);
         }
         Message::Heartbeat { commit, round } => {
-            start(kind::HEARTBEAT);
-            out.put_u64_le(commit.0);
-            out.put_u8(u8::from(round.is_some()));
-            if let Some(round) = round {
-                out.put_u64_le(*round);
-            }
+            start(kind::HEARTBEAT, &[commit.0]);
+            put_tagged(out, u8::from(round.is_some()), round.as_slice());
         }
         Message::HeartbeatResponse { round, received } => {
-            start(kind::HEARTBEAT_RESPONSE);
-            out.put_u64_le(*round);
-            out.put_u64_le(received.0);
+            start(kind::HEARTBEAT_RESPONSE, &[*round, received.0]);
         }
-        Message::TimeoutNow => start(kind::TIMEOUT_NOW),
-        Message::ReadIndex { context } => {
-            start(kind::READ_INDEX);
-            out.put_u64_le(*context);
-        }
+        Message::TimeoutNow => start(kind::TIMEOUT_NOW, &[]),
+        Message::ReadIndex { context } => start(kind::READ_INDEX, &[*context]),
         Message::ReadIndexResponse { context, outcome } => {
-            start(kind::READ_INDEX_RESPONSE);
-            out.put_u64_le(*context);
+            start(kind::READ_INDEX_RESPONSE, &[*context]);
             match outcome {
-                ReadOutcome::Confirmed(index) => {
-                    out.put_u8(kind::CONFIRMED);
-                    out.put_u64_le(index.0);
-                }
+                ReadOutcome::Confirmed(index) => put_tagged(out, kind::CONFIRMED, &[index.0]),
                 ReadOutcome::LostLeader => out.put_u8(kind::LOST_LEADER),
                 ReadOutcome::Busy => out.put_u8(kind::BUSY),
             }
@@ -277,15 +248,11 @@ fn encode_envelope<'p>(
     }
 }
 
-fn encode_addresses(kind: u8, from: NodeId, to: NodeId, out: &mut BytesMut) {
-    out.put_u8(kind);
-    out.put_u64_le(from.0);
-    out.put_u64_le(to.0);
-}
-
-fn encode_entry_id(id: EntryId, out: &mut BytesMut) {
-    out.put_u64_le(id.term.0);
-    out.put_u64_le(id.index.0);
+/// Appends a byte, such as a kind or a flag, and the numbers that follow it.
+#[inline]
+fn put_tagged(out: &mut BytesMut, byte: u8, numbers: &[u64]) {
+    out.put_u8(byte);
+    numbers.iter().for_each(|number| out.put_u64_le(*number));
 }
 
 /// Encodes the length of a list. A list that is too long for the `u32` exceeds the frame limit, so
@@ -318,14 +285,6 @@ impl Fields {
         }
     }
 
-    fn node(&mut self) -> Result<NodeId, DecodePacketError> {
-        self.u64().map(NodeId)
-    }
-
-    fn incarnation(&mut self) -> Result<Incarnation, DecodePacketError> {
-        self.u64().map(Incarnation)
-    }
-
     fn term(&mut self) -> Result<Term, DecodePacketError> {
         self.u64().map(Term)
     }
@@ -345,10 +304,6 @@ impl Fields {
             .ok()
             .filter(|count| *count <= self.0.len() / item_bytes)
             .ok_or(DecodePacketError::Count(count))
-    }
-
-    fn rest(&mut self) -> Bytes {
-        std::mem::take(&mut self.0)
     }
 
     fn snapshot_status(&mut self) -> Result<SnapshotStatus, DecodePacketError> {
@@ -376,7 +331,7 @@ impl Fields {
                 Message::RequestVote { last: self.entry_id()?, transfer: self.bool()? }
             }
             kind::VOTE_RESPONSE => {
-                Message::VoteResponse { candidate: self.incarnation()?, granted: self.bool()? }
+                Message::VoteResponse { candidate: Incarnation(self.u64()?), granted: self.bool()? }
             }
             kind::APPEND_ENTRIES => {
                 let previous = self.entry_id()?;

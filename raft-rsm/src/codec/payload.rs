@@ -16,7 +16,7 @@
 //! limits      = age_max:u64 (nanoseconds) count_max:u64 bytes_max:u64           (all numbers little-endian)
 //! ```
 //!
-//! The second form is for commands in a form that version 1 of the state machine does not have.
+//! The second form is for commands that need a later version of the state machine than 1.
 //!
 //! When [`Draft`] encodes a command, it leaves space for the log time. The leader fills in the time
 //! when it proposes the command. The disk and all followers then share one buffer.
@@ -34,7 +34,7 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use self::sharing::UnusedBytes;
 use crate::codec::encode::Append;
-use crate::deduplication::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
+use crate::deduplication::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits, nanos};
 use crate::versions;
 
 /// The length in bytes of the first two fields of a payload: its kind and its time.
@@ -107,13 +107,13 @@ impl Draft {
         let (kind, fields) = match known {
             Deduplicated::Not => (COMMAND, Vec::new()),
             Deduplicated::InSession(SessionRequest { session, sequence, answered_below }) => {
-                (IN_SESSION, numbers([session.0, sequence, answered_below]).to_vec())
+                (IN_SESSION, [session.0, sequence, answered_below].map(u64::to_le_bytes).concat())
             }
             Deduplicated::ByName(name, limits) => {
                 // The callers refuse longer names.
                 let name = name.get(..ONCE_KEY_BYTES_MAX).unwrap_or(name);
                 let len = u8::try_from(name.len()).unwrap_or(u8::MAX);
-                (NAMED, [&[len], name, &limits.to_bytes()].concat())
+                (NAMED, [&[len], name, limits.to_bytes().as_flattened()].concat())
             }
         };
         if version <= versions::FIRST {
@@ -128,14 +128,14 @@ impl Draft {
         Draft::new(VERSION, &version.to_le_bytes(), 0)
     }
 
-    /// Creates a payload that contains only the log time.
+    /// Creates the payload of a tick entry, which contains only the log time.
     pub(crate) fn tick() -> Draft {
         Draft::new(TICK, &[], 0)
     }
 
     /// Creates the payload that opens a session.
     pub(crate) fn open(limits: TableLimits) -> Draft {
-        Draft::new(OPEN, &limits.to_bytes(), 0)
+        Draft::new(OPEN, limits.to_bytes().as_flattened(), 0)
     }
 
     /// Creates the payload that closes a session.
@@ -143,8 +143,8 @@ impl Draft {
         Draft::new(CLOSE, &session.0.to_le_bytes(), 0)
     }
 
-    /// Creates the payload with which a cluster begins that was recovered from one surviving node.
-    /// The state machine does not see the next `skipped` indexes.
+    /// Creates the first payload of a cluster after a disaster recovery. The state machine does not
+    /// see the next `skipped` indexes.
     pub(crate) fn recovered(skipped: u64) -> Draft {
         Draft::new(RECOVERED, &skipped.to_le_bytes(), 0)
     }
@@ -191,20 +191,11 @@ impl Draft {
 
     /// Fills in the log time and returns the payload.
     pub(crate) fn stamp(mut self, time: Duration) -> Bytes {
-        let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         if let Some(place) = self.bytes.get_mut(1..HEADER_BYTES) {
-            place.copy_from_slice(&nanoseconds.to_le_bytes());
+            place.copy_from_slice(&nanos(time).to_le_bytes());
         }
         self.bytes.freeze()
     }
-}
-
-fn numbers(numbers: [u64; 3]) -> [u8; 24] {
-    let mut bytes = [0; 24];
-    for (place, number) in bytes.chunks_exact_mut(8).zip(numbers) {
-        place.copy_from_slice(&number.to_le_bytes());
-    }
-    bytes
 }
 
 /// A decoded payload.
@@ -213,7 +204,7 @@ pub(crate) struct Payload<'a> {
     /// The log time when the entry was proposed. It is zero if the leader did not know the log time
     /// yet.
     pub(crate) time: Duration,
-    /// The version of the state machine in whose form the command is serialized.
+    /// The version of the state machine with which the command was serialized.
     pub(crate) version: u32,
     pub(crate) content: Content<'a>,
     /// The bytes after the kind and the time.
@@ -292,43 +283,31 @@ impl<'a> Payload<'a> {
             _ => (kind & !HAS_VERSION, u32::from_le_bytes(fields.array()?)),
         };
         let content = match kind {
-            COMMAND => Content::Command(fields.rest),
-            TICK => fields.end(Content::Tick)?,
-            OPEN => {
-                let limits = fields.limits()?;
-                fields.end(Content::Open(limits))?
-            }
-            CLOSE => {
-                let session = SessionId(fields.number()?);
-                fields.end(Content::Close(session))?
-            }
+            COMMAND => Content::Command(fields.command()),
+            TICK => Content::Tick,
+            OPEN => Content::Open(TableLimits::read(|| fields.number())?),
+            CLOSE => Content::Close(SessionId(fields.number()?)),
             IN_SESSION => {
                 let session = SessionId(fields.number()?);
                 let (sequence, answered_below) = (fields.number()?, fields.number()?);
                 let request = SessionRequest { session, sequence, answered_below };
-                Content::InSession { request, command: fields.rest }
+                Content::InSession { request, command: fields.command() }
             }
             NAMED => {
                 let [len] = fields.array()?;
                 let name = fields.take(usize::from(len))?;
-                let limits = fields.limits()?;
-                Content::Named { name, limits, command: fields.rest }
+                let limits = TableLimits::read(|| fields.number())?;
+                Content::Named { name, limits, command: fields.command() }
             }
-            VERSION => {
-                let version = u32::from_le_bytes(fields.array()?);
-                fields.end(Content::Version(version))?
-            }
-            RECOVERED => {
-                let skipped = fields.number()?;
-                fields.end(Content::Recovered(Skip::By(skipped)))?
-            }
-            RECOVERED_TO => {
-                let index = fields.number()?;
-                fields.end(Content::Recovered(Skip::To(index)))?
-            }
+            VERSION => Content::Version(u32::from_le_bytes(fields.array()?)),
+            RECOVERED => Content::Recovered(Skip::By(fields.number()?)),
+            RECOVERED_TO => Content::Recovered(Skip::To(fields.number()?)),
             kind => return Err(PayloadError::UnknownKind(kind)),
         };
-        Ok(Payload { time, version, content, body })
+        match fields.rest.len() {
+            0 => Ok(Payload { time, version, content, body }),
+            extra => Err(PayloadError::TooLong(extra)),
+        }
     }
 }
 
@@ -358,15 +337,9 @@ impl<'a> Fields<'a> {
         Ok(taken)
     }
 
-    fn limits(&mut self) -> Result<TableLimits, PayloadError> {
-        self.array().map(TableLimits::from_bytes)
-    }
-
-    fn end(&self, content: Content<'a>) -> Result<Content<'a>, PayloadError> {
-        match self.rest {
-            [] => Ok(content),
-            rest => Err(PayloadError::TooLong(rest.len())),
-        }
+    /// Takes all remaining bytes.
+    fn command(&mut self) -> &'a [u8] {
+        std::mem::take(&mut self.rest)
     }
 }
 

@@ -31,21 +31,24 @@ use crate::versions::{self, FIRST};
 
 const VERSION: u8 = 1;
 
-const PROPOSE: u8 = 1;
-const QUERY: u8 = 2;
-const STATUS: u8 = 3;
-const QUERY_BY_LEASE: u8 = 4;
-const QUERY_STALE: u8 = 5;
-const CHANGE: u8 = 6;
-const TRANSFER: u8 = 7;
-const SNAPSHOT: u8 = 8;
-const OPEN_SESSION: u8 = 9;
-const CLOSE_SESSION: u8 = 10;
-const PROPOSE_IN_SESSION: u8 = 11;
-const PROPOSE_ONCE: u8 = 12;
-const QUERY_WHEN_READY: u8 = 13;
-const REJOIN: u8 = 14;
-const IS_EMPTY: u8 = 15;
+/// The kinds of requests, each with its byte.
+const KINDS: [(u8, Kind); 15] = [
+    (1, Kind::Propose),
+    (2, Kind::Query(Consistency::Linearizable)),
+    (3, Kind::Status),
+    (4, Kind::Query(Consistency::Lease)),
+    (5, Kind::Query(Consistency::Stale)),
+    (6, Kind::Change),
+    (7, Kind::Transfer),
+    (8, Kind::Snapshot),
+    (9, Kind::OpenSession),
+    (10, Kind::CloseSession),
+    (11, Kind::ProposeInSession),
+    (12, Kind::ProposeOnce),
+    (13, Kind::QueryWhenReady),
+    (14, Kind::Rejoin),
+    (15, Kind::IsEmpty),
+];
 
 /// This bit of a request's kind says that [`RequestVersions`] follow.
 const HAS_VERSIONS: u8 = 0x80;
@@ -59,19 +62,19 @@ const ANSWERED_IN_VERSION: u8 = 3;
 pub(crate) struct RequestVersions {
     /// The latest version of an answer that the client can read.
     pub(crate) client: u32,
-    /// The version in whose form the body is written.
+    /// The version with which the body was serialized.
     pub(crate) body: u32,
 }
 
-/// The second form of [`crate::Status`] has the fields that concern versions. Clients ask for it by
-/// this number, whatever version their state machine has.
+/// The version that a client names in a request for the [`crate::Status`], to get the fields that are
+/// marked with `Since::<2>`. It does not depend on the version of the state machine.
 pub(crate) const STATUS_WITH_VERSIONS: u32 = 2;
 
 /// The body of the status request that a copy of a data directory sends to its original: the
 /// incarnation and the address of the copy. Earlier releases ignore the body.
 pub(crate) type CopyNotice = (Incarnation, String);
 
-/// The kind of a request, which decides what its body contains.
+/// The kind of a request, which decides what its body contains. Each kind needs a row in [`KINDS`].
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// The body is a command.
@@ -121,23 +124,7 @@ impl Kind {
     }
 
     fn byte(self) -> u8 {
-        match self {
-            Kind::Propose => PROPOSE,
-            Kind::Query(Consistency::Linearizable) => QUERY,
-            Kind::Query(Consistency::Lease) => QUERY_BY_LEASE,
-            Kind::Query(Consistency::Stale) => QUERY_STALE,
-            Kind::Status => STATUS,
-            Kind::Change => CHANGE,
-            Kind::Transfer => TRANSFER,
-            Kind::Snapshot => SNAPSHOT,
-            Kind::OpenSession => OPEN_SESSION,
-            Kind::CloseSession => CLOSE_SESSION,
-            Kind::ProposeInSession => PROPOSE_IN_SESSION,
-            Kind::ProposeOnce => PROPOSE_ONCE,
-            Kind::QueryWhenReady => QUERY_WHEN_READY,
-            Kind::Rejoin => REJOIN,
-            Kind::IsEmpty => IS_EMPTY,
-        }
+        KINDS.iter().find(|(_, kind)| *kind == self).map_or(0, |(byte, _)| *byte)
     }
 }
 
@@ -268,11 +255,8 @@ pub(crate) fn encode_request<B: Serialize>(
     body: Option<&B>,
 ) -> Result<Bytes, postcard::Error> {
     let buffer = head(kind, RequestVersions { client: FIRST, body: FIRST });
-    let buffer = match body {
-        Some(body) => postcard::to_extend(body, buffer)?,
-        None => buffer,
-    };
-    Ok(Bytes::from(buffer))
+    let Some(body) = body else { return Ok(Bytes::from(buffer)) };
+    postcard::to_extend(body, buffer).map(Bytes::from)
 }
 
 /// Encodes a request for the status of a node.
@@ -390,24 +374,9 @@ pub(crate) fn decode_versioned(
         (versions.client, body) = split_version(body)?;
         (versions.body, body) = split_version(body)?;
     }
-    let kind = match kind & !HAS_VERSIONS {
-        PROPOSE => Kind::Propose,
-        QUERY => Kind::Query(Consistency::Linearizable),
-        QUERY_BY_LEASE => Kind::Query(Consistency::Lease),
-        QUERY_STALE => Kind::Query(Consistency::Stale),
-        STATUS => Kind::Status,
-        CHANGE => Kind::Change,
-        TRANSFER => Kind::Transfer,
-        SNAPSHOT => Kind::Snapshot,
-        OPEN_SESSION => Kind::OpenSession,
-        CLOSE_SESSION => Kind::CloseSession,
-        PROPOSE_IN_SESSION => Kind::ProposeInSession,
-        PROPOSE_ONCE => Kind::ProposeOnce,
-        QUERY_WHEN_READY => Kind::QueryWhenReady,
-        REJOIN => Kind::Rejoin,
-        IS_EMPTY => Kind::IsEmpty,
-        kind => return Err(ProtocolError::UnknownKind(kind)),
-    };
+    let byte = kind & !HAS_VERSIONS;
+    let known = KINDS.into_iter().find(|(known, _)| *known == byte);
+    let (_, kind) = known.ok_or(ProtocolError::UnknownKind(byte))?;
     Ok((kind, versions, body))
 }
 

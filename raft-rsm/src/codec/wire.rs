@@ -126,24 +126,11 @@ pub fn read_request(request: &[u8]) -> Option<Request<'_>> {
 /// Returns the consistency of a client's query, or `None` if the request is not a query.
 #[must_use]
 pub fn read_consistency(request: &[u8]) -> Option<Consistency> {
-    match protocol::decode_request(request).ok()? {
-        (Kind::Query(consistency), _) => Some(consistency),
-        (Kind::QueryWhenReady, _) => Some(Consistency::Linearizable),
-        (
-            Kind::Propose
-            | Kind::ProposeInSession
-            | Kind::ProposeOnce
-            | Kind::OpenSession
-            | Kind::CloseSession
-            | Kind::Status
-            | Kind::IsEmpty
-            | Kind::Change
-            | Kind::Rejoin
-            | Kind::Transfer
-            | Kind::Snapshot,
-            _,
-        ) => None,
+    let (kind, _) = protocol::decode_request(request).ok()?;
+    if let Kind::Query(consistency) = kind {
+        return Some(consistency);
     }
+    (kind == Kind::QueryWhenReady).then_some(Consistency::Linearizable)
 }
 
 /// Decodes a node's answer. Returns `None` if this version cannot read it.

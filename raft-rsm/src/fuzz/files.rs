@@ -15,7 +15,7 @@ use crate::replica::applier::bookmark::read_state;
 use crate::runtime::ThreadRuntime;
 use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::repair::{self, Opened};
-use crate::storage::{FileStorageOptions, SnapshotReader, snapshots};
+use crate::storage::{Env, FileStorageOptions, SnapshotReader, snapshots};
 use crate::{Runtime, Storage, block_on};
 
 const IDENTITY: &[u8] = include_bytes!("../../tests/it/storage_released/0.1.0/identity");
@@ -40,8 +40,9 @@ pub fn log(dir: &Path, input: &[u8]) {
         block_on(crate::storage::FileStorage::open(options.clone(), disk.clone(), RUNTIME.clone()))
     };
     let Ok(storage) = open() else {
-        if let Ok(Opened::Damaged(damage)) = repair::open(&options, &disk, &RUNTIME)
-            && damage.repair(&options, &disk, &RUNTIME).map(drop).is_ok()
+        let env = Env { options: options.clone(), fs: disk.clone(), runtime: RUNTIME.clone() };
+        if let Ok(Opened::Damaged(damage)) = repair::open(&env)
+            && damage.repair(&env).map(drop).is_ok()
         {
             open().unwrap();
         }

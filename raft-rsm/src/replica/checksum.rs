@@ -5,13 +5,12 @@ use raft_core::LogIndex;
 
 use crate::Context;
 use crate::codec::encode::Encode;
+use crate::deduplication::nanos;
 
-/// At each log index that is a multiple of this number, the checksum begins anew. A replica that
-/// does not know its checksum, because it has restored a snapshot without one, can compare its
-/// state again from there on. One response that a new version serializes in another way makes all
-/// later checksums differ, although the states are equal. This also ends where the checksum begins
-/// anew. The number is a constant and not an option, because all replicas must begin anew at the
-/// same indexes.
+/// The checksum starts again from zero at each log index that is a multiple of this number. A replica
+/// that has restored a snapshot without a checksum can compare its state again from there on. The
+/// restart also ends a false difference, which arises if a new version serializes one response in
+/// another way. The number is no option, because all replicas must use the same one.
 pub(crate) const ANEW_EACH_ENTRIES: u64 = 1 << 16;
 
 /// Data is collected up to this size, in bytes, before it is added to the checksum. A CRC of a few
@@ -33,31 +32,30 @@ pub(crate) struct ChecksumPoint {
     pub(crate) checksum: u32,
 }
 
-/// A checksum of all commands and responses of the machine. Once the CRC32 sums of two replicas
-/// differ, they stay different while the same data is added to both. A divergence therefore shows
-/// at every later mark until the checksum begins anew.
+/// A CRC32 of all commands and responses of the machine. If the sums of two replicas differ once,
+/// they stay different. So a divergence shows at every later point, until [`ANEW_EACH_ENTRIES`].
 #[derive(Debug)]
 pub(crate) struct RunningChecksum {
-    /// The distance between two marks, in entries: a mark is made at each index that is a multiple
-    /// of this number. 0 turns the marks off.
-    mark_each_entries: u64,
-    /// The checksum of all data except `pending`. `None` if `mark_each_entries` is 0, or if a
+    /// The distance between two points, in entries: a point is made at each index that is a multiple
+    /// of this number. 0 turns the points off.
+    point_each_entries: u64,
+    /// The checksum of all data except `pending`. `None` if `point_each_entries` is 0, or if a
     /// snapshot without a checksum was restored. After such a restore, the checksum is known again
     /// as soon as it begins anew.
     sum: Option<Hasher>,
     /// Data that is not in `sum` yet. The buffer is reused, so that adding a command needs no
     /// allocation.
     pending: Vec<u8>,
-    /// No index below this one has a mark. Most entries then need no division.
-    next_mark: u64,
+    /// No index below this one has a point. Most entries then need no division.
+    next_point: u64,
 }
 
 impl RunningChecksum {
-    /// Creates the checksum of a machine that has applied no command. If `mark_each_entries` is 0,
+    /// Creates the checksum of a machine that has applied no command. If `point_each_entries` is 0,
     /// no checksum is computed.
-    pub(crate) fn new(mark_each_entries: u64) -> RunningChecksum {
+    pub(crate) fn new(point_each_entries: u64) -> RunningChecksum {
         let mut checksum =
-            RunningChecksum { mark_each_entries, sum: None, pending: Vec::new(), next_mark: 0 };
+            RunningChecksum { point_each_entries, sum: None, pending: Vec::new(), next_point: 0 };
         checksum.restored(Some(0));
         checksum
     }
@@ -72,18 +70,17 @@ impl RunningChecksum {
 
     /// Continues from `value`, the checksum in the snapshot that was restored.
     pub(crate) fn restored(&mut self, value: Option<u32>) {
-        let value = value.filter(|_| self.mark_each_entries > 0);
+        let value = value.filter(|_| self.point_each_entries > 0);
         self.sum = value.map(Hasher::new_with_initial);
         self.pending.clear();
     }
 
     /// Adds a command, as it is serialized in the log, and its response.
     #[inline]
-    pub(crate) fn applied(&mut self, told: &Context, command: &[u8], response: &dyn Encode) {
+    pub(crate) fn applied(&mut self, context: &Context, command: &[u8], response: &dyn Encode) {
         let Some(sum) = &mut self.sum else { return };
         let pending = &mut self.pending;
-        let nanoseconds = u64::try_from(told.time.as_nanos()).unwrap_or(u64::MAX);
-        let fields = [told.index.0, told.term.0, nanoseconds, command.len() as u64];
+        let fields = [context.index.0, context.term.0, nanos(context.time), command.len() as u64];
         pending.extend_from_slice(fields.map(u64::to_le_bytes).as_flattened());
         let start = pending.len();
         let response_bytes = match response.append_to(pending) {
@@ -104,26 +101,26 @@ impl RunningChecksum {
         }
     }
 
-    /// Returns the mark (the checksum to compare) at `index`, if there is one. Must be called once
+    /// Returns the checksum point at `index`, if there is one. Must be called once
     /// for each entry, in ascending order and after the entry is applied, because this method also
     /// begins the checksum anew.
     #[inline]
     pub(crate) fn passed(&mut self, index: LogIndex) -> Option<ChecksumPoint> {
-        if index.0 < self.next_mark {
+        if index.0 < self.next_point {
             return None;
         }
         let next = |each| index.0.saturating_add(1).checked_next_multiple_of(each);
-        let marks = [self.mark_each_entries, ANEW_EACH_ENTRIES].into_iter().filter_map(next);
-        self.next_mark = marks.min().unwrap_or(u64::MAX);
+        let points = [self.point_each_entries, ANEW_EACH_ENTRIES].into_iter().filter_map(next);
+        self.next_point = points.min().unwrap_or(u64::MAX);
         let begins_anew = index.0.is_multiple_of(ANEW_EACH_ENTRIES);
-        if !begins_anew && !index.0.is_multiple_of(self.mark_each_entries) {
+        if !begins_anew && !index.0.is_multiple_of(self.point_each_entries) {
             return None;
         }
-        let mark = self.value().map(|checksum| ChecksumPoint { index, checksum });
+        let point = self.value().map(|checksum| ChecksumPoint { index, checksum });
         if begins_anew {
             self.restored(Some(0));
         }
-        mark
+        point
     }
 }
 
@@ -136,12 +133,12 @@ mod tests {
 
     use super::*;
 
-    const TOLD: Context =
+    const CONTEXT: Context =
         Context { index: LogIndex(7), term: Term(3), time: Duration::from_millis(5) };
 
-    fn after(told: &Context, command: &[u8], response: &impl Serialize) -> u32 {
+    fn after(context: &Context, command: &[u8], response: &impl Serialize) -> u32 {
         let mut checksum = RunningChecksum::new(1);
-        checksum.applied(told, command, response);
+        checksum.applied(context, command, response);
         checksum.value().expect("it is on")
     }
 
@@ -155,38 +152,38 @@ mod tests {
 
     #[test]
     fn checksum_covers_context_command_and_response() {
-        let same = after(&TOLD, b"add", &9u32);
-        assert_eq!(same, after(&TOLD, b"add", &9u32));
+        let same = after(&CONTEXT, b"add", &9u32);
+        assert_eq!(same, after(&CONTEXT, b"add", &9u32));
         let others = [
-            after(&Context { index: LogIndex(8), ..TOLD }, b"add", &9u32),
-            after(&Context { term: Term(4), ..TOLD }, b"add", &9u32),
-            after(&Context { time: Duration::ZERO, ..TOLD }, b"add", &9u32),
-            after(&TOLD, b"sub", &9u32),
-            after(&TOLD, b"add", &8u32),
-            after(&TOLD, b"add\x09", &()),
-            after(&TOLD, b"add", &Refuses),
+            after(&Context { index: LogIndex(8), ..CONTEXT }, b"add", &9u32),
+            after(&Context { term: Term(4), ..CONTEXT }, b"add", &9u32),
+            after(&Context { time: Duration::ZERO, ..CONTEXT }, b"add", &9u32),
+            after(&CONTEXT, b"sub", &9u32),
+            after(&CONTEXT, b"add", &8u32),
+            after(&CONTEXT, b"add\x09", &()),
+            after(&CONTEXT, b"add", &Refuses),
         ];
         assert!(!others.contains(&same), "{same} among {others:?}");
-        assert_ne!(after(&TOLD, b"add", &Refuses), after(&TOLD, b"add", &()));
+        assert_ne!(after(&CONTEXT, b"add", &Refuses), after(&CONTEXT, b"add", &()));
     }
 
     #[test]
     fn checksum_covers_long_commands_and_responses() {
         let long = [vec![1u8; 10_000], vec![2u8; 10_000]];
-        let sums = [0, 1, 0].map(|command| after(&TOLD, &long[command], &9u8));
+        let sums = [0, 1, 0].map(|command| after(&CONTEXT, &long[command], &9u8));
         assert!(sums[0] == sums[2] && sums[0] != sums[1], "{sums:?}");
-        let sums = [0, 1, 0].map(|response| after(&TOLD, b"add", &long[response]));
+        let sums = [0, 1, 0].map(|response| after(&CONTEXT, b"add", &long[response]));
         assert!(sums[0] == sums[2] && sums[0] != sums[1], "{sums:?}");
     }
 
     #[test]
     fn restored_checksum_continues() {
         let mut one = RunningChecksum::new(2);
-        one.applied(&TOLD, b"add", &1u8);
+        one.applied(&CONTEXT, b"add", &1u8);
         let mut other = RunningChecksum::new(3);
         other.restored(one.value());
         for checksum in [&mut one, &mut other] {
-            checksum.applied(&TOLD, b"sub", &2u8);
+            checksum.applied(&CONTEXT, b"sub", &2u8);
         }
         assert!(one.value().is_some());
         assert_eq!(one.value(), other.value());
@@ -199,10 +196,10 @@ mod tests {
     fn one_difference_shows_at_every_later_mark() {
         let mut pair = [RunningChecksum::new(1), RunningChecksum::new(1)];
         for (checksum, response) in pair.iter_mut().zip(0u8..) {
-            checksum.applied(&TOLD, b"add", &response);
+            checksum.applied(&CONTEXT, b"add", &response);
         }
         for _ in 0..10_000 {
-            pair.iter_mut().for_each(|checksum| checksum.applied(&TOLD, b"add", &9u8));
+            pair.iter_mut().for_each(|checksum| checksum.applied(&CONTEXT, b"add", &9u8));
             assert_ne!(pair[0].value(), pair[1].value());
         }
     }
@@ -211,11 +208,11 @@ mod tests {
     fn checksum_is_unknown_without_marks_or_a_stored_value() {
         let mut off = RunningChecksum::new(0);
         off.restored(Some(5));
-        off.applied(&TOLD, b"add", &1u8);
+        off.applied(&CONTEXT, b"add", &1u8);
         assert_eq!((off.value(), off.passed(LogIndex(0))), (None, None));
         let mut unknown = RunningChecksum::new(1);
         unknown.restored(None);
-        unknown.applied(&TOLD, b"add", &1u8);
+        unknown.applied(&CONTEXT, b"add", &1u8);
         assert_eq!((unknown.value(), unknown.passed(LogIndex(9))), (None, None));
     }
 
@@ -227,7 +224,7 @@ mod tests {
         let mut off = RunningChecksum::new(0);
         let all = |checksums: [&mut RunningChecksum; 3], index: u64| {
             checksums.map(|checksum| {
-                checksum.applied(&TOLD, b"add", &1u8);
+                checksum.applied(&CONTEXT, b"add", &1u8);
                 checksum.passed(LogIndex(index))
             })
         };
@@ -249,7 +246,7 @@ mod tests {
     fn checksum_buffer_is_reused_and_shrinks() {
         let mut checksum = RunningChecksum::new(1);
         let tell = |checksum: &mut RunningChecksum, response_bytes| {
-            checksum.applied(&TOLD, b"add", &vec![1u8; response_bytes]);
+            checksum.applied(&CONTEXT, b"add", &vec![1u8; response_bytes]);
             (checksum.pending.as_ptr(), checksum.pending.capacity())
         };
         let place = tell(&mut checksum, PENDING_BYTES);

@@ -68,8 +68,8 @@ pub(crate) struct Serialized<'a> {
 }
 
 impl Serialized<'_> {
-    /// Decodes the command. A long command of the type [`Bytes`] shares the buffer of its entry, unless
-    /// the buffer has other users. It may then hold a whole batch, which a kept command would keep too.
+    /// Decodes the command. A long command of the type [`Bytes`] shares the buffer of its entry. But
+    /// a buffer with other users may hold a whole batch, so the command is copied out of such a buffer.
     fn decode<C: DeserializeOwned + 'static>(&self) -> Result<C, PayloadError> {
         let mut shared: Option<C> = None;
         if let Some(shared) = (&mut shared as &mut dyn Any).downcast_mut::<Option<Bytes>>()

@@ -11,7 +11,8 @@
 //! were removed earlier, a repeated command would take effect twice. If a session were removed
 //! earlier, its client could not learn whether a command took effect.
 //!
-//! `expiry.rs` lets sessions expire: `Sessions::expire`.
+//! `expiry.rs` ends old sessions and names, and `image.rs` stores the table in a snapshot.
+//! `shards.rs` is the map behind the table, and `response.rs` holds one response.
 
 mod expiry;
 mod image;
@@ -30,7 +31,7 @@ use self::expiry::ByActivity;
 pub(crate) use self::image::FrozenSessions;
 use self::response::ResponseBytes;
 use self::shards::{IdHash, Shards};
-use crate::deduplication::{IN_FLIGHT_MAX, SessionId, SessionRequest, TableLimits};
+use crate::deduplication::{IN_FLIGHT_MAX, SessionId, SessionRequest, TableLimits, nanos};
 use crate::error::ProposeError;
 use crate::status::Remembered;
 use crate::versions;
@@ -242,10 +243,9 @@ pub(crate) enum AnswerKey<'a> {
 impl Sessions {
     /// Records the version of the state machine that is in force.
     ///
-    /// Once a version is in force, the table refuses commands by what is in the log entries alone.
-    /// Programs that know no versions also count the stored responses. Two programs may serialize a
-    /// response in different lengths. Then one node would refuse a command that another one
-    /// applies.
+    /// Once a version is in force, the lengths of stored responses no longer decide whether a command
+    /// is refused. Two programs may serialize a response in different lengths, and one node would then
+    /// refuse a command that another applies. Programs without versions do count these lengths.
     pub(crate) fn put_in_force(&mut self, version: u32) {
         self.version = version;
     }
@@ -459,10 +459,6 @@ fn cost(answer: Option<&Answer>) -> Size {
 fn name_cost(name: &[u8], named: &Named) -> Size {
     let Size { fixed, answers } = cost(named.answer().as_ref());
     Size { fixed: fixed + NAME_OVERHEAD_BYTES + name.len() as u64, answers }
-}
-
-fn nanos(time: Duration) -> u64 {
-    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

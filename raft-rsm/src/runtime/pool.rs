@@ -2,9 +2,11 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
+
+use crate::sync::lock;
 
 /// The time that an idle thread waits for new work before it ends. A busy node reuses its threads
 /// and rarely starts new ones, and the additional threads of a peak end soon.
@@ -14,10 +16,12 @@ pub(super) type Work = Box<dyn FnOnce() + Send>;
 
 /// Runs work on idle threads. If no thread is idle, the pool starts another one, so no work waits
 /// for other work.
+#[derive(Default)]
 pub(super) struct Pool {
     shared: Arc<Shared>,
 }
 
+#[derive(Default)]
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
@@ -33,19 +37,10 @@ struct State {
 }
 
 impl Pool {
-    pub(super) fn new() -> Pool {
-        Pool {
-            shared: Arc::new(Shared {
-                state: Mutex::new(State::default()),
-                changed: Condvar::new(),
-            }),
-        }
-    }
-
     /// Runs `work` on an idle thread, or on a new one if all are busy. If no thread can be started,
     /// the work is dropped.
     pub(super) fn run(&self, work: Work) {
-        let mut state = self.shared.lock();
+        let mut state = lock(&self.shared.state);
         if state.idle > state.queue.len() {
             state.queue.push_back(work);
             drop(state);
@@ -66,17 +61,12 @@ impl Pool {
 impl Drop for Pool {
     /// Ends the idle threads at once. Running work continues until it is done.
     fn drop(&mut self) {
-        self.shared.lock().closed = true;
+        lock(&self.shared.state).closed = true;
         self.shared.changed.notify_all();
     }
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // Only code of this file runs under the lock, so the state is valid even after a panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn serve(&self, first: Work) {
         let mut next = Some(first);
         while let Some(work) = next {
@@ -88,7 +78,7 @@ impl Shared {
     }
 
     fn wait_for_work(&self) -> Option<Work> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.idle += 1;
         let nothing_to_do = |state: &mut State| state.queue.is_empty() && !state.closed;
         let (mut state, _) = self

@@ -9,8 +9,8 @@ use futures::executor::block_on;
 use futures::future::BoxFuture;
 
 use super::Runtime;
-use super::chance::Chance;
 use super::pool::Pool;
+use super::random::Random;
 use super::suspension::Suspension;
 use super::timer::Timer;
 
@@ -24,14 +24,14 @@ use super::timer::Timer;
 pub struct ThreadRuntime {
     pool: Pool,
     timer: Arc<Timer>,
-    chance: Chance,
+    random: Random,
 }
 
 impl ThreadRuntime {
     /// Creates a runtime. Its threads start with the first task or work.
     #[must_use]
     pub fn new() -> ThreadRuntime {
-        ThreadRuntime { pool: Pool::new(), timer: Timer::new(), chance: Chance::new() }
+        ThreadRuntime { pool: Pool::default(), timer: Timer::new(), random: Random::new() }
     }
 }
 
@@ -73,6 +73,6 @@ impl Runtime for ThreadRuntime {
     }
 
     fn random(&self) -> u64 {
-        self.chance.next()
+        self.random.next()
     }
 }

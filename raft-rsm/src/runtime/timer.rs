@@ -2,14 +2,14 @@
 //! with the first sleep, and ends some time after the last one.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use super::suspension::Suspension;
+use crate::sync::lock;
 
 /// How long the thread keeps running after the last sleep has ended.
 const IDLE: Duration = Duration::from_secs(10);
@@ -54,15 +54,9 @@ impl Timer {
         Sleep { timer: Arc::clone(self), wake_at, id: None }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // A waker may panic, but it is never called while this lock is held. So the state is valid
-        // even if the lock is poisoned.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers `waker` under `id`, or under a new id if there is none. Returns the id.
     fn register(self: &Arc<Self>, wake_at: Duration, id: Option<u64>, waker: &Waker) -> u64 {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let id = id.unwrap_or_else(|| {
             state.last_id += 1;
             state.last_id
@@ -93,19 +87,17 @@ impl Timer {
 
     fn serve(&self) {
         let mut due: Vec<Waker> = Vec::new();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         loop {
             let now = self.now();
-            while let Some(entry) = state.sleepers.first_entry() {
-                if entry.key().0 > now {
-                    break;
-                }
+            while let Some(entry) = state.sleepers.first_entry().filter(|it| it.key().0 <= now) {
                 due.push(entry.remove());
             }
             if !due.is_empty() {
+                // A waker may panic or poll a sleep, so it is called without the lock.
                 drop(state);
                 due.drain(..).for_each(Waker::wake);
-                state = self.lock();
+                state = lock(&self.state);
                 continue;
             }
             let first = state.sleepers.keys().next().map(|(wake_at, _)| *wake_at);
@@ -144,7 +136,7 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            self.timer.lock().sleepers.remove(&(self.wake_at, id));
+            lock(&self.timer.state).sleepers.remove(&(self.wake_at, id));
         }
     }
 }
@@ -160,8 +152,8 @@ mod tests {
         let mut context = Context::from_waker(Waker::noop());
         assert!(sleep.as_mut().poll(&mut context).is_pending());
         assert!(sleep.as_mut().poll(&mut context).is_pending());
-        assert_eq!(timer.lock().sleepers.len(), 1);
+        assert_eq!(lock(&timer.state).sleepers.len(), 1);
         drop(sleep);
-        assert!(timer.lock().sleepers.is_empty());
+        assert!(lock(&timer.state).sleepers.is_empty());
     }
 }

@@ -8,8 +8,8 @@ use tokio::runtime::{Handle, TryCurrentError};
 use tokio::time::Instant;
 
 use super::Runtime;
-use super::chance::Chance;
 use super::pool::Pool;
+use super::random::Random;
 use super::suspension::Suspension;
 
 /// Runs tasks on a tokio runtime, either multi-threaded or `current_thread`. The time driver of the
@@ -26,7 +26,7 @@ pub struct TokioRuntime {
     origin: Instant,
     suspension: Suspension,
     pool: Pool,
-    chance: Chance,
+    random: Random,
 }
 
 impl TokioRuntime {
@@ -37,8 +37,8 @@ impl TokioRuntime {
             handle,
             origin: Instant::now(),
             suspension: Suspension::new(),
-            pool: Pool::new(),
-            chance: Chance::new(),
+            pool: Pool::default(),
+            random: Random::new(),
         }
     }
 
@@ -93,6 +93,6 @@ impl Runtime for TokioRuntime {
     }
 
     fn random(&self) -> u64 {
-        self.chance.next()
+        self.random.next()
     }
 }

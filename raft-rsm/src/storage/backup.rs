@@ -13,11 +13,11 @@ use std::sync::Arc;
 use raft_core::LogIndex;
 
 use self::file_list::Listed;
-use self::modes::NoMoreOpen;
-use super::data_dir::{self, DataDir, IDENTITY, LOG, MARK, Owner};
+use self::modes::PrivateFileSystem;
+use super::data_dir::{self, DataDir, IDENTITY, LOG, Owner, SYNC_MARKER};
 use super::fs::{File, FileSystem, ReadOnly};
 use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
-use super::wal::MarkFile;
+use super::wal::MarkerFile;
 use super::{DataFile, Inspection, SnapshotReader, StorageError, snapshots};
 use crate::codec::image::STUB_BYTES;
 
@@ -50,7 +50,8 @@ impl Inspection {
             );
             return Err(StorageError::refused(to, problem));
         }
-        let target = NoMoreOpen::than(dir, &resolved).map_err(StorageError::io("open", dir))?;
+        let target =
+            PrivateFileSystem::like(dir, &resolved).map_err(StorageError::io("open", dir))?;
         Inspection::back_up_between(Arc::new(ReadOnly), dir, Arc::new(target), to)
     }
 
@@ -67,7 +68,7 @@ impl Inspection {
     ) -> Result<Inspection, StorageError> {
         if target.list(to).is_ok_and(|names| names.iter().any(|name| name == IDENTITY)) {
             let problem = "it holds the data of a node or a backup already; choose a new directory";
-            return Err(StorageError::refused(to, problem.to_owned()));
+            return Err(StorageError::refused(to, problem));
         }
         for _ in 0..ATTEMPTS_MAX {
             let found = Inspection::within(&source, dir)?.restorable(&*source, dir)?;
@@ -93,7 +94,7 @@ impl Inspection {
         self.segments.iter().chain(&self.snapshot)
     }
 
-    /// Fails if a copy of the directory would not give a cluster with the node's state.
+    /// Fails if a cluster could not be restored from a copy of the directory.
     fn restorable(mut self, fs: &dyn FileSystem, dir: &Path) -> Result<Inspection, StorageError> {
         let is_stub = |file: &DataFile| {
             snapshots::read(fs, file.path.clone(), file.last)
@@ -111,10 +112,10 @@ impl Inspection {
         } else {
             return Ok(self);
         };
-        Err(StorageError::refused(dir, problem.to_owned()))
+        Err(StorageError::refused(dir, problem))
     }
 
-    /// Writes all files of the backup except its identity. `opened` belongs to [`Self::files`].
+    /// Writes all files of the backup except its identity. `opened` are the [`Self::files`], in order.
     fn fill(
         &self,
         dir: &Path,
@@ -132,9 +133,9 @@ impl Inspection {
             copy.sync().map_err(write)?;
             target.sync_dir(path.parent().unwrap_or(to)).map_err(write)?;
         }
-        if let Some(mark) = self.mark {
-            MarkFile::open(target, &to.join(LOG), self.identity.incarnation, mark)?;
-            list.push(Listed::of(target, to, Path::new(MARK))?);
+        if let Some(marker) = self.marker {
+            MarkerFile::open(target, &to.join(LOG), self.identity.incarnation, marker)?;
+            list.push(Listed::of(target, to, Path::new(SYNC_MARKER))?);
         }
         file_list::write(target, to, &list)
     }

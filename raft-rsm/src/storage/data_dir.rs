@@ -22,14 +22,14 @@ use std::path::{Path, PathBuf};
 
 use raft_core::{EntryId, LogIndex, NodeId, Term};
 
-use super::StorageError;
-use super::fs::{FileSystem, Lock, StdFileSystem};
-use super::remedy::JOIN_AGAIN;
+use super::advice::JOIN_AGAIN;
+use super::fs::{FileSystem, Lock, StdFileSystem, empty_if_missing, read_up_to};
+use super::{Env, FileStorageOptions, StorageError};
 use crate::identity::{ClusterId, Identity, Incarnation};
 
 pub(super) const LOG: &str = "log";
 pub(super) const SNAPSHOTS: &str = "snapshots";
-pub(super) const MARK: &str = "synced";
+pub(super) const SYNC_MARKER: &str = "synced";
 pub(super) const FILE_LIST: &str = "files";
 pub(super) const DAMAGED: &str = "damaged";
 
@@ -45,7 +45,7 @@ const HAS_FILE_LIST: &str = "backup with a list of files";
 const LOST: &str = "lost";
 const REPAIR_TERM: &str = "repair in term";
 /// The format version of a directory that never went through a disaster recovery (see
-/// `recovery.rs`). It is still written, because older programs can read only this version.
+/// `disaster_recovery.rs`). It is still written, because older programs can read only this version.
 const FORMAT_VERSION_PLAIN: u32 = 1;
 /// The format version of a directory that went through at least one disaster recovery.
 const FORMAT_VERSION_RECOVERED: u32 = 2;
@@ -142,29 +142,22 @@ impl DataDir {
         write_temporary(fs, path, &owner)?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         for name in [LOG, SNAPSHOTS] {
-            empty_dir(fs, &path.join(name))?;
+            clear_dir(fs, &path.join(name))?;
         }
-        // The mark of an earlier attempt can name a record that the new log does not have.
-        let mark = path.join(MARK);
-        match fs.remove(&mark) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            removed => removed.map_err(StorageError::io("remove", &mark))?,
-        }
+        // The marker of an earlier attempt can name a record that the new log does not have.
+        let marker = path.join(SYNC_MARKER);
+        empty_if_missing(fs.remove(&marker)).map_err(StorageError::io("remove", &marker))?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
         fill(path)?;
-        name_temporary(fs, path)?;
+        rename_temporary(fs, path)?;
         Ok(DataDir { path: path.to_owned(), owner, _lock: lock })
     }
 
-    /// Opens the data directory of this node. Without a `cluster`, the directory may belong to any
-    /// cluster.
-    pub(super) fn open(
-        fs: &dyn FileSystem,
-        path: &Path,
-        cluster: Option<ClusterId>,
-        node: NodeId,
-    ) -> Result<DataDir, StorageError> {
-        let dir = DataDir::open_any(fs, path)?;
+    /// Opens the data directory that the options name. If they name no cluster, the directory may
+    /// belong to any cluster.
+    pub(super) fn open(env: &Env) -> Result<DataDir, StorageError> {
+        let FileStorageOptions { dir: ref path, cluster, node, .. } = env.options;
+        let dir = DataDir::open_any(&*env.fs, path)?;
         let identity = dir.owner.identity;
         if let Some(cluster) = cluster
             && identity.cluster != cluster
@@ -185,10 +178,8 @@ impl DataDir {
             return Err(StorageError::refused(path, problem));
         }
         if dir.owner.is_unfinished {
-            let problem =
-                "it is a backup, or its recovery was interrupted; restore the backup as a new \
-                cluster, or run the recovery once more"
-                    .to_owned();
+            let problem = "it is a backup, or its recovery was interrupted; restore the backup as \
+                a new cluster, or run the recovery once more";
             return Err(StorageError::refused(path, problem));
         }
         Ok(dir)
@@ -196,11 +187,7 @@ impl DataDir {
 
     /// Opens the data directory of any node, even if its recovery was interrupted.
     pub(super) fn open_any(fs: &dyn FileSystem, path: &Path) -> Result<DataDir, StorageError> {
-        let names = match fs.list(path) {
-            Ok(names) => names,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            Err(error) => return Err(StorageError::io("open", path)(error)),
-        };
+        let names = empty_if_missing(fs.list(path)).map_err(StorageError::io("open", path))?;
         if !names.iter().any(|name| name == IDENTITY) {
             return Err(without_identity(path, &names));
         }
@@ -239,9 +226,9 @@ impl DataDir {
 
     /// Records that the log has all its entries again.
     pub(super) fn finish_repair(&self, fs: &dyn FileSystem) -> Result<(), StorageError> {
-        empty_dir(fs, &self.path.join(DAMAGED))?;
+        clear_dir(fs, &self.path.join(DAMAGED))?;
         write_temporary(fs, &self.path, &Owner { lost: None, ..self.owner.clone() })?;
-        name_temporary(fs, &self.path)
+        rename_temporary(fs, &self.path)
     }
 
     /// Changes the owner atomically. A crash leaves the old owner or the new one.
@@ -253,16 +240,16 @@ impl DataDir {
         let mut owner = self.owner.clone();
         change(&mut owner);
         write_temporary(fs, &self.path, &owner)?;
-        name_temporary(fs, &self.path)?;
+        rename_temporary(fs, &self.path)?;
         self.owner = owner;
         Ok(())
     }
 }
 
-/// Whether the directory has files that only a node creates, and its creation was complete.
+/// Returns whether these file names belong to a data directory whose creation was complete.
 pub(super) fn has_node_files(names: &[String]) -> bool {
     let has = |wanted| names.iter().any(|name| name == wanted);
-    has(IDENTITY) || (!has(IDENTITY_TEMPORARY) && (has(MARK) || (has(LOG) && has(LOCK))))
+    has(IDENTITY) || (!has(IDENTITY_TEMPORARY) && (has(SYNC_MARKER) || (has(LOG) && has(LOCK))))
 }
 
 /// The error for a directory that holds the files `names`, but no identity.
@@ -299,10 +286,8 @@ fn is_clutter(name: &str) -> bool {
 /// managers create by themselves, such as `lost+found`.
 #[must_use]
 pub fn is_unused(path: &Path) -> bool {
-    match StdFileSystem.list(path) {
-        Ok(names) => names.iter().all(|name| is_clutter(name)),
-        Err(error) => error.kind() == io::ErrorKind::NotFound,
-    }
+    let names = empty_if_missing(StdFileSystem.list(path));
+    names.is_ok_and(|names| names.iter().all(|name| is_clutter(name)))
 }
 
 /// Fails if the directory holds other files than those of an interrupted creation and [`CLUTTER`].
@@ -311,12 +296,13 @@ pub(super) fn refuse_foreign(fs: &dyn FileSystem, path: &Path) -> Result<(), Sto
     let has = |wanted| names.iter().any(|name| name == wanted);
     if has(IDENTITY) {
         let problem = "it is a data directory already; restart the node with this data (`Begin::Again`), or choose an empty directory";
-        return Err(StorageError::refused(path, problem.to_owned()));
+        return Err(StorageError::refused(path, problem));
     }
     let ours = |name: &String| {
         is_clutter(name)
             || (has(IDENTITY_TEMPORARY)
-                && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS, MARK, FILE_LIST].contains(&name.as_str()))
+                && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS, SYNC_MARKER, FILE_LIST]
+                    .contains(&name.as_str()))
     };
     if let Some(foreign) = names.iter().find(|name| !ours(name)) {
         let problem = format!(
@@ -396,7 +382,7 @@ fn sync_parent(fs: &dyn FileSystem, parent: &Path) -> Result<(), StorageError> {
 }
 
 /// Creates a directory. If it exists already, removes all files in it.
-fn empty_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     match fs.create_dir(dir) {
         Ok(()) => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -430,7 +416,7 @@ fn write_temporary(fs: &dyn FileSystem, dir: &Path, owner: &Owner) -> Result<(),
 }
 
 /// Renames the temporary file to `identity`, and syncs the directory.
-fn name_temporary(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+fn rename_temporary(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     let temporary = dir.join(IDENTITY_TEMPORARY);
     let renamed = fs.rename(&temporary, &dir.join(IDENTITY));
     renamed.map_err(StorageError::io("rename", &temporary))?;
@@ -476,8 +462,7 @@ fn render(owner: &Owner) -> String {
 pub(super) fn read_identity(fs: &dyn FileSystem, path: &Path) -> Result<Owner, StorageError> {
     let file = fs.open(path).map_err(StorageError::io("open", path))?;
     let mut bytes = vec![0; IDENTITY_BYTES_MAX];
-    let read = super::wal::read_up_to(file.as_ref(), &mut bytes, 0)
-        .map_err(StorageError::io("read", path))?;
+    let read = read_up_to(file.as_ref(), &mut bytes, 0).map_err(StorageError::io("read", path))?;
     bytes.truncate(read);
     let damaged = || StorageError::damaged(path, 0, "it does not hold a valid identity");
     let text = String::from_utf8(bytes).map_err(|_| damaged())?;

@@ -6,14 +6,12 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 
 use raft_core::{Configuration, Incarnation, NodeId};
 
 use super::data_dir::{has_node_files, refuse_foreign, take_lock};
-use super::fs::{File, FileSystem, Lock};
-use super::{FileStorage, FileStorageOptions, StorageError};
-use crate::runtime::{Runtime, blocking};
+use super::fs::{FileSystem, Lock, empty_if_missing, read_up_to};
+use super::{Env, FileStorage, StorageError};
 
 /// The hidden file. It holds the incarnation twice, so that an incomplete write is recognized, and
 /// the node id, so that nodes with copies of one directory draw different incarnations.
@@ -27,59 +25,50 @@ pub(crate) struct EmptyDir {
 
 impl EmptyDir {
     /// Opens a directory, which must exist. Returns `None` if it holds data.
-    pub(crate) async fn open(
-        options: &FileStorageOptions,
-        fs: &Arc<dyn FileSystem>,
-        runtime: &Arc<dyn Runtime>,
-    ) -> Result<Option<EmptyDir>, StorageError> {
-        let (dir, fs, drawn) = (options.dir.clone(), Arc::clone(fs), Incarnation(runtime.random()));
-        let node = options.node;
-        let work = move || {
-            match refuse_foreign(&*fs, &dir) {
+    pub(crate) async fn open(env: &Env) -> Result<Option<EmptyDir>, StorageError> {
+        let drawn = Incarnation(env.runtime.random());
+        let work = move |env: &Env| {
+            let (fs, dir, node) = (&*env.fs, &env.options.dir, env.options.node);
+            match refuse_foreign(fs, dir) {
                 Ok(()) => {}
                 Err(StorageError::Refused { .. })
-                    if fs.list(&dir).is_ok_and(|names| has_node_files(&names)) =>
+                    if fs.list(dir).is_ok_and(|names| has_node_files(&names)) =>
                 {
-                    return forget(&*fs, &dir).map(|()| None);
+                    return forget(fs, dir).map(|()| None);
                 }
                 Err(StorageError::Io { source, .. })
                     if source.kind() == io::ErrorKind::NotFound =>
                 {
                     let problem = "the directory does not exist; check the path, or create it. An \
                         automatic start creates none, so that a mistyped path cannot replace a node";
-                    return Err(StorageError::refused(&dir, problem.to_owned()));
+                    return Err(StorageError::refused(dir, problem));
                 }
                 Err(error) => return Err(error),
             }
-            let lock = take_lock(&*fs, &dir)?;
+            let lock = take_lock(fs, dir)?;
             let path = dir.join(INCARNATION);
             let incarnation =
-                keep(&*fs, &path, node, drawn).map_err(StorageError::io("write", &path))?;
-            fs.sync_dir(&dir).map_err(StorageError::io("sync", &dir))?;
+                keep(fs, &path, node, drawn).map_err(StorageError::io("write", &path))?;
+            fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
             Ok(Some(EmptyDir { incarnation, lock }))
         };
-        blocking(&**runtime, "open storage", work).await.map_err(|_| StorageError::Stopped)?
+        env.blocking("open storage", work).await
     }
 
     /// Creates the data directory with the stored incarnation: see [`FileStorage::create`].
     pub(crate) async fn create(
         self,
-        options: FileStorageOptions,
+        env: &Env,
         configuration: Configuration,
-        fs: Arc<dyn FileSystem>,
-        runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, StorageError> {
         drop(self.lock);
-        let (dir, files) = (options.dir.clone(), Arc::clone(&fs));
-        let (incarnation, beside) = (Some(self.incarnation), Arc::clone(&runtime));
-        let storage =
-            FileStorage::create_as(options, incarnation, configuration, fs, beside).await?;
-        let forgotten = blocking(&*runtime, "open storage", move || forget(&*files, &dir)).await;
-        forgotten.map_err(|_| StorageError::Stopped)?.map(|()| storage)
+        let storage = FileStorage::create_as(env, Some(self.incarnation), configuration).await?;
+        env.blocking("open storage", |env| forget(&*env.fs, &env.options.dir)).await?;
+        Ok(storage)
     }
 }
 
-/// Returns the incarnation in the file, which is `drawn` unless the file had one. The file is synced.
+/// Returns the incarnation in the file, or `drawn` if the file holds none. Makes the result durable.
 fn keep(
     fs: &dyn FileSystem,
     path: &Path,
@@ -88,10 +77,7 @@ fn keep(
 ) -> io::Result<Incarnation> {
     let text_of = |incarnation: Incarnation| format!("{incarnation} {incarnation} {node}\n");
     let mut text = text_of(drawn).into_bytes();
-    let len = match fs.open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-        opened => read_all(&*opened?, &mut text)?,
-    };
+    let len = empty_if_missing(fs.open(path).and_then(|file| read_up_to(&*file, &mut text, 0)))?;
     let digits = text.get(..16).and_then(|digits| str::from_utf8(digits).ok());
     let stored = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).map(Incarnation);
     let stored = stored.filter(|stored| text.get(..len) == Some(text_of(*stored).as_bytes()));
@@ -108,18 +94,6 @@ fn keep(
     fs.rename(&temporary, path).map(|()| incarnation)
 }
 
-/// Fills `data` from the start of the file, and returns the number of bytes that the file had for it.
-fn read_all(file: &dyn File, data: &mut [u8]) -> io::Result<usize> {
-    let mut len = 0;
-    while len < data.len() {
-        match file.read_at(&mut data[len..], len as u64)? {
-            0 => break,
-            read => len += read,
-        }
-    }
-    Ok(len)
-}
-
 /// Removes the hidden file from a directory with data. `rm -r DIR/*` would leave this file, and the
 /// node would return with its old incarnation but without its votes.
 fn forget(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
@@ -134,16 +108,23 @@ fn forget(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use raft_core::{EntryId, LogIndex, Member, Term};
 
     use super::*;
     use crate::runtime::ThreadRuntime;
+    use crate::storage::FileStorageOptions;
     use crate::storage::fs::StdFileSystem;
     use crate::{ClusterId, Storage, block_on};
 
+    fn env(options: &FileStorageOptions) -> Env {
+        let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
+        Env { options: options.clone(), fs, runtime }
+    }
+
     fn open(options: &FileStorageOptions) -> EmptyDir {
-        let (fs, runtime) = (Arc::new(StdFileSystem) as _, Arc::new(ThreadRuntime::new()) as _);
-        block_on(EmptyDir::open(options, &fs, &runtime)).unwrap().unwrap()
+        block_on(EmptyDir::open(&env(options))).unwrap().unwrap()
     }
 
     #[test]
@@ -160,10 +141,9 @@ mod tests {
     fn missing_directory_and_stray_file_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("node.log"), "").unwrap();
-        let (fs, runtime) = (Arc::new(StdFileSystem) as _, Arc::new(ThreadRuntime::new()) as _);
         for (name, words) in [("absent", "does not exist"), ("", "it holds \"node.log\"")] {
             let options = FileStorageOptions::new(dir.path().join(name), None, NodeId(1));
-            let error = block_on(EmptyDir::open(&options, &fs, &runtime)).err().unwrap();
+            let error = block_on(EmptyDir::open(&env(&options))).err().unwrap();
             assert!(error.to_string().contains(words), "{error}");
         }
     }
@@ -175,8 +155,7 @@ mod tests {
         let empty = open(&options);
         let own = Member::of_incarnation(NodeId(1), empty.incarnation, "h:1");
         let first = Configuration::of_members([own], [], []);
-        let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
-        let storage = block_on(empty.create(options, first.clone(), fs, runtime)).unwrap();
+        let storage = block_on(empty.create(&env(&options), first.clone())).unwrap();
         let restored = block_on(storage.load()).unwrap();
         assert_eq!(restored.terms.last(), EntryId::new(Term(1), LogIndex(1)));
         assert_eq!(restored.hard_state.term, Term(1));

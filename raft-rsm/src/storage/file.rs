@@ -1,10 +1,9 @@
-//! [`FileStorage`] stores the data of a node on a disk. `Wal::write` syncs each write.
+//! [`FileStorage`] stores the data of a node on a disk. `wal.rs` appends and syncs each write.
 
-use std::fmt;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fmt, io};
 
 use async_trait::async_trait;
 use raft_core::{
@@ -17,10 +16,11 @@ use super::fs::{File, FileSystem};
 use super::log_state::LogState;
 use super::reserve::Reserve;
 use super::snapshots::Snapshots;
-use super::wal::{Attempt, Replay, Wal, WalOptions};
-use super::{SnapshotReader, SnapshotWriter, Storage, StorageError, check, repair};
+use super::wal::{Attempt, Replay, Wal};
+use super::{Env, SnapshotReader, SnapshotWriter, Storage, StorageError, file_check, repair};
 use crate::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking};
+use crate::sync::lock;
 
 /// The pause before the next attempt of a write that does not fit on the disk.
 const WRITE_AGAIN: Duration = Duration::from_millis(200);
@@ -103,11 +103,11 @@ impl Inner {
     fn load(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
         let (incarnation, snapshot) =
             (self.dir.owner.identity.incarnation, self.snapshots.newest());
-        Ok((self.wal.state()?.restored(incarnation, snapshot), *self.lost()))
+        Ok((self.wal.state()?.restored(incarnation, snapshot), *lock(&self.lost)))
     }
 
     fn check(&self) -> Result<(), StorageError> {
-        check::data_dir(self.fs.as_ref(), &self.dir, self.lock_file.as_deref())?;
+        file_check::data_dir(self.fs.as_ref(), &self.dir, self.lock_file.as_deref())?;
         self.wal.check()?;
         self.snapshots.check()
     }
@@ -137,37 +137,18 @@ impl Inner {
         Ok(None)
     }
 
-    /// Ends a repair if the durable log, which ends with `last`, lacks no entries any more.
+    /// Ends a repair if the log has all lost entries again. `last` is its last durable entry.
     fn finish_repair(&self, last: EntryId) -> Result<(), StorageError> {
-        if self.lost().take_if(|lost| *lost <= last).is_some() {
+        if lock(&self.lost).take_if(|lost| *lost <= last).is_some() {
             self.dir.finish_repair(self.fs.as_ref())?;
             tracing::info!(node = %self.dir.owner.identity.node, %last, "the log is repaired");
         }
         Ok(())
     }
-
-    fn lost(&self) -> MutexGuard<'_, Option<EntryId>> {
-        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
-/// Opens the log of a data directory. `replay` is the log, if the caller has read it already.
-pub(super) fn open_log(
-    (dir, owner): (&Path, &Owner),
-    replay: Option<Replay>,
-    options: &FileStorageOptions,
-    fs: &Arc<dyn FileSystem>,
-    runtime: &Arc<dyn Runtime>,
-) -> Result<Wal, StorageError> {
-    let FileStorageOptions { segment_bytes, preallocate_bytes, .. } = *options;
-    let options = WalOptions { segment_bytes, preallocate_bytes };
-    let path = dir.join(data_dir::LOG);
-    let replay = replay.map_or_else(|| Replay::read(fs.as_ref(), &path, owner), Ok)?;
-    Wal::open(Arc::clone(fs), Arc::clone(runtime), path, owner.clone(), options, replay)
-}
-
-/// Returns the write with which all founders begin their logs. They all start in its term, so no
-/// leader creates another entry with its id.
+/// Returns the first write of each node that founds a cluster automatically. All these nodes start
+/// in term 1, so no leader creates another entry with the same id.
 fn first_write(configuration: Configuration) -> Write {
     let id = EntryId::new(Term(1), LogIndex(1));
     // A sole voter leads at once only if its configuration is committed.
@@ -194,26 +175,24 @@ impl FileStorage {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, StorageError> {
-        FileStorage::create_as(options, None, configuration, fs, runtime).await
+        FileStorage::create_as(&Env { options, fs, runtime }, None, configuration).await
     }
 
-    /// Does the same as [`FileStorage::create`]. A node that starts automatically has an
-    /// `incarnation` already.
+    /// Does the same as [`FileStorage::create`]. A node that starts automatically passes the
+    /// `incarnation` that it has announced.
     ///
-    /// The first configuration of such a node is also its first entry. No leader appends a
-    /// configuration that names all incarnations already. So without the entry, a node could not get
-    /// this configuration back after a repair.
-    pub(super) async fn create_as(
-        options: FileStorageOptions,
+    /// Such a node also writes its first configuration as entry 1. The configuration names all
+    /// incarnations already, so no leader would append it. Without the entry, the leader could not
+    /// send the configuration to a node that has lost it in a repair.
+    pub(crate) async fn create_as(
+        env: &Env,
         incarnation: Option<Incarnation>,
         configuration: Configuration,
-        fs: Arc<dyn FileSystem>,
-        runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, StorageError> {
-        FileStorage::start(options, fs, runtime, move |options, fs, runtime| {
+        FileStorage::start(env, move |env @ Env { options, fs, runtime }| {
             let Some(cluster) = options.cluster else {
                 let problem = "a new data directory needs the id of a cluster, and none is given";
-                return Err(StorageError::refused(&options.dir, problem.to_owned()));
+                return Err(StorageError::refused(&options.dir, problem));
             };
             let founds = incarnation.is_some() && !configuration.voters().is_empty();
             let first = founds.then(|| first_write(configuration.clone()));
@@ -227,38 +206,28 @@ impl FileStorage {
                 let state = LogState::first_start(configuration);
                 Wal::create(&**fs, &**runtime, &dir.join(data_dir::LOG), &identity, &state)?;
                 let Some(first) = first else { return Ok(()) };
-                open_log((dir, &owner), None, options, fs, runtime)?.write(&first)
+                Wal::open(env, dir, &owner, None)?.write(&first)
             })
         })
         .await
     }
 
     /// Checks whether [`FileStorage::create`] would accept the directory.
-    pub(crate) async fn check_new(
-        options: &FileStorageOptions,
-        fs: &Arc<dyn FileSystem>,
-        runtime: &dyn Runtime,
-    ) -> Result<(), StorageError> {
-        let (dir, fs) = (options.dir.clone(), Arc::clone(fs));
-        let work = move || match data_dir::refuse_foreign(&*fs, &dir) {
+    pub(crate) async fn check_new(env: &Env) -> Result<(), StorageError> {
+        let check = |env: &Env| match data_dir::refuse_foreign(&*env.fs, &env.options.dir) {
             Err(StorageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
                 Ok(())
             }
             checked => checked.map_err(StorageError::at_start),
         };
-        blocking(runtime, "check new storage", work).await.map_err(|_| StorageError::Stopped)?
+        env.blocking("check new storage", check).await
     }
 
     /// Returns the cluster to which the directory belongs, if its identity can be read.
-    pub(crate) async fn cluster_of(
-        options: &FileStorageOptions,
-        fs: &Arc<dyn FileSystem>,
-        runtime: &dyn Runtime,
-    ) -> Option<ClusterId> {
-        let (path, fs) = (options.dir.join(data_dir::IDENTITY), Arc::clone(fs));
-        let owner =
-            blocking(runtime, "read identity", move || data_dir::read_identity(&*fs, &path)).await;
-        Some(owner.ok()?.ok()?.identity.cluster)
+    pub(crate) async fn cluster_of(env: &Env) -> Option<ClusterId> {
+        let path = env.options.dir.join(data_dir::IDENTITY);
+        let read = move |env: &Env| data_dir::read_identity(&*env.fs, &path);
+        Some(env.blocking("read identity", read).await.ok()?.identity.cluster)
     }
 
     /// Opens the data directory of a node that ran before. Reads the log, removes a torn record at
@@ -277,51 +246,32 @@ impl FileStorage {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, StorageError> {
-        FileStorage::start(options, fs, runtime, |options, fs, _| {
-            DataDir::open(&**fs, &options.dir, options.cluster, options.node)
-        })
-        .await
+        FileStorage::start(&Env { options, fs, runtime }, DataDir::open).await
     }
 
     async fn start(
-        options: FileStorageOptions,
-        fs: Arc<dyn FileSystem>,
-        runtime: Arc<dyn Runtime>,
-        dir: impl FnOnce(
-            &FileStorageOptions,
-            &Arc<dyn FileSystem>,
-            &Arc<dyn Runtime>,
-        ) -> Result<DataDir, StorageError>
-        + Send
-        + 'static,
+        env: &Env,
+        open_dir: impl FnOnce(&Env) -> Result<DataDir, StorageError> + Send + 'static,
     ) -> Result<FileStorage, StorageError> {
-        let beside = runtime.clone();
-        let work = move || {
-            let mut dir = dir(&options, &fs, &beside)?;
-            repair::resume(&mut dir, &options, &fs, &beside)?;
-            FileStorage::of(dir, None, &options, &fs, &beside)
+        let open = move |env: &Env| {
+            let mut dir = open_dir(env)?;
+            repair::resume(env, &mut dir)?;
+            FileStorage::of(env, dir, None)
         };
-        let opened = blocking(runtime.as_ref(), "open storage", work).await;
-        opened.map_err(|_| StorageError::Stopped)?.map_err(StorageError::at_start)
+        env.blocking("open storage", open).await.map_err(StorageError::at_start)
     }
 
-    /// Opens the log and the snapshots. The arguments are those of [`open_log`].
+    /// Opens the log and the snapshots. `replay` is the log, if the caller has read it already.
     pub(super) fn of(
+        env: &Env,
         dir: DataDir,
         replay: Option<Replay>,
-        options: &FileStorageOptions,
-        fs: &Arc<dyn FileSystem>,
-        runtime: &Arc<dyn Runtime>,
     ) -> Result<FileStorage, StorageError> {
-        let wal = open_log((&dir.path, &dir.owner), replay, options, fs, runtime)?;
+        let Env { fs, runtime, .. } = env;
+        let wal = Wal::open(env, &dir.path, &dir.owner, replay)?;
         let (lost, dir) = (Mutex::new(dir.owner.lost), Arc::new(dir));
         let snapshots = Arc::new(Snapshots::open(Arc::clone(fs), Arc::clone(&dir))?);
-        let reserve = Arc::new(Reserve::new(
-            Arc::clone(fs),
-            dir.path.clone(),
-            Arc::clone(&wal.spare),
-            options.segment_bytes,
-        ));
+        let reserve = Arc::new(Reserve::new(env, Arc::clone(&wal.spare)));
         let lock_file = fs.open(&dir.path.join(data_dir::LOCK)).ok();
         let inner = Arc::new(Inner { wal, snapshots, fs: Arc::clone(fs), lost, lock_file, dir });
         Ok(FileStorage { inner, reserve, runtime: Arc::clone(runtime) })
@@ -368,7 +318,7 @@ impl Storage for FileStorage {
         self.blocking("load", |inner| {
             // Only a node calls this method. A program that uses the storage without a node may have
             // a runtime without tasks and timers.
-            inner.wal.start_work_beside()?;
+            inner.wal.start_background_work()?;
             inner.load()
         })
         .await

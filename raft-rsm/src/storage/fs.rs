@@ -129,6 +129,26 @@ pub trait File: fmt::Debug + Send + Sync + 'static {
 /// A lock that is held until this value is dropped.
 pub trait Lock: fmt::Debug + Send + Sync + 'static {}
 
+/// Reads until `data` is full or the file ends. Returns the number of bytes that were read.
+pub(super) fn read_up_to(file: &dyn File, data: &mut [u8], offset: u64) -> io::Result<usize> {
+    let mut done = 0;
+    while done < data.len() {
+        match file.read_at(&mut data[done..], offset + done as u64)? {
+            0 => break,
+            read => done += read,
+        }
+    }
+    Ok(done)
+}
+
+/// Treats a missing file or directory like an empty one.
+pub(super) fn empty_if_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        result => result,
+    }
+}
+
 /// The file system of the operating system.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct StdFileSystem;
@@ -198,7 +218,7 @@ impl FileSystem for StdFileSystem {
     }
 }
 
-/// The file system of the operating system, without the means to change it.
+/// The file system of the operating system, which refuses every change.
 #[derive(Debug)]
 pub(super) struct ReadOnly;
 
@@ -242,7 +262,11 @@ struct StdFile(fs::File);
 impl File for StdFile {
     fn read_at(&self, data: &mut [u8], offset: u64) -> io::Result<usize> {
         loop {
-            match read_at(&self.0, data, offset) {
+            #[cfg(unix)]
+            let read = std::os::unix::fs::FileExt::read_at(&self.0, data, offset);
+            #[cfg(windows)]
+            let read = std::os::windows::fs::FileExt::seek_read(&self.0, data, offset);
+            match read {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 result => return result,
             }
@@ -251,7 +275,11 @@ impl File for StdFile {
 
     fn write_at(&self, mut data: &[u8], mut offset: u64) -> io::Result<()> {
         while !data.is_empty() {
-            match write_at(&self.0, data, offset) {
+            #[cfg(unix)]
+            let written = std::os::unix::fs::FileExt::write_at(&self.0, data, offset);
+            #[cfg(windows)]
+            let written = std::os::windows::fs::FileExt::seek_write(&self.0, data, offset);
+            match written {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(written) => {
                     data = &data[written..];
@@ -279,7 +307,7 @@ impl File for StdFile {
     #[cfg(unix)]
     fn is_at(&self, path: &Path) -> io::Result<bool> {
         use std::os::unix::fs::MetadataExt;
-        // No other file can get the number of an open file.
+        // While a file is open, no other file can get its inode number.
         let (named, own) = (fs::metadata(path)?, self.0.metadata()?);
         Ok((named.dev(), named.ino()) == (own.dev(), own.ino()))
     }
@@ -288,31 +316,6 @@ impl File for StdFile {
     fn is_at(&self, path: &Path) -> io::Result<bool> {
         Ok(fs::metadata(path)?.is_file())
     }
-}
-
-#[cfg(unix)]
-use std::os::unix::fs::FileExt;
-#[cfg(windows)]
-use std::os::windows::fs::FileExt;
-
-#[cfg(unix)]
-fn read_at(file: &fs::File, data: &mut [u8], offset: u64) -> io::Result<usize> {
-    file.read_at(data, offset)
-}
-
-#[cfg(unix)]
-fn write_at(file: &fs::File, data: &[u8], offset: u64) -> io::Result<usize> {
-    file.write_at(data, offset)
-}
-
-#[cfg(windows)]
-fn read_at(file: &fs::File, data: &mut [u8], offset: u64) -> io::Result<usize> {
-    file.seek_read(data, offset)
-}
-
-#[cfg(windows)]
-fn write_at(file: &fs::File, data: &[u8], offset: u64) -> io::Result<usize> {
-    file.seek_write(data, offset)
 }
 
 /// The operating system releases the lock when the file is closed.

@@ -13,13 +13,13 @@ use raft_core::{Configuration, Entry, EntryId, LogIndex, Restored};
 use super::backup::file_list;
 use super::data_dir::{self, IDENTITY, LOG, Owner, SNAPSHOTS};
 use super::fs::{FileSystem, ReadOnly};
-use super::survey::Survey;
-use super::wal::{LogReader, Mark};
+use super::scan::Scan;
+use super::wal::{LogReader, SyncMarker};
 use super::{StorageError, snapshots};
 use crate::identity::Identity;
 use crate::status::has_member;
 
-/// How often a directory is read at most, if its node changes it each time.
+/// The maximum number of attempts to read a directory that changes during the read.
 pub(super) const ATTEMPTS_MAX: usize = 20;
 
 /// The contents of a data directory. All methods block, and none changes the directory.
@@ -42,7 +42,7 @@ pub struct Inspection {
     pub has_file_list: bool,
     pub(super) owner: Owner,
     log: LogReader,
-    pub(super) mark: Option<Mark>,
+    pub(super) marker: Option<SyncMarker>,
 }
 
 /// A file of the log, or a snapshot.
@@ -85,12 +85,12 @@ impl Inspection {
     fn read(fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<Inspection, StorageError> {
         let names = fs.list(dir).map_err(StorageError::io("open", dir))?;
         if !names.iter().any(|name| name == IDENTITY) {
-            return Err(StorageError::refused(dir, data_dir::NO_IDENTITY.to_owned()));
+            return Err(StorageError::refused(dir, data_dir::NO_IDENTITY));
         }
         let owner = data_dir::read_identity(&**fs, &dir.join(IDENTITY))?;
         let not_whole = file_list::damage(&**fs, dir, &owner)?;
-        let Survey { mut log, snapshot, damage, .. } = match Survey::of(&**fs, dir, &owner) {
-            Ok(survey) => survey,
+        let Scan { mut log, snapshot, damage, .. } = match Scan::of(&**fs, dir, &owner) {
+            Ok(scan) => scan,
             Err(error) => return Err(not_whole.unwrap_or(error)),
         };
         let file = snapshot.as_ref().map(|meta| {
@@ -102,7 +102,7 @@ impl Inspection {
         Ok(Inspection {
             identity: owner.identity,
             log: LogReader::new(Arc::clone(fs), dir.join(LOG), owner.clone(), &mut log),
-            mark: log.last_mark(),
+            marker: log.last_marker(),
             state: log.state.map(|state| state.restored(owner.identity.incarnation, snapshot)),
             segments: log.files,
             snapshot: file.transpose()?,
@@ -156,7 +156,7 @@ impl Inspection {
 pub(super) fn changes_too_fast(dir: &Path) -> StorageError {
     let problem = "its node replaces the files faster than they can be read; try again with less \
                    load, or stop the node";
-    StorageError::refused(dir, problem.to_owned())
+    StorageError::refused(dir, problem)
 }
 
 impl fmt::Debug for Inspection {

@@ -46,9 +46,9 @@ impl StoredState {
     }
 }
 
-/// Limits of the promises that a node can have made to other nodes.
+/// The term of a node and the last entry of its log.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Promises {
+pub(super) struct LogEnd {
     /// The node has not voted or acknowledged entries in a later term.
     pub(super) term: Term,
     /// The last entry of the log.
@@ -61,8 +61,8 @@ impl LogState {
         self.configurations.last().map_or(&self.start.configuration, |(_, latest)| latest)
     }
 
-    pub(super) fn promises(&self) -> Promises {
-        Promises { term: self.hard_state.term, last: self.terms.last() }
+    pub(super) fn end(&self) -> LogEnd {
+        LogEnd { term: self.hard_state.term, last: self.terms.last() }
     }
 
     pub(super) fn first_start(configuration: Configuration) -> LogState {
@@ -100,7 +100,7 @@ impl LogState {
         for entry in entries {
             self.append(entry.id)?;
             if let Payload::Configuration(configuration) = &entry.payload {
-                self.configure(entry.id.index, configuration.clone());
+                self.configurations.push((entry.id.index, configuration.clone()));
             }
         }
         if let Some(hard_state) = hard_state {
@@ -153,18 +153,11 @@ impl LogState {
         Ok(())
     }
 
-    /// Records that the last entry, at `index`, holds `configuration`.
-    pub(super) fn configure(&mut self, index: LogIndex, configuration: Configuration) {
-        self.configurations.push((index, configuration));
-    }
-
     pub(super) fn set_hard_state(&mut self, hard_state: HardState) -> Result<(), String> {
         let last = self.terms.last();
         if hard_state.commit > last.index {
-            return Err(format!(
-                "it commits entry {}, but the log ends at {last}",
-                hard_state.commit
-            ));
+            let commit = hard_state.commit;
+            return Err(format!("it commits entry {commit}, but the log ends at {last}"));
         }
         self.hard_state = hard_state;
         Ok(())

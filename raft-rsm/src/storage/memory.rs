@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use raft_core::{
 use super::log_state::LogState;
 use super::{SnapshotReader, SnapshotWriter, Storage, StorageError};
 use crate::codec::entry_codec::encoded_entry_len;
+use crate::sync::lock;
 
 /// Keeps the log and the snapshots in memory. All data is lost when the process ends.
 ///
@@ -55,14 +56,15 @@ impl MemoryStorage {
     /// lost its disk must start with a new incarnation.
     #[must_use]
     pub fn of_incarnation(incarnation: Incarnation, configuration: Configuration) -> MemoryStorage {
-        MemoryStorage::with(Contents {
+        let contents = Contents {
             incarnation,
             state: LogState::first_start(configuration),
             runs: VecDeque::new(),
             log_bytes: 0,
             snapshot: None,
             failed: false,
-        })
+        };
+        MemoryStorage { shared: Arc::new(Mutex::new(Some(contents))) }
     }
 
     /// Simulates a crash of the node. Returns a new storage that holds all durable data.
@@ -76,15 +78,6 @@ impl MemoryStorage {
             lock(&self.shared).take().map(|contents| Contents { failed: false, ..contents });
         MemoryStorage { shared: Arc::new(Mutex::new(contents)) }
     }
-
-    fn with(contents: Contents) -> MemoryStorage {
-        MemoryStorage { shared: Arc::new(Mutex::new(Some(contents))) }
-    }
-}
-
-/// Ignores poisoning: after a panic under this lock, the contents are complete or absent.
-fn lock(shared: &Mutex<Option<Contents>>) -> MutexGuard<'_, Option<Contents>> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[async_trait]

@@ -120,7 +120,7 @@ impl RedbStorage {
         open: fn(&Path) -> io::Result<fs::File>,
         fill: impl FnOnce(&Database, &Path) -> Result<(), Error> + Send + 'static,
     ) -> Result<RedbStorage, StorageError> {
-        let (file, beside) = (path.clone(), Arc::clone(&runtime));
+        let (file, for_work) = (path.clone(), Arc::clone(&runtime));
         let work = move || {
             let backend = Backend::new(open(&file)?, &file)?;
             let written = Arc::clone(&backend.written);
@@ -144,7 +144,7 @@ impl RedbStorage {
                 next_image,
                 failed: false.into(),
             };
-            Ok(RedbStorage { shared: Arc::new(shared), written, identity, runtime: beside })
+            Ok(RedbStorage { shared: Arc::new(shared), written, identity, runtime: for_work })
         };
         run(&*runtime, "open", &path, work).await
     }

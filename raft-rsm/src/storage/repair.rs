@@ -1,7 +1,7 @@
 //! Repairs a damaged data directory with the entries of other nodes.
 //!
-//! 1. `Damage::of` finds out with which term and entry the log ended.
-//! 2. `cluster/repair.rs` makes sure that another voter has these entries.
+//! 1. `scan.rs` finds the damage. `wal/damage.rs` finds the last term and entry that the log had.
+//! 2. `cluster/restart.rs` makes sure that another voter has the entries.
 //! 3. `Damage::repair` copies the affected log files, in case that voter fails too. It records the
 //!    term and the entry in the file `identity`. From then on, each start continues the repair.
 //! 4. `resume` removes the damaged data, and writes the next term into the log.
@@ -10,18 +10,16 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use raft_core::{Entries, EntryId, HardState, NodeId, Term, Write, WriteId};
 
+use super::advice::JOIN_AGAIN;
 use super::data_dir::{DAMAGED, DataDir, LOG, create_dirs};
-use super::file::open_log;
 use super::fs::FileSystem;
-use super::remedy::JOIN_AGAIN;
-use super::survey::Survey;
-use super::{FileStorage, FileStorageOptions, StorageError};
+use super::scan::Scan;
+use super::wal::Wal;
+use super::{Env, FileStorage, StorageError};
 use crate::identity::Identity;
-use crate::runtime::Runtime;
 
 /// The result of [`open`].
 pub(crate) enum Opened {
@@ -44,46 +42,40 @@ pub(crate) struct Damage {
 
 /// Opens a data directory like [`FileStorage::open`], but also verifies the whole snapshot. This
 /// function blocks.
-pub(crate) fn open(
-    options: &FileStorageOptions,
-    fs: &Arc<dyn FileSystem>,
-    runtime: &Arc<dyn Runtime>,
-) -> Result<Opened, StorageError> {
-    let mut dir = DataDir::open(fs.as_ref(), &options.dir, options.cluster, options.node)?;
-    resume(&mut dir, options, fs, runtime)?;
-    let mut survey = Survey::of(fs.as_ref(), &dir.path, &dir.owner)?;
-    match survey.damage.take() {
-        None => FileStorage::of(dir, Some(survey.log), options, fs, runtime).map(Opened::Intact),
-        Some(error) => {
-            Damage::of(dir, &survey, error, fs.as_ref()).map(Box::new).map(Opened::Damaged)
-        }
-    }
+pub(crate) fn open(env: &Env) -> Result<Opened, StorageError> {
+    let mut dir = DataDir::open(env)?;
+    resume(env, &mut dir)?;
+    let mut scan = Scan::of(&*env.fs, &dir.path, &dir.owner)?;
+    Ok(match scan.damage.take() {
+        None => Opened::Intact(FileStorage::of(env, dir, Some(scan.log))?),
+        Some(error) => Opened::Damaged(Box::new(Damage::of(dir, &scan, error, &*env.fs)?)),
+    })
 }
 
 impl Damage {
     fn of(
         dir: DataDir,
-        survey: &Survey,
+        scan: &Scan,
         error: StorageError,
         fs: &dyn FileSystem,
     ) -> Result<Damage, StorageError> {
         let log = dir.path.join(LOG);
-        let Some(promises) = survey.log.promises(fs, &log, &dir.owner)? else {
+        let Some(end) = scan.log.end_before_damage(fs, &log, &dir.owner)? else {
             return Err(error.with_advice(&format!(
                 "the node may have lost a vote; {JOIN_AGAIN}, or recover a new cluster from this \
                  directory and accept the loss"
             )));
         };
-        let last = promises.last.max(dir.owner.lost.unwrap_or_default());
-        let members = survey.configurations.iter().flat_map(|known| known.members());
+        let last = end.last.max(dir.owner.lost.unwrap_or_default());
+        let members = scan.configurations.iter().flat_map(|known| known.members());
         let members = members.map(|member| (member.id, member.address.clone())).collect();
         Ok(Damage {
             dir,
             error,
             last,
             members,
-            files_to_cut: survey.log.files_to_cut(&log),
-            unused_term: promises.term.max(last.term).next(),
+            files_to_cut: scan.log.files_to_cut(&log),
+            unused_term: end.term.max(last.term).next(),
         })
     }
 
@@ -92,12 +84,8 @@ impl Damage {
     }
 
     /// Removes the damaged data, and opens the rest. This function blocks.
-    pub(crate) fn repair(
-        self,
-        options: &FileStorageOptions,
-        fs: &Arc<dyn FileSystem>,
-        runtime: &Arc<dyn Runtime>,
-    ) -> Result<FileStorage, StorageError> {
+    pub(crate) fn repair(self, env: &Env) -> Result<FileStorage, StorageError> {
+        let fs = &env.fs;
         let Damage { mut dir, last, unused_term, files_to_cut, .. } = self;
         let copies = dir.path.join(DAMAGED);
         create_dirs(fs.as_ref(), &copies)?;
@@ -110,8 +98,8 @@ impl Damage {
         dir.change_owner(fs.as_ref(), |owner| {
             (owner.lost, owner.repair_term) = (Some(last), Some(unused_term));
         })?;
-        resume(&mut dir, options, fs, runtime)?;
-        FileStorage::of(dir, None, options, fs, runtime)
+        resume(env, &mut dir)?;
+        FileStorage::of(env, dir, None)
     }
 }
 
@@ -126,17 +114,13 @@ fn copy(fs: &dyn FileSystem, from: &Path, to: &Path) -> io::Result<()> {
     to.sync()
 }
 
-/// Removes the damaged data, if a repair has begun and has not done so yet.
-pub(super) fn resume(
-    dir: &mut DataDir,
-    options: &FileStorageOptions,
-    fs: &Arc<dyn FileSystem>,
-    runtime: &Arc<dyn Runtime>,
-) -> Result<(), StorageError> {
+/// If a repair has begun but the damaged data is still there, removes this data.
+pub(super) fn resume(env: &Env, dir: &mut DataDir) -> Result<(), StorageError> {
+    let Env { fs, runtime, .. } = env;
     let Some(term) = dir.owner.repair_term else { return Ok(()) };
-    let survey = Survey::of(fs.as_ref(), &dir.path, &dir.owner)?;
-    survey.remove_damage(fs.as_ref(), runtime.as_ref(), dir)?;
-    let log = open_log((&dir.path, &dir.owner), None, options, fs, runtime)?;
+    let scan = Scan::of(fs.as_ref(), &dir.path, &dir.owner)?;
+    scan.remove_damage(fs.as_ref(), runtime.as_ref(), dir)?;
+    let log = Wal::open(env, &dir.path, &dir.owner, None)?;
     let hard_state = Some(HardState { term, vote: None, ..log.state()?.hard_state });
     let entries = Entries::new();
     log.write(&Write { id: WriteId(0), reset: None, compact: None, entries, hard_state })?;

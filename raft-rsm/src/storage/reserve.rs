@@ -7,6 +7,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use super::Env;
 use super::fs::{File, FileSystem};
 use super::wal::Spare;
 use crate::error::is_full;
@@ -17,7 +18,7 @@ const NAME: &str = "reserve";
 pub(super) struct Reserve {
     fs: Arc<dyn FileSystem>,
     dir: PathBuf,
-    /// The prepared file of the log, which is given up before the reserve.
+    /// The prepared next file of the log. On a full disk, it is freed before the reserve.
     spare: Arc<Spare>,
     /// The size of the whole reserve, in bytes.
     bytes: u64,
@@ -34,13 +35,9 @@ struct State {
 }
 
 impl Reserve {
-    pub(super) fn new(
-        fs: Arc<dyn FileSystem>,
-        dir: PathBuf,
-        spare: Arc<Spare>,
-        segment_bytes: u64,
-    ) -> Reserve {
-        let bytes = (segment_bytes / 16).clamp(1024, 4 * 1024 * 1024);
+    pub(super) fn new(env: &Env, spare: Arc<Spare>) -> Reserve {
+        let (fs, dir) = (Arc::clone(&env.fs), env.options.dir.clone());
+        let bytes = (env.options.segment_bytes / 16).clamp(1024, 4 * 1024 * 1024);
         Reserve { fs, dir, spare, bytes, state: Mutex::default() }
     }
 
@@ -56,7 +53,7 @@ impl Reserve {
         // system needs space too.
         let room =
             || self.fs.available_bytes(&self.dir).unwrap_or(u64::MAX).saturating_sub(self.bytes);
-        // This is about the size of one log file.
+        // The spare file gives way if less than about one log file fits.
         if room() < 16 * self.bytes {
             self.spare.discard();
         }
@@ -96,7 +93,7 @@ impl Reserve {
         held > 0 && file.set_len(held.saturating_sub(self.bytes / 16)).is_ok()
     }
 
-    /// Records that the write has succeeded for which [`Reserve::release`] was called.
+    /// Records that the write that needed [`Reserve::release`] has succeeded.
     pub(super) fn was_enough(&self) {
         lock(&self.state).is_needed = false;
     }

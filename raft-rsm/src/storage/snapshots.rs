@@ -9,15 +9,16 @@ mod image;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use raft_core::{EntryId, LogIndex, SnapshotMeta, Term};
 
 use self::image::{ImageReader, ImageWriter};
-use super::check::{readable, unchanged};
 use super::data_dir::{DataDir, SNAPSHOTS, create_dirs};
-use super::fs::FileSystem;
+use super::file_check::{readable, unchanged};
+use super::fs::{FileSystem, empty_if_missing};
 use super::{SnapshotReader, SnapshotWriter, StorageError};
+use crate::sync::lock;
 
 const SUFFIX: &str = ".snapshot";
 const TEMPORARY_SUFFIX: &str = ".tmp";
@@ -63,14 +64,14 @@ impl Snapshots {
         let newest = names.iter().filter_map(|name| id(name)).max_by_key(|id| id.index);
         if let Some(newest) = newest {
             let meta = snapshots.read(newest)?.meta().clone();
-            *snapshots.lock() = Some(meta);
+            *lock(&snapshots.newest) = Some(meta);
             snapshots.remove_before(newest)?;
         }
         Ok(snapshots)
     }
 
     pub(super) fn newest(&self) -> Option<SnapshotMeta> {
-        self.lock().clone()
+        lock(&self.newest).clone()
     }
 
     /// See [`super::Storage::create_snapshot`].
@@ -88,7 +89,7 @@ impl Snapshots {
 
     /// See [`super::Storage::open_snapshot`].
     pub(super) fn open_newest(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
-        let newest = self.lock();
+        let newest = lock(&self.newest);
         match newest.as_ref() {
             Some(meta) => Ok(Some(Box::new(self.read(meta.last)?))),
             None => Ok(None),
@@ -98,7 +99,7 @@ impl Snapshots {
     /// See [`super::Storage::check`].
     pub(super) fn check(&self) -> Result<(), StorageError> {
         unchanged(&self.dir, self.fs.list(&self.dir).map(|_| true))?;
-        let newest = self.lock();
+        let newest = lock(&self.newest);
         let Some(meta) = newest.as_ref() else { return Ok(()) };
         readable(&self.path(meta.last), self.read(meta.last).map(|_| true))
     }
@@ -124,11 +125,6 @@ impl Snapshots {
 
     fn path(&self, last: EntryId) -> PathBuf {
         self.dir.join(name(last))
-    }
-
-    /// Ignores poisoning: the value is replaced in one step, so it is always complete.
-    fn lock(&self) -> MutexGuard<'_, Option<SnapshotMeta>> {
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -166,11 +162,8 @@ pub(super) struct Verified {
 /// Reads the snapshots in `dir` completely, from the newest one on, until one is intact.
 pub(super) fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<Verified, StorageError> {
     let mut verified = Verified::default();
-    let names = match fs.list(dir) {
-        // A backup loses its empty directories in an object store.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        listed => listed.map_err(StorageError::io("list", dir))?,
-    };
+    // A backup loses its empty directories in an object store.
+    let names = empty_if_missing(fs.list(dir)).map_err(StorageError::io("list", dir))?;
     for last in names.iter().rev().filter_map(|name| id(name)) {
         let path = dir.join(name(last));
         match read(fs, path.clone(), last).and_then(ImageReader::verify) {
@@ -221,7 +214,7 @@ impl Writer {
         let Writer { image, meta, mut unfinished } = self;
         image.finish()?;
         let snapshots = unfinished.snapshots.clone();
-        let mut newest = snapshots.lock();
+        let mut newest = lock(&snapshots.newest);
         if newest.as_ref().is_some_and(|old| old.last.index > meta.last.index) {
             return Ok(());
         }

@@ -1,52 +1,53 @@
 //! The write-ahead log. Each [`Write`] is one record in a segment, which is a file of limited size.
 //!
-//! `Wal::write` appends a write, and `Writer::sync` syncs it.
+//! `Wal::attempt` appends a write, and `Writer::sync` syncs it before it is acknowledged.
 //!
-//! - `record.rs`: the binary form of a record
-//! - `segment.rs`: the binary form of a segment, and its creation
-//! - `spare.rs`: prepares the file of the next segment
-//! - `removal.rs`: removes old segments
-//! - `positions.rs`: the position of each entry on the disk
-//! - `reader.rs`: reads entries
-//! - `mark.rs`: the file that names the last synced record
-//! - `recovery.rs`: reads the log when a node starts, and tells a torn record from damage
-//! - `salvage.rs`: cuts a damaged log
-//! - `check.rs`: notices files that are removed or replaced while the node runs
-//! - `window.rs`: reads a segment in pieces
+//! | file | contents |
+//! |---|---|
+//! | `record.rs` | the binary form of a record |
+//! | `segment.rs` | the binary form of a segment, and its creation |
+//! | `sync_marker.rs` | the file that names the last synced record |
+//! | `spare.rs` | prepares the file of the next segment |
+//! | `removal.rs` | removes old segments |
+//! | `positions.rs` | the position of each entry on the disk |
+//! | `reader.rs` | reads entries |
+//! | `replay.rs` | reads the whole log when a node starts, and tells a torn record from damage |
+//! | `damage.rs` | cuts a damaged log, for `storage/repair.rs` and for a disaster recovery |
+//! | `window.rs` | reads a segment in pieces, for the two files above |
+//! | `file_check.rs` | notices files that are removed or replaced while the node runs |
 
-mod check;
-mod mark;
+mod damage;
+mod file_check;
 mod positions;
 mod reader;
 mod record;
-mod recovery;
 mod removal;
-mod salvage;
+mod replay;
 mod segment;
 mod spare;
+mod sync_marker;
 mod window;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use raft_core::{EntryId, LogIndex, Write};
 
-use self::check::LastRecord;
-pub(super) use self::mark::{Mark, MarkFile};
+use self::file_check::LastRecord;
 pub(super) use self::reader::LogReader;
-use self::record::{TooLong, encode_write};
-pub(super) use self::recovery::Replay;
+use self::record::encode_write;
 use self::removal::Removal;
-pub(super) use self::segment::read_up_to;
-use self::segment::{NewSegment, RECORDS_OFFSET};
+pub(super) use self::replay::Replay;
 pub(super) use self::spare::Spare;
-use super::StorageError;
-use super::data_dir::Owner;
+pub(super) use self::sync_marker::{MarkerFile, SyncMarker};
+use super::data_dir::{LOG, Owner};
 use super::fs::{File, FileSystem};
 use super::log_state::LogState;
+use super::{Env, FileStorageOptions, StorageError};
 use crate::error::is_full;
 use crate::identity::Identity;
 use crate::runtime::Runtime;
+use crate::sync::lock;
 
 /// A buffer that has grown beyond this many bytes is freed after the write.
 const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
@@ -55,15 +56,6 @@ const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 /// overwrite. It does so only if at least this many records of the same length fit into the zeroes.
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
-
-#[derive(Copy, Clone, Debug)]
-pub(super) struct WalOptions {
-    /// The length in bytes after which a new segment starts.
-    pub(super) segment_bytes: u64,
-    /// The number of zero bytes by which the file is extended at a time. Later records overwrite
-    /// them.
-    pub(super) preallocate_bytes: u64,
-}
 
 /// The result of an attempt to append a write.
 pub(super) enum Attempt {
@@ -76,8 +68,7 @@ pub(super) struct Wal {
     pub(super) reader: LogReader,
     pub(super) spare: Arc<Spare>,
     removal: Arc<Removal>,
-    runtime: Arc<dyn Runtime>,
-    options: WalOptions,
+    env: Env,
     /// The data that writes need. It is locked during a whole write, including the sync.
     writer: Mutex<Writer>,
 }
@@ -86,26 +77,21 @@ struct Writer {
     state: LogState,
     file: Arc<dyn File>,
     path: PathBuf,
-    segment: u64,
-    salt: u64,
+    last: LastRecord,
     /// The last record of each earlier segment.
     closed: Vec<LastRecord>,
     /// The last record at the time of the previous [`Wal::check`].
     checked: Option<LastRecord>,
-    /// The offset of the last record, in bytes.
-    last_offset: u64,
-    /// The offset of the end of the last record, in bytes.
-    end: u64,
-    /// The length of the file, in bytes. The bytes after `end` are zeroes.
+    /// The length of the file, in bytes. The bytes after the last record are zeroes.
     allocated: u64,
     next_sequence: u64,
-    mark: MarkFile,
-    /// Whether the log may work on other threads between two writes.
-    works_beside: bool,
+    marker: MarkerFile,
+    /// Whether other threads may prepare the next segment and remove old ones.
+    has_background_work: bool,
     /// Set while a write runs. If the write fails or panics, this stays set, and every later write
     /// is refused.
     failed: bool,
-    /// Whether the file may hold a part of a record after `end`. The log must then stay in this
+    /// Whether the file may hold a torn record after the last one. The log must then stay in this
     /// file, because only the last file may end with a torn record.
     is_torn: bool,
     buffer: Vec<u8>,
@@ -125,18 +111,19 @@ impl Wal {
         segment::create(fs, runtime, dir, identity, (1, 1), state, None).map(|_| ())
     }
 
+    /// Opens the log of `data_dir`. `replay` is the log, if the caller has read it already.
     pub(super) fn open(
-        fs: Arc<dyn FileSystem>,
-        runtime: Arc<dyn Runtime>,
-        dir: PathBuf,
-        owner: Owner,
-        options: WalOptions,
-        mut replay: Replay,
+        env: &Env,
+        data_dir: &Path,
+        owner: &Owner,
+        replay: Option<Replay>,
     ) -> Result<Wal, StorageError> {
+        let (fs, dir) = (Arc::clone(&env.fs), data_dir.join(LOG));
+        let mut replay = replay.map_or_else(|| Replay::read(&*fs, &dir, owner), Ok)?;
         let reader = LogReader::new(Arc::clone(&fs), dir.clone(), owner.clone(), &mut replay);
-        let mark = replay.last_mark();
+        let marker = replay.last_marker();
         let Replay { numbers, state, tail, closed, damage, .. } = replay;
-        let (None, Some(state), Some(tail), Some(mark)) = (&damage, state, tail, mark) else {
+        let (None, Some(state), Some(tail), Some(marker)) = (&damage, state, tail, marker) else {
             let overflow = || StorageError::damaged(&dir, 0, "it has too many records");
             return Err(damage.unwrap_or_else(overflow));
         };
@@ -146,47 +133,38 @@ impl Wal {
             state,
             closed,
             checked: None,
-            last_offset: tail.last_record,
+            last: tail.last,
             file: tail.file,
             path: tail.path,
-            segment: tail.segment.number,
-            salt: tail.segment.salt,
-            end: tail.end,
             allocated,
-            next_sequence: mark.sequence + 1,
-            mark: MarkFile::open(fs.as_ref(), &dir, owner.identity.incarnation, mark)?,
-            works_beside: false,
+            next_sequence: marker.sequence + 1,
+            marker: MarkerFile::open(fs.as_ref(), &dir, owner.identity.incarnation, marker)?,
+            has_background_work: false,
             failed: false,
             is_torn: false,
             buffer: Vec::new(),
             offsets: Vec::new(),
-            zeroes: vec![0; usize::try_from(options.preallocate_bytes).unwrap_or(0)],
+            zeroes: vec![0; usize::try_from(env.options.preallocate_bytes).unwrap_or(0)],
         };
-        let removal = Removal::new(fs, dir, numbers.first().copied().unwrap_or(writer.segment));
-        Ok(Wal {
-            reader,
-            removal,
-            spare: Arc::default(),
-            runtime,
-            options,
-            writer: Mutex::new(writer),
-        })
+        let removal = Removal::new(fs, dir, *numbers.first().unwrap_or(&writer.last.segment));
+        let (spare, writer) = (Arc::default(), Mutex::new(writer));
+        Ok(Wal { reader, removal, spare, env: env.clone(), writer })
     }
 
-    /// Starts the task that syncs the mark, and allows spare files. Without the task, the operating
-    /// system chooses the time of the sync.
-    pub(super) fn start_work_beside(&self) -> Result<(), StorageError> {
+    /// Starts the task that syncs the sync marker, and allows work on other threads. Without the
+    /// task, the operating system chooses when the marker becomes durable.
+    pub(super) fn start_background_work(&self) -> Result<(), StorageError> {
         let mut writer = lock(&self.writer);
-        writer.mark.start_syncs(&self.runtime);
-        writer.works_beside = true;
-        // The previous run may have ended before it had removed its dead segments.
-        self.remove_dead_segments(&writer)
+        writer.marker.start_syncs(&self.env.runtime);
+        writer.has_background_work = true;
+        // The previous run may have ended before it had removed its compacted segments.
+        self.remove_compacted_segments(&writer)
     }
 
-    fn remove_dead_segments(&self, writer: &Writer) -> Result<(), StorageError> {
+    fn remove_compacted_segments(&self, writer: &Writer) -> Result<(), StorageError> {
         let first =
-            lock(&self.reader.view).positions.first().map_or(writer.segment, |at| at.segment);
-        self.removal.begin(first, writer.works_beside.then_some(&*self.runtime))
+            lock(&self.reader.view).positions.first().map_or(writer.last.segment, |at| at.segment);
+        self.removal.begin(first, writer.has_background_work.then_some(&*self.env.runtime))
     }
 
     pub(super) fn state(&self) -> Result<LogState, StorageError> {
@@ -230,22 +208,22 @@ impl Wal {
         state.apply(write).map_err(|problem| StorageError::Inconsistent { problem })?;
         let appended = self
             .roll_if_due(writer)
-            .and_then(|()| writer.append(write, self.options.segment_bytes));
+            .and_then(|()| writer.append(write, self.env.options.segment_bytes));
         let bytes = match appended {
             Err(error @ StorageError::Io { action: "create" | "write", .. }) if error.is_full() => {
                 return Ok(Attempt::Full(error));
             }
             appended => appended?,
         };
-        let (before, offset) = (std::mem::replace(&mut writer.state, state), writer.end);
+        let (before, offset) = (std::mem::replace(&mut writer.state, state), writer.last.end);
         writer.sync(bytes)?;
         let vote = |state: &LogState| (state.hard_state.term, state.hard_state.vote);
         if vote(&writer.state) != vote(&before) {
-            writer.mark.sync()?;
+            writer.marker.sync()?;
         }
         self.publish(writer, write, before.terms.last().index, offset, bytes);
         if write.reset.is_some() || write.compact.is_some() {
-            self.remove_dead_segments(writer)?;
+            self.remove_compacted_segments(writer)?;
         }
         self.begin_spare_if_due(writer, bytes);
         then(writer.state.terms.last())?;
@@ -254,39 +232,33 @@ impl Wal {
     }
 
     fn begin_spare_if_due(&self, writer: &Writer, record_bytes: u64) {
-        let WalOptions { segment_bytes, preallocate_bytes } = self.options;
-        if writer.works_beside
-            && writer.end >= segment_bytes / 2
+        let FileStorageOptions { segment_bytes, preallocate_bytes, .. } = self.env.options;
+        if writer.has_background_work
+            && writer.last.end >= segment_bytes / 2
             && record_bytes <= preallocate_bytes / PREALLOCATE_RECORDS_MIN
         {
-            self.spare.begin(&*self.reader.fs, &*self.runtime, &self.reader.dir, segment_bytes);
+            self.spare.begin(&*self.reader.fs, &*self.env.runtime, &self.reader.dir, segment_bytes);
         }
     }
 
     fn roll_if_due(&self, writer: &mut Writer) -> Result<(), StorageError> {
-        if writer.end < self.options.segment_bytes || writer.is_torn {
+        if writer.last.end < self.env.options.segment_bytes || writer.is_torn {
             return Ok(());
         }
-        let number = writer.segment + 1;
-        let NewSegment { file, path, salt, end } = segment::create(
-            self.reader.fs.as_ref(),
-            self.runtime.as_ref(),
+        let (file, path, first) = segment::create(
+            &*self.env.fs,
+            &*self.env.runtime,
             &self.reader.dir,
             &self.reader.owner.identity,
-            (number, writer.next_sequence),
+            (writer.last.segment + 1, writer.next_sequence),
             &writer.state,
             self.spare.take(),
         )?;
         writer.allocated = file.len_bytes().map_err(StorageError::io("read", &path))?;
         writer.closed.retain(|record| self.removal.is_needed(record.segment));
-        writer.closed.push(writer.last_record());
-        writer.last_offset = RECORDS_OFFSET;
+        writer.closed.push(writer.last);
         writer.next_sequence += 1;
-        writer.file = file;
-        writer.path = path;
-        writer.segment = number;
-        writer.salt = salt;
-        writer.end = end;
+        (writer.file, writer.path, writer.last) = (file, path, first);
         Ok(())
     }
 
@@ -305,7 +277,7 @@ impl Wal {
         if let Some(first) = first.filter(|first| *first <= last) {
             view.positions.truncate(first);
         }
-        view.positions.append(writer.segment, offset, bytes, first, &writer.offsets);
+        view.positions.append(writer.last.segment, offset, bytes, first, &writer.offsets);
         view.start = writer.state.start.last.index;
         view.last = writer.state.terms.last().index;
     }
@@ -322,15 +294,13 @@ impl Writer {
     fn append(&mut self, write: &Write, segment_bytes: u64) -> Result<u64, StorageError> {
         self.buffer.clear();
         self.offsets.clear();
-        encode_write(write, self.next_sequence, self.salt, &mut self.buffer, &mut self.offsets)
-            .map_err(|TooLong| StorageError::Inconsistent {
-                problem: "it is longer than 4 GiB".to_owned(),
-            })?;
+        let LastRecord { salt, end: offset, .. } = self.last;
+        encode_write(write, self.next_sequence, salt, &mut self.buffer, &mut self.offsets)?;
         let bytes = self.buffer.len() as u64;
-        let end = self.end + bytes;
+        let end = offset + bytes;
         let io = |action| StorageError::io(action, &self.path);
         self.is_torn = true;
-        self.file.write_at(&self.buffer, self.end).map_err(io("write"))?;
+        self.file.write_at(&self.buffer, offset).map_err(io("write"))?;
         if end > self.allocated {
             self.allocated = end;
             // If a write extends the file, the next sync is slower, because it also commits the
@@ -351,11 +321,12 @@ impl Writer {
         Ok(bytes)
     }
 
-    /// Makes the appended record durable, which has `bytes` bytes.
+    /// Makes the appended record durable. `bytes` is its length.
     fn sync(&mut self, bytes: u64) -> Result<(), StorageError> {
         self.file.sync().map_err(StorageError::io("sync", &self.path))?;
-        self.mark.write(Mark { sequence: self.next_sequence, promises: self.state.promises() })?;
-        (self.last_offset, self.end, self.is_torn) = (self.end, self.end + bytes, false);
+        self.marker.write(SyncMarker { sequence: self.next_sequence, end: self.state.end() })?;
+        self.last = LastRecord { offset: self.last.end, end: self.last.end + bytes, ..self.last };
+        self.is_torn = false;
         self.next_sequence += 1;
         if self.buffer.capacity() > BUFFER_KEPT_BYTES_MAX {
             self.buffer = Vec::new();
@@ -365,10 +336,4 @@ impl Writer {
         }
         Ok(())
     }
-}
-
-/// Ignores poisoning of the mutex: after a panic under the lock, either the data is complete, or
-/// [`Writer::failed`] is set.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -125,13 +125,11 @@ pub fn blocking_work_waits_for_no_other(runtime: Arc<dyn Runtime>) {
     for i in 0..WORKS {
         let all = Arc::clone(&all);
         let sender = sender.clone();
-        runtime.spawn_blocking(
-            "work",
-            Box::new(move || {
-                all.wait();
-                let _ = sender.send(i);
-            }),
-        );
+        let work = move || {
+            all.wait();
+            let _ = sender.send(i);
+        };
+        runtime.spawn_blocking("work", Box::new(work));
     }
     let done: BTreeSet<usize> = (0..WORKS).map(|_| receive(&receiver)).collect();
     assert_eq!(done.len(), WORKS);
@@ -158,50 +156,36 @@ pub fn blocking_work_that_panics_is_lost_and_harms_no_other(runtime: Arc<dyn Run
 pub fn a_sleep_is_never_too_short(runtime: Arc<dyn Runtime>) {
     for micros in [1, 100, 999, 1_001, 5_500, 20_000] {
         let duration = Duration::from_micros(micros);
-        let (sender, receiver) = channel();
         let inner = Arc::clone(&runtime);
-        let task = async move {
+        let slept = on_task(&*runtime, async move {
             let start = inner.now();
             inner.sleep(duration).await;
-            let _ = sender.send(inner.now() - start);
-        };
-        runtime.spawn("sleeper", task.boxed());
-        let slept = receive(&receiver);
+            inner.now() - start
+        });
         assert!(slept >= duration, "slept {slept:?} instead of {duration:?}");
     }
 }
 
 /// `sleep`: a short sleep completes before a long one that started earlier.
 pub fn sleeps_complete_in_the_order_of_their_ends(runtime: Arc<dyn Runtime>) {
-    let (sender, receiver) = channel();
     let inner = Arc::clone(&runtime);
-    let task = async move {
+    let first = on_task(&*runtime, async move {
         let long = inner.sleep(Duration::from_secs(3600)).map(|()| "long");
         let short = inner.sleep(Duration::from_millis(20)).map(|()| "short");
-        let first = futures::future::select(long, short).await.factor_first().0;
-        let _ = sender.send(first);
-    };
-    runtime.spawn("sleeper", task.boxed());
-    assert_eq!(receive(&receiver), "short");
+        futures::future::select(long, short).await.factor_first().0
+    });
+    assert_eq!(first, "short");
 }
 
 /// `sleep`: a duration of zero is allowed.
 pub fn a_sleep_of_no_length_completes(runtime: Arc<dyn Runtime>) {
-    let (sender, receiver) = channel();
-    let sleep = runtime.sleep(Duration::ZERO);
-    let task = async move {
-        sleep.await;
-        let _ = sender.send(());
-    };
-    runtime.spawn("sleeper", task.boxed());
-    receive(&receiver);
+    on_task(&*runtime, runtime.sleep(Duration::ZERO));
 }
 
 /// `sleep`: dropping a sleep does not affect the others.
 pub fn a_dropped_sleep_disturbs_no_other(runtime: Arc<dyn Runtime>) {
-    let (sender, receiver) = channel();
     let inner = Arc::clone(&runtime);
-    let task = async move {
+    on_task(&*runtime, async move {
         let mut kept = inner.sleep(Duration::from_millis(20));
         assert!((&mut kept).now_or_never().is_none());
         for _ in 0..100 {
@@ -209,10 +193,7 @@ pub fn a_dropped_sleep_disturbs_no_other(runtime: Arc<dyn Runtime>) {
             assert!(inner.sleep(Duration::from_secs(3600)).now_or_never().is_none());
         }
         kept.await;
-        let _ = sender.send(());
-    };
-    runtime.spawn("sleeper", task.boxed());
-    receive(&receiver);
+    });
 }
 
 /// `sleep`: wakes any caller that polls it, even on a thread outside of the runtime.
@@ -263,6 +244,16 @@ pub fn each_bit_of_a_random_number_is_as_good_as_any_other(runtime: Arc<dyn Runt
     for (bit, count) in set.iter().enumerate() {
         assert!(count.abs_diff(half) < 384, "bit {bit} is set in {count} of {DRAWS}");
     }
+}
+
+/// Runs `task` on the runtime, and returns its result.
+fn on_task<T: Send + 'static>(
+    runtime: &dyn Runtime,
+    task: impl Future<Output = T> + Send + 'static,
+) -> T {
+    let (sender, receiver) = channel();
+    runtime.spawn("sleeper", task.map(move |result| drop(sender.send(result))).boxed());
+    receive(&receiver)
 }
 
 fn receive<T>(receiver: &Receiver<T>) -> T {

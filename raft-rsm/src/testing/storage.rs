@@ -12,8 +12,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::executor::block_on;
 use raft_core::{
-    Configuration, Entry, EntryId, HardState, Incarnation, LogIndex, Member, NodeId, Payload,
-    Restored, SnapshotMeta, Term, TermRuns, Vote, Write, WriteId,
+    Configuration, Entries, Entry, EntryId, HardState, Incarnation, LogIndex, Member, NodeId,
+    Payload, Restored, SnapshotMeta, Term, TermRuns, Vote, Write, WriteId,
 };
 
 use crate::Storage;
@@ -95,60 +95,80 @@ macro_rules! storage_conformance {
     };
 }
 
-/// The expected contents of a storage.
-#[derive(Clone, Debug)]
-struct Expected {
+/// The storage of a check, with the contents that it must have after the writes so far.
+struct Harness<'t> {
+    under_test: &'t mut dyn StorageUnderTest,
+    /// `None` only during a crash.
+    storage: Option<Arc<dyn Storage>>,
     hard_state: HardState,
     start: SnapshotMeta,
     entries: Vec<Entry>,
     snapshot: Option<SnapshotMeta>,
 }
 
-impl Expected {
-    fn terms(&self) -> TermRuns {
-        let mut terms = TermRuns::new(self.start.last);
+impl Harness<'_> {
+    fn new(under_test: &mut dyn StorageUnderTest) -> Harness<'_> {
+        let configuration = Configuration::new([1, 2, 3].map(NodeId), []);
+        Harness {
+            storage: Some(under_test.create(configuration.clone())),
+            under_test,
+            hard_state: HardState::default(),
+            start: SnapshotMeta { last: EntryId::ZERO, configuration },
+            entries: Vec::new(),
+            snapshot: None,
+        }
+    }
+
+    fn storage(&self) -> &dyn Storage {
+        self.storage.as_deref().expect("the storage is open")
+    }
+
+    /// Passes a valid write to the storage, and applies it to the expected contents.
+    fn write(&mut self, change: Write) {
+        if let Some(snapshot) = &change.reset {
+            self.start = snapshot.clone();
+            self.entries.clear();
+        }
+        if let Some(snapshot) = &change.compact {
+            self.start = snapshot.clone();
+            self.entries.retain(|entry| entry.id.index > snapshot.last.index);
+        }
+        if let Some(first) = change.entries.first() {
+            self.entries.retain(|entry| entry.id.index < first.id.index);
+        }
+        self.entries.extend_from_slice(&change.entries);
+        self.hard_state = change.hard_state.unwrap_or(self.hard_state);
+        write(self.storage(), change);
+    }
+
+    fn crash(&mut self) {
+        self.storage = None;
+        self.storage = Some(self.under_test.crash());
+    }
+
+    /// Checks that the storage holds exactly the expected contents, and that all entries can be read.
+    fn check(&self) {
+        let (mut terms, mut configurations) = (TermRuns::new(self.start.last), Vec::new());
         for entry in &self.entries {
             assert!(terms.push(entry.id.term), "the check itself is right");
+            if let Payload::Configuration(configuration) = &entry.payload {
+                configurations.push((entry.id.index, configuration.clone()));
+            }
         }
-        terms
-    }
-
-    /// Returns the expected result of `load`. The storage chooses its own incarnation, so the
-    /// caller passes it.
-    fn restored(&self, incarnation: Incarnation) -> Restored {
-        let configurations = self.entries.iter().filter_map(|entry| match &entry.payload {
-            Payload::Configuration(configuration) => Some((entry.id.index, configuration.clone())),
-            Payload::Empty | Payload::Command(_) => None,
-        });
-        Restored {
-            incarnation,
-            configurations: configurations.collect(),
-            hard_state: self.hard_state,
-            start: self.start.clone(),
-            terms: self.terms(),
-            snapshot: self.snapshot.clone(),
-        }
-    }
-
-    /// Checks that `storage` holds exactly these contents, and that all entries can be read.
-    fn check(&self, storage: &dyn Storage) {
-        let loaded = load(storage);
-        assert_eq!(loaded, self.restored(loaded.incarnation));
+        let loaded = load(self.storage());
+        // The storage chooses its own incarnation.
+        let (incarnation, hard_state) = (loaded.incarnation, self.hard_state);
+        let (start, snapshot) = (self.start.clone(), self.snapshot.clone());
+        let expected = Restored { incarnation, hard_state, start, terms, configurations, snapshot };
+        assert_eq!(loaded, expected);
         let (Some(first), Some(last)) = (self.entries.first(), self.entries.last()) else { return };
-        assert_eq!(read_all(storage, first.id.index.0, last.id.index.0), self.entries);
+        assert_eq!(read_all(self.storage(), first.id.index.0, last.id.index.0), self.entries);
     }
-}
 
-fn configuration() -> Configuration {
-    Configuration::new([1, 2, 3].map(NodeId), [])
-}
-
-fn empty() -> Expected {
-    Expected {
-        hard_state: HardState::default(),
-        start: SnapshotMeta { last: EntryId::ZERO, configuration: configuration() },
-        entries: Vec::new(),
-        snapshot: None,
+    fn check_across_crash(&mut self) {
+        self.check();
+        self.crash();
+        self.check();
     }
 }
 
@@ -185,17 +205,19 @@ fn entries(term: u64, first: u64, last: u64) -> Vec<Entry> {
 
 /// A write that changes nothing, as a base for other writes.
 fn nothing() -> Write {
-    Write {
-        id: WriteId(0),
-        reset: None,
-        compact: None,
-        entries: Vec::new().into(),
-        hard_state: None,
-    }
+    Write { id: WriteId(0), reset: None, compact: None, entries: Entries::new(), hard_state: None }
 }
 
 fn append(entries: Vec<Entry>) -> Write {
     Write { entries: entries.into(), ..nothing() }
+}
+
+fn compact(term: u64, index: u64) -> Write {
+    Write { compact: Some(meta(term, index)), ..nothing() }
+}
+
+fn reset(term: u64, index: u64) -> Write {
+    Write { reset: Some(meta(term, index)), ..nothing() }
 }
 
 fn write(storage: &dyn Storage, write: Write) {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use raft_core::NodeId;
 
-use crate::client::call::why_not_sent;
-use crate::transport::{BUSY, DENIED, IdentifyError};
+use crate::client::call::{Obstacle, not_sent};
+use crate::transport::IdentifyError;
 use crate::{ClusterId, Identity, Status};
 
 /// The answers of the client's addresses in one round.
@@ -14,7 +14,8 @@ pub(in crate::client) struct Tally {
     asked: Vec<Asked>,
     /// The cluster that the client has used so far, and the number of its last known members.
     current: Option<(ClusterId, usize)>,
-    /// The clusters that the client has seen beside its own. Only a majority can lead it there.
+    /// Other clusters that the client has seen. It chooses one of them only if a majority answers
+    /// for it.
     pub(super) foreign: Vec<ClusterId>,
 }
 
@@ -24,7 +25,7 @@ struct Asked {
     address: String,
     /// The node at the address, or why it is not known. `None` until the question has ended.
     answer: Option<Result<Identity, String>>,
-    /// A cluster with a leader that has a member at this address.
+    /// A cluster that lists this address as a member, according to a node that knows a leader.
     member_of: Option<ClusterId>,
 }
 
@@ -89,15 +90,15 @@ impl Tally {
     pub(super) fn concluded(&self) -> Option<ClusterId> {
         let current = self.current.map(|(current, _)| current);
         let current = current.filter(|current| self.clusters().contains(current));
-        // A busy node runs, and its cluster may differ. The next round will probably tell.
-        let only =
-            self.only().filter(|only| self.failures(BUSY) == 0 && !self.foreign.contains(only));
+        // A busy node may belong to another cluster. It will probably answer in the next round.
+        let is_complete = self.failures(Obstacle::TooManyConnections) == 0;
+        let only = self.only().filter(|only| is_complete && !self.foreign.contains(only));
         self.majority().or(current).or(only)
     }
 
     /// Returns whether further rounds will probably fail too.
     pub(super) fn needs_operator(&self) -> bool {
-        self.clusters().len() > 1 || self.is_majority(self.failures(DENIED))
+        self.clusters().len() > 1 || self.is_majority(self.failures(Obstacle::Denied))
     }
 
     /// Names each address with its cluster, if the clusters differ.
@@ -119,14 +120,13 @@ impl Tally {
         ))
     }
 
-    /// Says why the answers allow no choice. With `node`, leaves out the failures of other nodes if
-    /// this one has failed too.
+    /// Says why the answers allow no choice. If `node` has not answered, names only its failure.
     pub(super) fn problem(&self, node: Option<NodeId>) -> String {
         self.disagreement().unwrap_or_else(|| {
             let failed = || self.asked.iter().filter(|asked| asked.cluster().is_none());
             let node = node.filter(|node| failed().any(|asked| asked.node == *node));
             let failed = failed().filter(|asked| node.is_none_or(|node| node == asked.node));
-            failed.map(Asked::failure).collect::<Vec<_>>().join("; ")
+            failed.map(|asked| asked.failure().1).collect::<Vec<_>>().join("; ")
         })
     }
 
@@ -153,11 +153,9 @@ impl Tally {
         count * 2 > self.asked.len()
     }
 
-    /// Returns the number of failures whose reason begins with `kind`.
-    fn failures(&self, kind: &str) -> usize {
-        let is_of_kind =
-            |asked: &&Asked| matches!(&asked.answer, Some(Err(why)) if why.starts_with(kind));
-        self.asked.iter().filter(is_of_kind).count()
+    /// Returns the number of addresses that have not answered because of `obstacle`.
+    fn failures(&self, obstacle: Obstacle) -> usize {
+        self.asked.iter().filter(|asked| asked.failure().0 == obstacle).count()
     }
 }
 
@@ -167,10 +165,8 @@ impl Asked {
     }
 
     /// Describes the missing answer in the words of a failed call.
-    fn failure(&self) -> String {
-        match &self.answer {
-            Some(Err(reason)) => why_not_sent(self.node, reason),
-            Some(Ok(_)) | None => why_not_sent(self.node, "no answer within the deadline"),
-        }
+    fn failure(&self) -> (Obstacle, String) {
+        let reason = self.answer.as_ref().and_then(|answer| answer.as_ref().err());
+        not_sent(self.node, reason.map_or("no answer within the deadline", String::as_str))
     }
 }

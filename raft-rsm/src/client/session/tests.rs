@@ -223,17 +223,17 @@ fn session_limits_commands_in_flight() {
         let mut begun = Box::pin(session.commands.begin(id, ends_at));
         ((&mut begun).now_or_never().map(|begun| begun.unwrap().unwrap()), begun)
     };
-    let mut under_way: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| begin().0.expect("room")).collect();
+    let mut pending: Vec<_> = (0..IN_FLIGHT_MAX).map(|_| begin().0.expect("room")).collect();
     let (none, waiting) = begin();
     assert!(none.is_none());
     // The limit applies to the distance between the oldest sequence number in flight and the next
     // one, not to the number of commands in flight. So the end of the latest command makes no room
     // for another command.
-    under_way.pop();
+    pending.pop();
     let (still_none, gives_up) = begin();
     assert!(still_none.is_none());
     drop(gives_up);
-    drop(under_way.remove(0));
+    drop(pending.remove(0));
     let (_in_flight, request) = crate::block_on(waiting).unwrap().unwrap();
     assert_eq!((request.sequence, request.answered_below), (IN_FLIGHT_MAX + 1, 2));
 }
@@ -242,11 +242,11 @@ fn session_limits_commands_in_flight() {
 fn full(session: &Session<Counter>) -> (SessionId, Vec<InFlight<'_>>) {
     propose(session, 0).expect("carried out");
     let id = lock(&session.commands.state).id.expect("it is open");
-    let under_way = (0..IN_FLIGHT_MAX).map(|_| {
+    let pending = (0..IN_FLIGHT_MAX).map(|_| {
         let begun = begin(session, id).now_or_never().expect("there is room");
         begun.expect("in time").expect("it is open").0
     });
-    (id, under_way.collect())
+    (id, pending.collect())
 }
 
 type Began<'s> = Result<Option<(InFlight<'s>, SessionRequest)>, ClientError>;
@@ -261,7 +261,7 @@ fn begin(session: &Session<Counter>, id: SessionId) -> futures::future::BoxFutur
 fn waiting_command_moves_on_when_session_ends() {
     for is_closed in [true, false] {
         let (session, _node) = session();
-        let (id, under_way) = full(&session);
+        let (id, pending) = full(&session);
         let mut waiting = [begin(&session, id), begin(&session, id)];
         assert!(waiting.iter_mut().all(|waits| waits.now_or_never().is_none()));
         if is_closed {
@@ -275,7 +275,7 @@ fn waiting_command_moves_on_when_session_ends() {
         }
         assert_eq!(propose(&session, 10), Ok(2));
         let (next, _under_way) = full(&session);
-        drop(under_way);
+        drop(pending);
         assert!(begin(&session, next).now_or_never().is_none(), "the new session is still full");
     }
 }
@@ -283,10 +283,10 @@ fn waiting_command_moves_on_when_session_ends() {
 #[test]
 fn dropped_waiter_passes_its_turn_on() {
     let (session, _node) = session();
-    let (id, mut under_way) = full(&session);
+    let (id, mut pending) = full(&session);
     let (mut first, mut second) = (begin(&session, id), begin(&session, id));
     assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
-    drop(under_way.remove(0));
+    drop(pending.remove(0));
     drop(first);
     let (_in_flight, request) = second.now_or_never().expect("its turn").unwrap().unwrap();
     assert_eq!(request.sequence, IN_FLIGHT_MAX + 1);

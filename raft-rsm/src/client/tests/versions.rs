@@ -26,7 +26,8 @@ fn result_of_new_command(third: fn(NodeId) -> Result<Failure, CallError>) -> Cli
     let runtime = Arc::new(ThreadRuntime::new());
     let client = Client::<Nothing>::new(Arc::new(Old { third }), runtime, ClientOptions::default());
     let request = protocol::encode_machine_request(Kind::Propose, 2, &()).unwrap();
-    let result = client.router.execute(request, RequiredNode::Leader, AfterMaybe::GiveUp);
+    let plan = client.router.plan(RequiredNode::Leader, AfterMaybe::GiveUp);
+    let result = client.router.execute(request, plan);
     crate::block_on(result).unwrap_err()
 }
 

@@ -116,7 +116,7 @@ impl Own<'_> {
         if self.address_of_rival(round).is_some() || !self.is_at(listed, round) {
             return Err(format!("its own answer at {listed}, where the list has node {id}"));
         }
-        // Silence never means empty: the silent node may have the only copy of a cluster's data.
+        // A node that does not answer never counts as empty: it may have the only copy of the data.
         let is_ready = |answer: &Answer| match answer {
             Answer::Empty(empty) => empty.list == self.list.default_id() && empty.pinned.is_none(),
             Answer::Silent(_) | Answer::Running(..) => false,

@@ -15,16 +15,16 @@ use super::{ASK_AGAIN, Automatic};
 use crate::codec::protocol::{Failure, Kind};
 use crate::{Identity, MembershipError, Raft, StateMachine, Status};
 
-/// How often a node checks its place, as long as it has one and hears a leader.
+/// How often a node checks that it is still a member, while it is one and has a leader.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 const ADMISSION: &str = "the leader to send its log and to admit this node";
 
 impl Automatic {
-    /// Starts a task that gets the node its place in the configuration whenever another incarnation
-    /// has it. The task ends when the node stops.
+    /// Starts a task that watches the configuration. Whenever it names another incarnation of this
+    /// node, the task asks the leader to replace that one. The task ends when the node stops.
     pub fn keep_place<M: StateMachine>(self, raft: Raft<M>, identity: Identity) {
-        // A node that restarts during its return must not look ready until the task has run.
+        // A node that restarts before it is a member again must not look ready until the task has run.
         if !has_place(&raft.status().configuration, &self.own(identity)) {
             raft.set_waits_for(Some(ADMISSION.to_owned()));
         }
@@ -35,7 +35,7 @@ impl Automatic {
         runtime.spawn("rejoin", Box::pin(task));
     }
 
-    fn own(&self, identity: Identity) -> Own<'_> {
+    pub(super) fn own(&self, identity: Identity) -> Own<'_> {
         Own {
             id: identity.node,
             incarnation: identity.incarnation,
@@ -96,14 +96,8 @@ impl Automatic {
             return format!("the end of the other process that answers at {}", place.address);
         }
         let member = Member { incarnation: Some(own.incarnation), ..place.clone() };
-        let asked = request::<Configuration>(
-            &*asker.running,
-            leader.id,
-            Kind::Rejoin,
-            &member,
-            self.patience,
-        );
-        match asked.await {
+        let (connector, wait) = (&*asker.running, self.patience);
+        match request::<Configuration>(connector, leader.id, Kind::Rejoin, &member, wait).await {
             Some(Err(Failure::Unreadable { .. })) => {
                 "an operator: the program of the leader is too old to admit this node; add the node"
                     .to_owned()
@@ -114,7 +108,7 @@ impl Automatic {
             Some(Err(Failure::NotAdmitted { problem })) => {
                 format!("the leader, which refuses to admit this node: {problem}")
             }
-            // The change goes on without its caller. Each repeated request gives it more time.
+            // The leader continues the change after a timeout. Each repeated request extends its deadline.
             Some(_) | None => catches_up(),
         }
     }
@@ -131,8 +125,8 @@ fn has_place(configuration: &Configuration, own: &Own<'_>) -> bool {
 }
 
 /// Whether a node with the configuration `ours` may ask a leader with `theirs` for a place. Two
-/// manual foundings can have the same cluster id, and a member of one must not bring its log into
-/// the other. They have no incarnation in common.
+/// clusters that were started by hand can have the same id. A member of one must not bring its log
+/// into the other. Such clusters are told apart by having no incarnation in common.
 fn may_follow(ours: &Configuration, theirs: &Configuration, own: &Own<'_>) -> bool {
     let named = |configuration| all_members(configuration).filter_map(|member| member.incarnation);
     let is_member = named(ours).any(|incarnation| incarnation == own.incarnation);

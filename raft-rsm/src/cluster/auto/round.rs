@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::Automatic;
 use super::empty::{Empty, NO_CLUSTER, Question};
-use crate::client::status_of;
+use crate::client::ask_once;
 use crate::codec::protocol::{self, Failure, Kind};
 use crate::transport::Connector;
 use crate::{Cluster, ClusterId, Status};
@@ -80,7 +80,8 @@ impl Asker {
                 };
             }
         };
-        match status_of(&*self.running, id, self.patience).await {
+        let request = protocol::encode_status_request();
+        match ask_once::<Status>(&*self.running, id, request, self.patience).await {
             // The incarnation proves that the status belongs to the cluster in the identity.
             Ok(status) if status.incarnation == identity.incarnation => {
                 Answer::Running(identity.cluster, Box::new(status))
@@ -90,7 +91,8 @@ impl Asker {
         }
     }
 
-    /// Any voter may lead, and a removed node still knows the voters but no leader.
+    /// Returns the voters that the next round asks at another address than the listed one. It asks
+    /// all voters, because a removed node knows the voters but not the leader.
     fn unlisted_voters(&self, round: &Round) -> Vec<(NodeId, String)> {
         // If one address of a voter fails, the next round tries the other one.
         let is_listed_next = |id: NodeId| {

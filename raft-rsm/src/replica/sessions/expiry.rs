@@ -1,7 +1,7 @@
 //! Ends sessions that have had no command for too long, and forgets old command names
 //! (`Raft::propose_once`).
 //!
-//! The applier calls `Sessions::expire` for each command and time mark in the log, with the log
+//! The applier calls `Sessions::expire` for each command and tick entry in the log, with the log
 //! time. A session therefore expires at the same entry on every replica.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,8 +12,8 @@ use super::{Open, SessionId, Sessions, name_cost, nanos};
 /// The open sessions, in the order in which they expire.
 #[derive(Debug, Default)]
 pub(super) struct ByActivity {
-    /// The sessions with commands, by the log time of an early command. Further commands do not move a
-    /// session, so their cost does not depend on the number of sessions. `expire` moves it instead.
+    /// The sessions with commands, by the log time of one of their commands. A new command does not
+    /// update this time, so that it stays cheap. `expire` updates the time when it looks too old.
     pub(super) used: BTreeSet<(u64, SessionId)>,
     /// The sessions without commands, by the log time at which they were opened.
     pub(super) unused: BTreeSet<(u64, SessionId)>,

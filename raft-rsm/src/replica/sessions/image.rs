@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use super::shards::{IdHash, Shards};
 use super::{Answer, IN_FLIGHT_MAX, Kept, Named, Open, SessionId, Sessions, TableLimits};
+use crate::codec::image::{read_array, read_number};
 use crate::deduplication::ONCE_KEY_BYTES_MAX;
 use crate::versions;
 
@@ -49,13 +50,13 @@ impl Sessions {
     pub(crate) fn read_from(image: &mut dyn Read, version: u32) -> io::Result<Sessions> {
         let mut sessions = Sessions {
             version,
-            session_limits: read_limits(image)?,
-            name_limits: read_limits(image)?,
+            session_limits: TableLimits::read(|| read_number(image))?,
+            name_limits: TableLimits::read(|| read_number(image))?,
             ..Sessions::default()
         };
         for _ in 0..read_number(image)? {
             let (id, open) = (SessionId(read_number(image)?), read_open(image, version)?);
-            sessions.take_in(id, open).ok_or_else(|| senseless("it contains a session twice"))?;
+            sessions.take_in(id, open).ok_or_else(|| invalid("it contains a session twice"))?;
         }
         for _ in 0..read_number(image)? {
             let [len] = read_array(image)?;
@@ -65,7 +66,7 @@ impl Sessions {
             let named = Named::new(came_at_nanos, command_crc, read_answer(image, version)?);
             sessions
                 .take_in_name(name, named)
-                .ok_or_else(|| senseless("it contains a name twice"))?;
+                .ok_or_else(|| invalid("it contains a name twice"))?;
         }
         Ok(sessions)
     }
@@ -78,7 +79,7 @@ impl FrozenSessions {
     /// The image cannot be written.
     pub(crate) fn write_to(&self, image: &mut dyn Write) -> io::Result<()> {
         for limits in [self.session_limits, self.name_limits] {
-            image.write_all(&limits.to_bytes())?;
+            image.write_all(limits.to_bytes().as_flattened())?;
         }
         write_number(image, self.open.len() as u64)?;
         for (id, open) in self.open.iter() {
@@ -106,7 +107,7 @@ impl FrozenSessions {
 /// Returns a length as one byte, if it is at most `max`.
 fn short(len: usize, max: u64) -> io::Result<u8> {
     let within = u8::try_from(len).ok().filter(|len| u64::from(*len) <= max);
-    within.ok_or_else(|| senseless("a name or a list of responses is too long"))
+    within.ok_or_else(|| invalid("a name or a list of responses is too long"))
 }
 
 fn write_number(image: &mut dyn Write, number: u64) -> io::Result<()> {
@@ -123,15 +124,11 @@ fn write_answer(image: &mut dyn Write, answer: Option<&Answer>, in_force: u32) -
     image.write_all(bytes)
 }
 
-fn read_limits(image: &mut dyn Read) -> io::Result<TableLimits> {
-    read_array(image).map(TableLimits::from_bytes)
-}
-
 fn read_open(image: &mut dyn Read, in_force: u32) -> io::Result<Open> {
     let (active_at_nanos, answered_below) = (read_number(image)?, read_number(image)?);
     let [count] = read_array(image)?;
     if u64::from(count) > IN_FLIGHT_MAX {
-        return Err(senseless("a session has too many responses"));
+        return Err(invalid("a session has too many responses"));
     }
     let mut kept = smallvec::SmallVec::with_capacity(count.into());
     for _ in 0..count {
@@ -151,18 +148,8 @@ fn read_answer(image: &mut dyn Read, in_force: u32) -> io::Result<Option<Answer>
             let len = read_number(image)?;
             Ok(Some(Answer { version, bytes: read_bytes(image, len)?[..].into() }))
         }
-        [_] => Err(senseless("a response is neither present nor absent")),
+        [_] => Err(invalid("a response is neither present nor absent")),
     }
-}
-
-fn read_number(image: &mut dyn Read) -> io::Result<u64> {
-    read_array(image).map(u64::from_le_bytes)
-}
-
-fn read_array<const N: usize>(image: &mut dyn Read) -> io::Result<[u8; N]> {
-    let mut array = [0; N];
-    image.read_exact(&mut array)?;
-    Ok(array)
 }
 
 /// Reads `len` bytes. The buffer grows with the bytes that are really there. A damaged image that
@@ -175,6 +162,6 @@ fn read_bytes(image: &mut dyn Read, len: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn senseless(problem: &str) -> io::Error {
+fn invalid(problem: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the session table is invalid: {problem}"))
 }

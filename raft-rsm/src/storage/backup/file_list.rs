@@ -1,7 +1,7 @@
 //! The list of the files of a backup, with their lengths and checksums.
 //!
-//! The log of a node may end with a torn record, so the log alone does not show that its end is
-//! missing. The file `identity` of a backup says that the list exists, so a lost list is noticed too.
+//! A truncated copy of a log looks like a log with a torn last record. Only the list tells them
+//! apart. The file `identity` of a backup says that the list exists, so a lost list is noticed too.
 //!
 //! ```text
 //! log/00000000000000000001.log 201844 5f0c11aa
@@ -14,9 +14,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::super::StorageError;
-use super::super::data_dir::{FILE_LIST, LOG, MARK, Owner, SNAPSHOTS};
-use super::super::fs::{File, FileSystem};
-use super::super::wal::read_up_to;
+use super::super::data_dir::{FILE_LIST, LOG, Owner, SNAPSHOTS, SYNC_MARKER};
+use super::super::fs::{File, FileSystem, empty_if_missing, read_up_to};
 
 const PIECE_BYTES: u64 = 1024 * 1024;
 
@@ -108,13 +107,10 @@ pub(super) fn write(fs: &dyn FileSystem, dir: &Path, list: &[Listed]) -> Result<
 /// Removes the list from `dir`, if there is one.
 pub(in super::super) fn remove(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     let path = dir.join(FILE_LIST);
-    match fs.remove(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(StorageError::io("remove", &path)),
-    }
+    empty_if_missing(fs.remove(&path)).map_err(StorageError::io("remove", &path))
 }
 
-/// Returns the first difference between `dir` and what was written there, if `dir` is a backup.
+/// If `dir` is a backup, returns its first file that is missing, changed or unlisted, as an error.
 pub(in super::super) fn damage(
     fs: &dyn FileSystem,
     dir: &Path,
@@ -122,8 +118,8 @@ pub(in super::super) fn damage(
 ) -> Result<Option<StorageError>, StorageError> {
     let verified = match (owner.has_file_list, owner.is_unfinished) {
         (true, _) => verify(fs, dir),
-        // A backup without a list always has the mark, which shows where its log ends.
-        (false, true) => verify_mark(fs, dir),
+        // A backup without a list always has the marker, which shows where its log ends.
+        (false, true) => verify_marker(fs, dir),
         (false, false) => Ok(()),
     };
     match verified {
@@ -135,7 +131,7 @@ pub(in super::super) fn damage(
 fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     let list = read(fs, &dir.join(FILE_LIST))?;
     list.iter().try_for_each(|listed| listed.verify(fs, dir))?;
-    // A node would use a further file, for example the snapshot of another backup.
+    // An unlisted file, such as the snapshot of another backup, is damage: a node would use it.
     for (folder, suffix) in [(LOG, ".log"), (SNAPSHOTS, ".snapshot")] {
         let names = fs.list(&dir.join(folder)).unwrap_or_default();
         let data = names.iter().filter(|name| name.ends_with(suffix) && !name.starts_with('.'));
@@ -149,12 +145,12 @@ fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     Ok(())
 }
 
-fn verify_mark(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-    /// The length of the mark in all backups without a list.
-    const MARK_BYTES: u64 = 36;
-    let path = dir.join(MARK);
+fn verify_marker(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    /// The length of the marker in all backups without a list.
+    const MARKER_BYTES: u64 = 36;
+    let path = dir.join(SYNC_MARKER);
     match open(fs, &path)? {
-        (_, MARK_BYTES..) => Ok(()),
+        (_, MARKER_BYTES..) => Ok(()),
         (_, bytes) => Err(StorageError::damaged(&path, bytes, "its end is missing")),
     }
 }

@@ -12,23 +12,23 @@ use super::super::fs::{File, FileSystem, Lock, StdFileSystem};
 
 /// The file system of the operating system, which limits the modes of new files and directories.
 #[derive(Debug)]
-pub(super) struct NoMoreOpen {
+pub(super) struct PrivateFileSystem {
     /// The greatest mode of a directory. Files get the same without the right to execute.
     mode: u32,
     /// The directory of the backup.
     to: PathBuf,
 }
 
-impl NoMoreOpen {
+impl PrivateFileSystem {
     /// Prepares a copy of the data directory `source`. The path `to` must be absolute, without links.
-    pub(super) fn than(source: &Path, to: &Path) -> io::Result<NoMoreOpen> {
+    pub(super) fn like(source: &Path, to: &Path) -> io::Result<PrivateFileSystem> {
         let source = source.canonicalize()?;
         // A closed directory above both protects both.
         let mut above = source.ancestors().skip(1).take_while(|above| !to.starts_with(above));
         let is_public = above.all(|above| allows(above, 0o011))
             && allows(&source, 0o055)
             && [LOG, SNAPSHOTS].iter().all(|folder| is_public(&source.join(folder)));
-        Ok(NoMoreOpen { mode: if is_public { 0o755 } else { 0o700 }, to: to.to_owned() })
+        Ok(PrivateFileSystem { mode: if is_public { 0o755 } else { 0o700 }, to: to.to_owned() })
     }
 
     /// Creates the file with its final mode, so that no other user can open it in between.
@@ -64,7 +64,7 @@ fn mode(_: &fs::Metadata) -> u32 {
     0o777
 }
 
-impl FileSystem for NoMoreOpen {
+impl FileSystem for PrivateFileSystem {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         self.create_file(path)?;
         StdFileSystem.open(path)

@@ -9,7 +9,7 @@ use redb::backends::FileBackend;
 use redb::{Error, StorageBackend};
 
 use super::super::StorageError;
-use super::super::check::{change, starts_with};
+use super::super::file_check::{change, starts_with};
 use super::super::fs::{File, FileSystem, StdFileSystem};
 use super::JOIN_AGAIN;
 use crate::sync::lock;

@@ -22,10 +22,9 @@ use std::sync::Arc;
 use bytes::Buf;
 use raft_core::{EntryId, SnapshotMeta};
 
-use super::super::fs::File;
-use super::super::remedy::in_snapshot;
-use super::super::wal::read_up_to;
-use super::super::{SnapshotReader, StorageError};
+use super::super::advice::in_snapshot;
+use super::super::fs::{File, read_up_to};
+use super::super::{SnapshotReader, StorageError, salted_checksum};
 
 const BLOCK_BYTES: usize = 64 * 1024;
 const CHECKSUM_BYTES: usize = 4;
@@ -39,18 +38,8 @@ const META_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// a large image would take long, and the syncs of the log would have to wait for it.
 const SYNC_BYTES: u64 = 8 * 1024 * 1024;
 
-fn block_checksum(number: u64, data: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&number.to_le_bytes());
-    hasher.update(data);
-    hasher.finalize()
-}
-
 fn meta_checksum(meta: &[u8], lengths: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(meta);
-    hasher.update(lengths);
-    hasher.finalize()
+    crc32fast::hash(&[meta, lengths].concat())
 }
 
 /// The offset of a block in the file, in bytes.
@@ -111,7 +100,7 @@ impl ImageWriter {
     fn write_block(&mut self) -> io::Result<()> {
         self.failed = true;
         let number = self.image_bytes.saturating_sub(1) / BLOCK_BYTES as u64;
-        let checksum = block_checksum(number, &self.block);
+        let checksum = salted_checksum(&self.block, number);
         self.block.extend_from_slice(&checksum.to_le_bytes());
         self.file.write_at(&self.block, block_offset(number))?;
         self.written += self.block.len() as u64;
@@ -212,7 +201,7 @@ impl ImageReader {
             return Err(damaged("the file is shorter than it was"));
         }
         let mut checksum = &data[len..];
-        if checksum.get_u32_le() != block_checksum(number, &data[..len]) {
+        if checksum.get_u32_le() != salted_checksum(&data[..len], number) {
             return Err(damaged("the checksum of the block is wrong"));
         }
         data.truncate(len);
@@ -237,22 +226,16 @@ fn read_trailer(
     let mut fields = &trailer[8..];
     let version = fields.get_u32_le();
     if version != FORMAT_VERSION {
-        return Err(StorageError::unknown_format(
-            path,
-            trailer_offset + 8,
-            version,
-            FORMAT_VERSION,
-        ));
+        let offset = trailer_offset + 8;
+        return Err(StorageError::unknown_format(path, offset, version, FORMAT_VERSION));
     }
     let checksum = fields.get_u32_le();
     let image_bytes = fields.get_u64_le();
     let meta_bytes = fields.get_u64_le();
     let meta_offset = blocks_bytes(image_bytes);
     if meta_bytes > META_BYTES_MAX || meta_offset.checked_add(meta_bytes) != Some(trailer_offset) {
-        return Err(damaged(
-            trailer_offset,
-            "the lengths in the trailer do not match the length of the file",
-        ));
+        let problem = "the lengths in the trailer do not match the length of the file";
+        return Err(damaged(trailer_offset, problem));
     }
     let mut meta = vec![0; usize::try_from(meta_bytes).unwrap_or(0)];
     read_up_to(file, &mut meta, meta_offset).map_err(StorageError::io("read", path))?;

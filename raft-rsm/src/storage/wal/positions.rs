@@ -41,7 +41,7 @@ pub(super) struct Extent {
 }
 
 /// The extents of all entries of the log, in ascending order of their indices.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Positions {
     extents: VecDeque<Extent>,
     bytes: u64,
@@ -51,10 +51,6 @@ pub(super) struct Positions {
 }
 
 impl Positions {
-    pub(super) fn new() -> Positions {
-        Positions { extents: VecDeque::new(), bytes: 0, open: false }
-    }
-
     /// The total length of all extents, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
@@ -72,10 +68,7 @@ impl Positions {
         index: LogIndex,
     ) -> impl Iterator<Item = (Extent, Option<LogIndex>)> + '_ {
         let after = self.extents.partition_point(|extent| extent.first <= index);
-        let range = match after.checked_sub(1) {
-            Some(position) => self.extents.range(position..),
-            None => self.extents.range(self.extents.len()..),
-        };
+        let range = self.extents.range(after.checked_sub(1).unwrap_or(self.extents.len())..);
         let ends = range.clone().skip(1).map(|next| Some(next.first)).chain([None]);
         range.copied().zip(ends)
     }
@@ -168,7 +161,7 @@ impl Positions {
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Positions::new();
+        *self = Positions::default();
     }
 }
 
@@ -182,7 +175,7 @@ mod tests {
 
     /// Appends records of 1 KiB, with one entry each.
     fn small_records(records: u64) -> Positions {
-        let mut positions = Positions::new();
+        let mut positions = Positions::default();
         for i in 0..records {
             positions.append(1, i * 1024, 1024, Some(LogIndex(i + 1)), &[40]);
         }
@@ -211,7 +204,7 @@ mod tests {
 
     #[test]
     fn long_record_has_several_extents() {
-        let mut positions = Positions::new();
+        let mut positions = Positions::default();
         let offsets: Vec<u32> = (0..100).map(|i| 40 + i * 1024).collect();
         positions.append(1, 64, 40 + 100 * 1024, Some(LogIndex(1)), &offsets);
         assert_eq!(firsts(&positions), [1, 65]);
@@ -243,7 +236,7 @@ mod tests {
     #[test]
     fn size_excludes_compacted_entries_of_short_logs() {
         for (record_bytes, kept) in [(60, 20), (60, 500), (1000, 20), (1000, 500)] {
-            let mut positions = Positions::new();
+            let mut positions = Positions::default();
             for index in 1..=10 * kept {
                 let offset = index * record_bytes;
                 positions.append(1, offset, record_bytes, Some(LogIndex(index)), &[40]);

@@ -9,12 +9,13 @@ use raft_core::{Entry, LogIndex};
 
 use super::super::StorageError;
 use super::super::data_dir::Owner;
-use super::super::fs::{File, FileSystem};
+use super::super::fs::{File, FileSystem, read_up_to};
 use super::super::log_state::LogState;
 use super::positions::{Extent, Positions};
 use super::record::{ENTRY_CHECKSUM_BYTES, HEADER_BYTES, Header, check_entry};
-use super::{Replay, lock, read_up_to, segment};
+use super::{Replay, segment};
 use crate::codec::entry_codec::decode_entry;
+use crate::sync::lock;
 
 pub(in super::super) struct LogReader {
     pub(super) dir: PathBuf,
@@ -41,7 +42,7 @@ impl LogReader {
     ) -> LogReader {
         let range = |state: &LogState| (state.start.last.index, state.terms.last().index);
         let (start, last) = replay.state.as_ref().map(range).unwrap_or_default();
-        let positions = std::mem::replace(&mut replay.positions, Positions::new());
+        let positions = std::mem::take(&mut replay.positions);
         LogReader { dir, owner, fs, view: Mutex::new(View { start, last, positions }) }
     }
 

@@ -30,6 +30,7 @@ use raft_core::{
 use serde::Serialize;
 
 use super::super::log_state::{LogState, StoredState};
+use super::super::{StorageError, salted_checksum};
 use crate::codec::entry_codec::{ENTRY_HEADER_BYTES, encode_entry, peek_configuration, peek_entry};
 
 pub(super) const HEADER_BYTES: usize = 32;
@@ -100,16 +101,10 @@ impl Header {
     }
 }
 
-pub(super) fn salted_checksum(bytes: &[u8], salt: u64) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&salt.to_le_bytes());
-    hasher.update(bytes);
-    hasher.finalize()
+/// Returns the error for a record that is longer than the format allows.
+fn too_long<E>(_: E) -> StorageError {
+    StorageError::Inconsistent { problem: "it is longer than 4 GiB".to_owned() }
 }
-
-/// The record is longer than the format allows.
-#[derive(Debug)]
-pub(super) struct TooLong;
 
 /// Encodes `write` as one record into `out`, which must be empty. Adds each entry's offset from the
 /// start of the record, in bytes, to `offsets`.
@@ -119,7 +114,7 @@ pub(super) fn encode_write(
     salt: u64,
     out: &mut Vec<u8>,
     offsets: &mut Vec<u32>,
-) -> Result<(), TooLong> {
+) -> Result<(), StorageError> {
     let Write { id: _, reset, compact, entries, hard_state } = write;
     out.resize(HEADER_BYTES, 0);
     let flag = |set: bool, flag| if set { flag } else { 0 };
@@ -139,7 +134,7 @@ pub(super) fn encode_write(
     payload.update(&out[HEADER_BYTES..]);
     for entry in entries {
         let start = out.len();
-        offsets.push(u32::try_from(start).map_err(|_| TooLong)?);
+        offsets.push(u32::try_from(start).map_err(too_long)?);
         out.extend_from_slice(&[0; ENTRY_CHECKSUM_BYTES]);
         encode_entry(entry, out);
         let (checksum, entry) = out[start..].split_at_mut(ENTRY_CHECKSUM_BYTES);
@@ -155,7 +150,7 @@ pub(super) fn encode_state(
     sequence: u64,
     salt: u64,
     out: &mut Vec<u8>,
-) -> Result<(), TooLong> {
+) -> Result<(), StorageError> {
     out.resize(HEADER_BYTES, 0);
     out.push(STATE);
     encode_postcard(&StoredState::of(state), out)?;
@@ -172,12 +167,12 @@ fn finish(
     payload: crc32fast::Hasher,
     sequence: u64,
     salt: u64,
-) -> Result<(), TooLong> {
+) -> Result<(), StorageError> {
     let header = Header {
-        payload_len: u32::try_from(out.len() - HEADER_BYTES).map_err(|_| TooLong)?,
-        meta_len: u32::try_from(meta_len).map_err(|_| TooLong)?,
+        payload_len: u32::try_from(out.len() - HEADER_BYTES).map_err(too_long)?,
+        meta_len: u32::try_from(meta_len).map_err(too_long)?,
         sequence,
-        entries: u32::try_from(entries).map_err(|_| TooLong)?,
+        entries: u32::try_from(entries).map_err(too_long)?,
         payload_checksum: payload.finalize(),
     };
     out[..HEADER_BYTES].copy_from_slice(&header.encode(salt));
@@ -295,11 +290,11 @@ fn decode_meta(mut meta: &[u8]) -> Option<Meta> {
     meta.is_empty().then_some(Meta::Write { reset, compact, hard_state })
 }
 
-fn encode_snapshot_meta(snapshot: &SnapshotMeta, out: &mut Vec<u8>) -> Result<(), TooLong> {
+fn encode_snapshot_meta(snapshot: &SnapshotMeta, out: &mut Vec<u8>) -> Result<(), StorageError> {
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
     encode_postcard(snapshot, out)?;
-    let len = u32::try_from(out.len() - start - 4).map_err(|_| TooLong)?;
+    let len = u32::try_from(out.len() - start - 4).map_err(too_long)?;
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
     Ok(())
 }
@@ -310,10 +305,9 @@ fn decode_snapshot_meta(meta: &mut &[u8]) -> Option<SnapshotMeta> {
     postcard::from_bytes(snapshot).ok()
 }
 
-/// Appends `value` to `out`. This is not expected to fail, because `out` grows as needed. An error
-/// is reported as [`TooLong`], so that the callers have only one kind of error to handle.
-fn encode_postcard(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), TooLong> {
-    postcard::to_io(value, out).map(|_| ()).map_err(|_| TooLong)
+/// Appends `value` to `out`. This is not expected to fail, because `out` grows as needed.
+fn encode_postcard(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), StorageError> {
+    postcard::to_io(value, out).map(|_| ()).map_err(too_long)
 }
 
 fn encode_hard_state(hard_state: &HardState, out: &mut Vec<u8>) {

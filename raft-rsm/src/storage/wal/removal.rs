@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex};
 
 use super::super::StorageError;
 use super::super::fs::FileSystem;
-use super::{lock, segment};
+use super::segment;
 use crate::runtime::Runtime;
+use crate::sync::lock;
 
 pub(super) struct Removal {
     fs: Arc<dyn FileSystem>,
@@ -39,12 +40,12 @@ impl Removal {
     pub(super) fn begin(
         self: &Arc<Self>,
         needed: u64,
-        beside: Option<&dyn Runtime>,
+        runtime: Option<&dyn Runtime>,
     ) -> Result<(), StorageError> {
         if self.needed.fetch_max(needed, Ordering::SeqCst) >= needed {
             return Ok(());
         }
-        let Some(runtime) = beside else { return self.finish() };
+        let Some(runtime) = runtime else { return self.finish() };
         let removal = Arc::clone(self);
         runtime.spawn_blocking("remove segments", Box::new(move || removal.remove()));
         Ok(())

@@ -25,11 +25,12 @@ use bytes::Buf;
 use raft_core::NodeId;
 
 use super::super::StorageError;
+use super::super::advice::JOIN_AGAIN;
 use super::super::data_dir::Owner;
-use super::super::fs::{File, FileSystem};
+use super::super::fs::{File, FileSystem, read_up_to};
 use super::super::log_state::LogState;
-use super::super::remedy::JOIN_AGAIN;
-use super::record::{TooLong, encode_state};
+use super::file_check::LastRecord;
+use super::record::encode_state;
 use super::spare::Filled;
 use crate::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::Runtime;
@@ -48,16 +49,6 @@ pub(super) struct SegmentHeader {
     pub(super) number: u64,
     pub(super) first_sequence: u64,
     pub(super) salt: u64,
-}
-
-/// A new segment. It is durable, and holds its first record.
-#[derive(Debug)]
-pub(super) struct NewSegment {
-    pub(super) file: Arc<dyn File>,
-    pub(super) path: PathBuf,
-    pub(super) salt: u64,
-    /// The offset of the end of the first record, in bytes.
-    pub(super) end: u64,
 }
 
 pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
@@ -109,7 +100,8 @@ pub(super) fn create_empty(fs: &dyn FileSystem, path: &Path) -> std::io::Result<
     }
 }
 
-/// Creates a segment that begins with `state`, in the file `spare` if there is one.
+/// Creates a segment that begins with `state`, in the file `spare` if there is one. Returns the
+/// open file, its path, and the position of its only record.
 ///
 /// The segment and its name are durable when this function returns. A crash leaves a complete
 /// segment or none.
@@ -124,30 +116,27 @@ pub(super) fn create(
     (number, first_sequence): (u64, u64),
     state: &LogState,
     spare: Option<Filled>,
-) -> Result<NewSegment, StorageError> {
+) -> Result<(Arc<dyn File>, PathBuf, LastRecord), StorageError> {
     let path = path(dir, number);
     let salt = runtime.random();
     let mut bytes = Vec::new();
-    encode_state(state, first_sequence, salt, &mut bytes).map_err(|TooLong| {
-        StorageError::Inconsistent { problem: "it is longer than 4 GiB".to_owned() }
-    })?;
+    encode_state(state, first_sequence, salt, &mut bytes)?;
     let header = encode_header(identity, &SegmentHeader { number, first_sequence, salt });
     bytes.splice(..0, header);
     let (file, temporary) = match spare {
         Some(spare) => spare,
         None => {
             let temporary = temporary_path(dir, number);
-            (
-                create_empty(fs, &temporary).map_err(StorageError::io("create", &temporary))?,
-                temporary,
-            )
+            let file = create_empty(fs, &temporary);
+            (file.map_err(StorageError::io("create", &temporary))?, temporary)
         }
     };
     file.write_at(&bytes, 0).map_err(StorageError::io("write", &temporary))?;
     file.sync().map_err(StorageError::io("sync", &temporary))?;
     fs.rename(&temporary, &path).map_err(StorageError::io("rename", &temporary))?;
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
-    Ok(NewSegment { file, path, salt, end: bytes.len() as u64 })
+    let end = bytes.len() as u64;
+    Ok((file, path, LastRecord { segment: number, salt, offset: RECORDS_OFFSET, end }))
 }
 
 fn encode_header(identity: &Identity, header: &SegmentHeader) -> [u8; HEADER_BYTES] {
@@ -233,20 +222,4 @@ fn decode_header(
         return Err(StorageError::refused(path, problem));
     }
     Ok(SegmentHeader { number, first_sequence: field(), salt: field() })
-}
-
-/// Reads until `data` is full or the file ends. Returns the number of bytes that were read.
-pub(in super::super) fn read_up_to(
-    file: &dyn File,
-    data: &mut [u8],
-    offset: u64,
-) -> std::io::Result<usize> {
-    let mut done = 0;
-    while done < data.len() {
-        match file.read_at(&mut data[done..], offset + done as u64)? {
-            0 => break,
-            read => done += read,
-        }
-    }
-    Ok(done)
 }

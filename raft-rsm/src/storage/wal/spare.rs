@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex};
 use futures::channel::oneshot;
 
 use super::super::fs::{File, FileSystem};
-use super::{lock, segment};
+use super::segment;
 use crate::runtime::Runtime;
+use crate::sync::lock;
 
 /// Each piece of this size has its own sync, so that no sync of the log waits long for the disk.
 const PIECE_BYTES: usize = 1024 * 1024;
@@ -20,12 +21,13 @@ const ROOM_SEGMENTS_MIN: u64 = 8;
 /// A file of zeroes, with its path.
 pub(super) type Filled = (Arc<dyn File>, PathBuf);
 
-/// A temporary file, which each start removes. After any error, the log works without it.
+/// The prepared file of the next segment. Each start removes it. If it cannot be
+/// prepared, the log creates a new file instead.
 #[derive(Default)]
 pub(in super::super) struct Spare(Mutex<Option<oneshot::Receiver<Filled>>>);
 
 impl Spare {
-    /// Begins to fill a file, unless the result of an earlier call was not taken yet.
+    /// Begins to fill a file. Does nothing while an earlier file is being filled or is still unused.
     pub(super) fn begin(&self, fs: &dyn FileSystem, runtime: &dyn Runtime, dir: &Path, bytes: u64) {
         let mut spare = lock(&self.0);
         if spare.is_some() {

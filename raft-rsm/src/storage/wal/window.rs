@@ -3,8 +3,7 @@
 use std::path::Path;
 
 use super::super::StorageError;
-use super::super::fs::File;
-use super::read_up_to;
+use super::super::fs::{File, read_up_to};
 use super::record::{HEADER_BYTES, Header};
 
 /// The log is read in pieces of this many bytes. A longer record is read as one piece.

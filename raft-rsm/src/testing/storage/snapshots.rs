@@ -1,11 +1,10 @@
 //! The checks of the snapshots.
 
-use std::io::{Read, Seek, SeekFrom, Write as _};
-use std::sync::Arc;
+use std::io::{Read, Seek, SeekFrom, Write};
 
-use raft_core::{SnapshotMeta, Write};
+use raft_core::SnapshotMeta;
 
-use super::{StorageUnderTest, append, configuration, empty, entries, load, meta, nothing, write};
+use super::{Harness, StorageUnderTest, append, entries, load, meta, reset};
 use crate::Storage;
 use crate::storage::{SnapshotReader, SnapshotWriter};
 
@@ -40,11 +39,7 @@ fn contents(reader: &mut dyn SnapshotReader) -> Vec<u8> {
 }
 
 /// Checks that the newest snapshot is `expected`, before and after a crash.
-fn check(
-    under_test: &mut dyn StorageUnderTest,
-    storage: Arc<dyn Storage>,
-    expected: Option<(&SnapshotMeta, &[u8])>,
-) -> Arc<dyn Storage> {
+fn check(test: &mut Harness<'_>, expected: Option<(&SnapshotMeta, &[u8])>) {
     let check = |storage: &dyn Storage| {
         assert_eq!(load(storage).snapshot.as_ref(), expected.map(|(meta, _)| meta));
         match expected {
@@ -56,35 +51,33 @@ fn check(
             }
         }
     };
-    check(storage.as_ref());
-    drop(storage);
-    let storage = under_test.crash();
-    check(storage.as_ref());
-    storage
+    check(test.storage());
+    test.crash();
+    check(test.storage());
 }
 
 /// `open_snapshot`: a new node has no snapshot.
 pub fn a_first_start_has_no_snapshot(under_test: &mut dyn StorageUnderTest) {
-    let storage = under_test.create(configuration());
-    check(under_test, storage, None);
+    let mut test = Harness::new(under_test);
+    check(&mut test, None);
 }
 
 /// `finish`: makes the snapshot durable. The image may be empty.
 pub fn a_finished_snapshot_is_there_after_a_crash(under_test: &mut dyn StorageUnderTest) {
-    let mut storage = under_test.create(configuration());
+    let mut test = Harness::new(under_test);
     for (index, len) in (1..).zip([0, 1, 65_535, 65_536, 65_537, 131_072, IMAGE_BYTES]) {
         let (meta, image) = (meta(1, index), image(len, len));
-        take(storage.as_ref(), &meta, &image);
-        storage = check(under_test, storage, Some((&meta, &image)));
+        take(test.storage(), &meta, &image);
+        check(&mut test, Some((&meta, &image)));
     }
 }
 
 /// [`SnapshotReader`]: reads from any position, and returns the length of the image.
 pub fn a_snapshot_is_read_from_any_position(under_test: &mut dyn StorageUnderTest) {
-    let storage = under_test.create(configuration());
+    let test = Harness::new(under_test);
     let image = image(0, IMAGE_BYTES);
-    take(storage.as_ref(), &meta(1, 1), &image);
-    let mut reader = open(storage.as_ref());
+    take(test.storage(), &meta(1, 1), &image);
+    let mut reader = open(test.storage());
     assert_eq!(reader.len_bytes(), IMAGE_BYTES as u64);
     for position in [200_000, 0, 65_536, 65_535, 131_071, IMAGE_BYTES - 1, 7, 299_999] {
         let found = reader.seek(SeekFrom::Start(position as u64)).expect("a position within");
@@ -102,59 +95,59 @@ pub fn a_snapshot_is_read_from_any_position(under_test: &mut dyn StorageUnderTes
 
 /// [`SnapshotWriter`]: dropping an unfinished writer discards its snapshot.
 pub fn an_unfinished_snapshot_leaves_nothing(under_test: &mut dyn StorageUnderTest) {
-    let mut storage = under_test.create(configuration());
-    drop(begin(storage.as_ref(), &meta(1, 5), &image(1, IMAGE_BYTES)));
-    storage = check(under_test, storage, None);
+    let mut test = Harness::new(under_test);
+    drop(begin(test.storage(), &meta(1, 5), &image(1, IMAGE_BYTES)));
+    check(&mut test, None);
     let (old, old_image) = (meta(1, 3), image(2, 1000));
-    take(storage.as_ref(), &old, &old_image);
-    drop(begin(storage.as_ref(), &meta(1, 5), &image(1, IMAGE_BYTES)));
-    storage = check(under_test, storage, Some((&old, &old_image)));
-    take(storage.as_ref(), &meta(1, 5), b"short");
-    check(under_test, storage, Some((&meta(1, 5), b"short")));
+    take(test.storage(), &old, &old_image);
+    drop(begin(test.storage(), &meta(1, 5), &image(1, IMAGE_BYTES)));
+    check(&mut test, Some((&old, &old_image)));
+    take(test.storage(), &meta(1, 5), b"short");
+    check(&mut test, Some((&meta(1, 5), b"short")));
 }
 
 /// `finish`: the snapshot becomes the newest one, unless there is one that ends at a greater index.
 pub fn the_snapshot_that_ends_last_is_the_newest(under_test: &mut dyn StorageUnderTest) {
-    let mut storage = under_test.create(configuration());
+    let mut test = Harness::new(under_test);
     let (late, late_image) = (meta(3, 20), image(1, IMAGE_BYTES));
-    take(storage.as_ref(), &meta(2, 10), &image(2, 500));
-    take(storage.as_ref(), &late, &late_image);
-    storage = check(under_test, storage, Some((&late, &late_image)));
-    take(storage.as_ref(), &meta(2, 15), &image(3, 500));
-    storage = check(under_test, storage, Some((&late, &late_image)));
+    take(test.storage(), &meta(2, 10), &image(2, 500));
+    take(test.storage(), &late, &late_image);
+    check(&mut test, Some((&late, &late_image)));
+    take(test.storage(), &meta(2, 15), &image(3, 500));
+    check(&mut test, Some((&late, &late_image)));
     let again = image(4, 700);
-    take(storage.as_ref(), &late, &again);
-    check(under_test, storage, Some((&late, &again)));
+    take(test.storage(), &late, &again);
+    check(&mut test, Some((&late, &again)));
 }
 
 /// `create_snapshot`: several snapshots may be written at the same time, even with the same last
 /// entry.
 pub fn several_snapshots_are_written_at_once(under_test: &mut dyn StorageUnderTest) {
-    let storage = under_test.create(configuration());
+    let mut test = Harness::new(under_test);
     let (late, late_image) = (meta(1, 9), image(1, IMAGE_BYTES));
-    let first = begin(storage.as_ref(), &meta(1, 5), &image(2, 5000));
-    let dropped = begin(storage.as_ref(), &late, &image(3, 5000));
-    let last = begin(storage.as_ref(), &late, &late_image);
-    let same = begin(storage.as_ref(), &late, &late_image);
+    let first = begin(test.storage(), &meta(1, 5), &image(2, 5000));
+    let dropped = begin(test.storage(), &late, &image(3, 5000));
+    let last = begin(test.storage(), &late, &late_image);
+    let same = begin(test.storage(), &late, &late_image);
     last.finish().expect("a snapshot can be finished");
     drop(dropped);
     first.finish().expect("an older one is no error");
     same.finish().expect("the same one again is no error");
-    check(under_test, storage, Some((&late, &late_image)));
+    check(&mut test, Some((&late, &late_image)));
 }
 
 /// `open_snapshot`: an open snapshot stays readable while newer ones replace it.
 pub fn a_snapshot_stays_readable_while_a_newer_one_replaces_it(
     under_test: &mut dyn StorageUnderTest,
 ) {
-    let storage = under_test.create(configuration());
+    let test = Harness::new(under_test);
     let old = image(1, IMAGE_BYTES);
-    take(storage.as_ref(), &meta(1, 1), &old);
-    let mut reader = open(storage.as_ref());
+    take(test.storage(), &meta(1, 1), &old);
+    let mut reader = open(test.storage());
     let mut front = vec![0; 1000];
     reader.read_exact(&mut front).expect("the image can be read");
     for index in 2..5 {
-        take(storage.as_ref(), &meta(1, index), &image(5, 2000));
+        take(test.storage(), &meta(1, index), &image(5, 2000));
     }
     assert_eq!(reader.meta(), &meta(1, 1));
     let mut rest = Vec::new();
@@ -162,22 +155,17 @@ pub fn a_snapshot_stays_readable_while_a_newer_one_replaces_it(
     assert!([front, rest].concat() == old, "another image");
 }
 
-/// `finish`: does not change the log. Only the [`Write::reset`] that follows does.
+/// `finish`: does not change the log. Only the [`raft_core::Write::reset`] that follows does.
 pub fn a_crash_between_a_snapshot_and_its_reset_leaves_the_log_as_it_was(
     under_test: &mut dyn StorageUnderTest,
 ) {
-    let storage = under_test.create(configuration());
-    let mut expected = empty();
-    expected.entries = entries(1, 1, 5);
-    write(storage.as_ref(), append(entries(1, 1, 5)));
-    take(storage.as_ref(), &meta(2, 40), &image(1, 3000));
-    expected.snapshot = Some(meta(2, 40));
-    drop(storage);
-    let storage = under_test.crash();
-    expected.check(storage.as_ref());
-    write(storage.as_ref(), Write { reset: Some(meta(2, 40)), ..nothing() });
-    expected.start = meta(2, 40);
-    expected.entries.clear();
-    drop(storage);
-    expected.check(under_test.crash().as_ref());
+    let mut test = Harness::new(under_test);
+    test.write(append(entries(1, 1, 5)));
+    take(test.storage(), &meta(2, 40), &image(1, 3000));
+    test.snapshot = Some(meta(2, 40));
+    test.crash();
+    test.check();
+    test.write(reset(2, 40));
+    test.crash();
+    test.check();
 }

@@ -1,12 +1,12 @@
-//! The mark: a small file beside the log that names the last synced record.
+//! The sync marker: a small file beside the log that names the last synced record.
 //!
-//! A torn record and a damaged last record look the same. The mark tells them apart, because it is
+//! A torn record and a damaged last record look the same. The marker tells them apart, because it is
 //! written after the sync of a record, and before the write is acknowledged. It also shows if the
 //! end of the log is missing.
 //!
-//! Only the write of a new term or vote waits for the sync of the mark, because a second sync doubles
-//! the time of a write. Otherwise a task syncs the mark a little later. So after a power failure, the
-//! mark may name an earlier record, or be torn. It never names a record that was not durable.
+//! A second sync would double the time of a write. So only the write of a new term or vote waits for
+//! the sync of the marker. Otherwise a task syncs it a little later. After a power failure, the marker
+//! may name an earlier record, or be torn. It never names a record that was not durable.
 //!
 //! ```text
 //! 36 bytes, little-endian
@@ -27,37 +27,35 @@ use futures::StreamExt;
 use futures::channel::mpsc;
 use raft_core::{EntryId, Incarnation, LogIndex, Term};
 
-use super::super::StorageError;
-use super::super::check::{starts_with, unchanged};
-use super::super::data_dir::MARK;
-use super::super::fs::{File, FileSystem};
-use super::super::log_state::Promises;
-use super::read_up_to;
-use super::record::salted_checksum;
+use super::super::data_dir::SYNC_MARKER;
+use super::super::file_check::{starts_with, unchanged};
+use super::super::fs::{File, FileSystem, read_up_to};
+use super::super::log_state::LogEnd;
+use super::super::{StorageError, salted_checksum};
 use crate::runtime::{Runtime, blocking};
 
 const FIELDS_BYTES: usize = 32;
-const MARK_BYTES: usize = FIELDS_BYTES + 4;
+const MARKER_BYTES: usize = FIELDS_BYTES + 4;
 
-/// The time from a write of the mark to its sync. All writes in this time share the sync.
+/// The time from a write of the marker to its sync. All writes in this time share the sync.
 const SYNC_AFTER: Duration = Duration::from_millis(250);
 
 #[derive(Copy, Clone, Debug)]
-pub(in super::super) struct Mark {
+pub(in super::super) struct SyncMarker {
     pub(super) sequence: u64,
     /// The term and the last entry after that record.
-    pub(super) promises: Promises,
+    pub(super) end: LogEnd,
 }
 
-impl Mark {
-    /// Reads the mark of the log in the directory `log`. Returns `None` if there is no valid mark.
+impl SyncMarker {
+    /// Reads the marker of the log in the directory `log`. Returns `None` if there is no valid marker.
     pub(super) fn read(
         fs: &dyn FileSystem,
         log: &Path,
         incarnation: Incarnation,
-    ) -> Result<Option<Mark>, StorageError> {
-        let path = log.with_file_name(MARK);
-        let mut bytes = [0; MARK_BYTES];
+    ) -> Result<Option<SyncMarker>, StorageError> {
+        let path = log.with_file_name(SYNC_MARKER);
+        let mut bytes = [0; MARKER_BYTES];
         match fs.open(&path).and_then(|file| read_up_to(file.as_ref(), &mut bytes, 0)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(StorageError::io("read", &path))?,
@@ -65,13 +63,13 @@ impl Mark {
         let mut fields = &bytes[..];
         let (sequence, term) = (fields.get_u64_le(), Term(fields.get_u64_le()));
         let last = EntryId::new(Term(fields.get_u64_le()), LogIndex(fields.get_u64_le()));
-        let mark = Mark { sequence, promises: Promises { term, last } };
-        Ok((mark.encode(incarnation) == bytes).then_some(mark))
+        let marker = SyncMarker { sequence, end: LogEnd { term, last } };
+        Ok((marker.encode(incarnation) == bytes).then_some(marker))
     }
 
-    fn encode(&self, incarnation: Incarnation) -> [u8; MARK_BYTES] {
-        let Promises { term, last } = self.promises;
-        let mut bytes = [0; MARK_BYTES];
+    fn encode(&self, incarnation: Incarnation) -> [u8; MARKER_BYTES] {
+        let LogEnd { term, last } = self.end;
+        let mut bytes = [0; MARKER_BYTES];
         let mut rest = &mut bytes[..];
         for field in [self.sequence, term.0, last.term.0, last.index.0] {
             rest.put_u64_le(field);
@@ -82,25 +80,25 @@ impl Mark {
     }
 }
 
-pub(in super::super) struct MarkFile {
+pub(in super::super) struct MarkerFile {
     file: Arc<dyn File>,
     path: PathBuf,
     incarnation: Incarnation,
     /// The content of the file.
-    bytes: [u8; MARK_BYTES],
+    bytes: [u8; MARKER_BYTES],
     /// Wakes the task that syncs the file. The task ends when this sender is dropped.
     written: Option<mpsc::Sender<()>>,
 }
 
-impl MarkFile {
-    /// Opens or creates the file beside the directory `log`, and makes `mark` durable.
+impl MarkerFile {
+    /// Opens or creates the file beside the directory `log`, and makes `marker` durable.
     pub(in super::super) fn open(
         fs: &dyn FileSystem,
         log: &Path,
         incarnation: Incarnation,
-        mark: Mark,
-    ) -> Result<MarkFile, StorageError> {
-        let path = log.with_file_name(MARK);
+        marker: SyncMarker,
+    ) -> Result<MarkerFile, StorageError> {
+        let path = log.with_file_name(SYNC_MARKER);
         let file = match fs.open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let file = fs.create(&path).map_err(StorageError::io("create", &path))?;
@@ -111,8 +109,8 @@ impl MarkFile {
             opened => opened.map_err(StorageError::io("open", &path))?,
         };
         let mut opened =
-            MarkFile { file, path, incarnation, bytes: [0; MARK_BYTES], written: None };
-        opened.write(mark)?;
+            MarkerFile { file, path, incarnation, bytes: [0; MARKER_BYTES], written: None };
+        opened.write(marker)?;
         opened.sync()?;
         Ok(opened)
     }
@@ -130,12 +128,14 @@ impl MarkFile {
     /// Starts the task that syncs the file after later writes.
     pub(super) fn start_syncs(&mut self, runtime: &Arc<dyn Runtime>) {
         let (written, mut writes) = mpsc::channel(0);
-        let (file, path, beside) = (Arc::clone(&self.file), self.path.clone(), Arc::clone(runtime));
+        let (file, path, for_task) =
+            (Arc::clone(&self.file), self.path.clone(), Arc::clone(runtime));
         let task = async move {
             while writes.next().await.is_some() {
-                beside.sleep(SYNC_AFTER).await;
+                for_task.sleep(SYNC_AFTER).await;
                 let file = Arc::clone(&file);
-                if let Ok(Err(error)) = blocking(&*beside, "sync mark", move || file.sync()).await {
+                if let Ok(Err(error)) = blocking(&*for_task, "sync mark", move || file.sync()).await
+                {
                     // No acknowledged data depends on this sync, and the next write replaces the
                     // whole content.
                     tracing::warn!(path = %path.display(), %error, "cannot sync");
@@ -146,8 +146,8 @@ impl MarkFile {
         self.written = Some(written);
     }
 
-    pub(super) fn write(&mut self, mark: Mark) -> Result<(), StorageError> {
-        let bytes = mark.encode(self.incarnation);
+    pub(super) fn write(&mut self, marker: SyncMarker) -> Result<(), StorageError> {
+        let bytes = marker.encode(self.incarnation);
         self.file.write_at(&bytes, 0).map_err(StorageError::io("write", &self.path))?;
         self.bytes = bytes;
         if let Some(written) = &mut self.written {

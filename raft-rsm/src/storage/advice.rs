@@ -1,4 +1,4 @@
-//! The remedies that the errors of a node's storage name.
+//! Adds to the errors of a storage what the operator can do about them.
 
 use std::io::{self, ErrorKind};
 
@@ -14,7 +14,7 @@ const RESTART: &str = "restart the node (`Begin::Again`), which repairs the dama
     else to do";
 
 impl StorageError {
-    /// Adds the remedy to an error of the operating system. It is meant for a node that starts.
+    /// Adds the remedy to an I/O error that keeps a node from starting.
     pub(crate) fn at_start(self) -> StorageError {
         self.with_io_remedy("start the node again")
     }

@@ -7,10 +7,11 @@ use std::io;
 use std::sync::Arc;
 
 use super::super::StorageError;
-use super::super::check::unchanged;
-use super::super::fs::File;
+use super::super::file_check::unchanged;
+use super::super::fs::{File, read_up_to};
 use super::record::{HEADER_BYTES, Header};
-use super::{Wal, Writer, lock, read_up_to, segment};
+use super::{Wal, segment};
+use crate::sync::lock;
 
 /// The last record that a segment had at some time.
 #[derive(Copy, Clone, Debug)]
@@ -33,25 +34,14 @@ impl LastRecord {
     }
 }
 
-impl Writer {
-    pub(super) fn last_record(&self) -> LastRecord {
-        LastRecord {
-            segment: self.segment,
-            salt: self.salt,
-            offset: self.last_offset,
-            end: self.end,
-        }
-    }
-}
-
 impl Wal {
-    /// See [`crate::Storage::check`]. Writes wait only for the check of the mark.
+    /// See [`crate::Storage::check`]. Writes wait only for the check of the marker.
     pub(in super::super) fn check(&self) -> Result<(), StorageError> {
         let mut writer = lock(&self.writer);
-        writer.mark.check()?;
+        writer.marker.check()?;
         // If a file is cut short or overwritten, later writes put the last record into it again. So
         // the check also looks for the record that was the last one at the previous check.
-        let last = writer.last_record();
+        let last = writer.last;
         let previous = writer.checked.replace(last);
         let records: Vec<_> = writer.closed.iter().copied().chain(previous).chain([last]).collect();
         let (file, path) = (Arc::clone(&writer.file), writer.path.clone());

@@ -1,53 +1,49 @@
 //! Reads the log up to its end or its first damage, without changing it.
 //!
 //! Only one write runs at a time, so a crash can tear only the last record. A bad record is torn if
-//! no data follows it, and the mark (`mark.rs`) does not show that it was synced. Any other bad
+//! no data follows it, and the sync marker does not show that it was synced. Any other bad
 //! record is damaged, and may have been acknowledged (Alagappan, FAST '18).
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use raft_core::{EntryId, LogIndex};
 
 use super::super::data_dir::Owner;
-use super::super::fs::{File, FileSystem};
+use super::super::fs::{File, FileSystem, empty_if_missing};
 use super::super::log_state::LogState;
 use super::super::{DataFile, StorageError};
-use super::check::LastRecord;
-use super::mark::Mark;
+use super::file_check::LastRecord;
 use super::positions::Positions;
 use super::record::{self, Header, Meta, Record, decode_record};
 use super::segment::{self, RECORDS_OFFSET, SegmentHeader};
+use super::sync_marker::SyncMarker;
 use super::window::Window;
 
 /// The state of the log after the records that were read so far.
+#[derive(Default)]
 pub(in super::super) struct Replay {
     /// The numbers of all segments in the directory.
     pub(super) numbers: Vec<u64>,
     /// The segments that have intact records.
     pub(in super::super) files: Vec<DataFile>,
-    pub(super) mark: Option<Mark>,
-    /// `None` if the intact records are not a log that the node once had.
+    pub(super) marker: Option<SyncMarker>,
+    /// `None` if the intact records do not form a valid log, for example because its start is missing.
     pub(in super::super) state: Option<LogState>,
     pub(super) positions: Positions,
     pub(super) next_sequence: Option<u64>,
     pub(super) tail: Option<Tail>,
     /// The last record of each segment before that of `tail`.
     pub(super) closed: Vec<LastRecord>,
-    /// The first damage, at which the reading has ended.
+    /// The first damage. The records after it are not read.
     pub(in super::super) damage: Option<StorageError>,
 }
 
 /// The last intact record, and its segment.
 pub(super) struct Tail {
-    pub(super) segment: SegmentHeader,
+    pub(super) last: LastRecord,
     pub(super) file: Arc<dyn File>,
     pub(super) path: PathBuf,
-    /// The offset of the record, in bytes.
-    pub(super) last_record: u64,
-    /// The offset of the end of the record, in bytes.
-    pub(super) end: u64,
     /// Whether a torn record follows.
     torn: bool,
 }
@@ -59,14 +55,14 @@ impl Tail {
     /// operating system. The operating system may consider the cached pages clean. A new sync would
     /// then not write them. So this function writes the last record again before the sync.
     pub(super) fn settle(&self) -> Result<u64, StorageError> {
-        let Tail { file, path, .. } = self;
+        let Tail { file, path, last: LastRecord { offset, end, .. }, .. } = self;
         if self.torn {
-            tracing::warn!(path = %path.display(), offset = self.end, "removed a torn record from the end of the log");
-            file.set_len(self.end).map_err(StorageError::io("cut", path))?;
+            tracing::warn!(path = %path.display(), offset = end, "removed a torn record from the end of the log");
+            file.set_len(*end).map_err(StorageError::io("cut", path))?;
         }
-        let mut window = Window::new(file.as_ref(), path, self.end);
-        let record = window.read(self.last_record, self.end - self.last_record)?;
-        file.write_at(record, self.last_record).map_err(StorageError::io("write", path))?;
+        let mut window = Window::new(file.as_ref(), path, *end);
+        let record = window.read(*offset, end - offset)?;
+        file.write_at(record, *offset).map_err(StorageError::io("write", path))?;
         file.sync().map_err(StorageError::io("sync", path))?;
         file.len_bytes().map_err(StorageError::io("read", path))
     }
@@ -79,22 +75,10 @@ impl Replay {
         dir: &Path,
         owner: &Owner,
     ) -> Result<Replay, StorageError> {
-        let mark = Mark::read(fs, dir, owner.identity.incarnation)?;
-        let names = match fs.list(dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            listed => listed.map_err(StorageError::io("list", dir))?,
-        };
-        let mut replay = Replay {
-            numbers: names.iter().filter_map(|name| segment::number(name)).collect(),
-            files: Vec::new(),
-            mark,
-            state: None,
-            positions: Positions::new(),
-            next_sequence: None,
-            tail: None,
-            closed: Vec::new(),
-            damage: None,
-        };
+        let marker = SyncMarker::read(fs, dir, owner.identity.incarnation)?;
+        let names = empty_if_missing(fs.list(dir)).map_err(StorageError::io("list", dir))?;
+        let numbers = names.iter().filter_map(|name| segment::number(name)).collect();
+        let mut replay = Replay { numbers, marker, ..Replay::default() };
         match replay.segments(fs, dir, owner) {
             Err(StorageError::Damaged { path, offset, mut problem }) => {
                 if let Some(last) = replay.state.as_ref().map(|state| state.terms.last()) {
@@ -108,10 +92,10 @@ impl Replay {
         Ok(replay)
     }
 
-    /// Returns a mark that names the last intact record.
-    pub(in super::super) fn last_mark(&self) -> Option<Mark> {
-        let promises = self.state.as_ref()?.promises();
-        Some(Mark { sequence: self.next_sequence?.checked_sub(1)?, promises })
+    /// Returns a marker that names the last intact record.
+    pub(in super::super) fn last_marker(&self) -> Option<SyncMarker> {
+        let end = self.state.as_ref()?.end();
+        Some(SyncMarker { sequence: self.next_sequence?.checked_sub(1)?, end })
     }
 
     /// Checks that the segments hold the first entries of the log.
@@ -140,25 +124,21 @@ impl Replay {
         owner: &Owner,
     ) -> Result<(), StorageError> {
         for number in self.numbers.clone() {
-            let expected = self.tail.as_ref().map_or(number, |tail| tail.segment.number + 1);
+            let expected = self.tail.as_ref().map_or(number, |tail| tail.last.segment + 1);
             let path = segment::path(dir, expected);
             if number != expected {
                 return Err(StorageError::damaged(&path, 0, "the file is missing"));
             }
             let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
-            let segment = segment::read_header(file.as_ref(), &path, owner, number)?;
-            let (last_record, end) = (RECORDS_OFFSET, RECORDS_OFFSET);
-            let mut tail = Tail { segment, file, path, last_record, end, torn: false };
-            let read = self.segment(&mut tail);
-            if tail.end > RECORDS_OFFSET {
+            let header = segment::read_header(file.as_ref(), &path, owner, number)?;
+            let (offset, end) = (RECORDS_OFFSET, RECORDS_OFFSET);
+            let last = LastRecord { segment: number, salt: header.salt, offset, end };
+            let mut tail = Tail { last, file, path, torn: false };
+            let read = self.segment(&header, &mut tail);
+            if tail.last.end > RECORDS_OFFSET {
                 let last = self.state.as_ref().map(|state| state.terms.last()).unwrap_or_default();
-                self.files.push(DataFile { path: tail.path.clone(), bytes: tail.end, last });
-                if let Some(Tail { segment, last_record: offset, end, .. }) =
-                    self.tail.replace(tail)
-                {
-                    let SegmentHeader { number: segment, salt, .. } = segment;
-                    self.closed.push(LastRecord { segment, salt, offset, end });
-                }
+                self.files.push(DataFile { path: tail.path.clone(), bytes: tail.last.end, last });
+                self.closed.extend(self.tail.replace(tail).map(|before| before.last));
             }
             read?;
         }
@@ -166,8 +146,8 @@ impl Replay {
     }
 
     /// Reads the records of a segment, and moves `tail` to the last intact one.
-    fn segment(&mut self, tail: &mut Tail) -> Result<(), StorageError> {
-        let (header, path) = (&tail.segment, &tail.path);
+    fn segment(&mut self, header: &SegmentHeader, tail: &mut Tail) -> Result<(), StorageError> {
+        let path = &tail.path;
         let expected = *self.next_sequence.get_or_insert(header.first_sequence);
         if header.first_sequence != expected {
             let problem = format!(
@@ -179,7 +159,7 @@ impl Replay {
         let file_bytes = tail.file.len_bytes().map_err(StorageError::io("read", path))?;
         let mut window = Window::new(tail.file.as_ref(), path, file_bytes);
         let bad = loop {
-            let offset = tail.end;
+            let offset = tail.last.end;
             let (bytes, record) = match self.next_record(&mut window, header, offset)? {
                 Ok(next) => next,
                 Err(bad) => break bad,
@@ -190,17 +170,18 @@ impl Replay {
                 self.state = None;
                 return Err(StorageError::damaged(path, offset, &problem));
             }
-            (tail.last_record, tail.end) = (offset, offset + bytes);
+            (tail.last.offset, tail.last.end) = (offset, offset + bytes);
         };
         let damaged = |problem: &str| Err(StorageError::damaged(path, bad.offset, problem));
         let is_last = self.numbers.last() == Some(&header.number);
-        let is_zero = window.is_zero_from(tail.end)?;
+        let is_zero = window.is_zero_from(tail.last.end)?;
         // Only the last segment can end with a torn record. The first record of a segment cannot be
         // torn: it was durable before the segment got its name.
-        if tail.end == RECORDS_OFFSET || !(is_last || is_zero) {
+        if tail.last.end == RECORDS_OFFSET || !(is_last || is_zero) {
             return damaged(&bad.problem);
         }
-        if is_last && self.mark.is_some_and(|mark| Some(mark.sequence) >= self.next_sequence) {
+        if is_last && self.marker.is_some_and(|marker| Some(marker.sequence) >= self.next_sequence)
+        {
             return damaged(&format!("{}, although the record was synced", bad.problem));
         }
         if !is_zero {
@@ -314,9 +295,7 @@ impl Replay {
             state.append(run[0])?;
             state.terms.extend(run[0].term, run.len() as u64 - 1);
         }
-        for (index, configuration) in configurations {
-            state.configure(index, configuration);
-        }
+        state.configurations.extend(configurations);
         if let Some(hard_state) = hard_state {
             state.set_hard_state(hard_state)?;
         }

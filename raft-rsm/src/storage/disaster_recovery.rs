@@ -20,12 +20,11 @@ use raft_core::{
 
 use super::backup::file_list;
 use super::data_dir::{DataDir, FORMER_MAX, LOG, Owner};
-use super::file::open_log;
 use super::fs::FileSystem;
 use super::log_state::LogState;
-use super::survey::Survey;
-use super::wal::Replay;
-use super::{FileStorageOptions, StorageError};
+use super::scan::Scan;
+use super::wal::{Replay, Wal};
+use super::{Env, FileStorageOptions, StorageError};
 use crate::identity::{Cluster, ClusterId, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking};
 
@@ -33,7 +32,7 @@ use crate::runtime::{Runtime, blocking};
 pub struct Recovery {
     dir: DataDir,
     state: LogState,
-    survey: Survey,
+    scan: Scan,
     fs: Arc<dyn FileSystem>,
     runtime: Arc<dyn Runtime>,
 }
@@ -68,7 +67,7 @@ impl Recovery {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
         let mut recovery = Recovery::open_accepting_loss(dir, fs, runtime).await?;
-        recovery.survey.damage.take().map_or(Ok(recovery), Err)
+        recovery.scan.damage.take().map_or(Ok(recovery), Err)
     }
 
     /// Like [`Recovery::open`], but also accepts a damaged directory. The new cluster starts with
@@ -82,8 +81,8 @@ impl Recovery {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
-        let (dir, beside) = (dir.into(), Arc::clone(&runtime));
-        let work = move || Recovery::open_blocking(dir, fs, beside);
+        let (dir, for_work) = (dir.into(), Arc::clone(&runtime));
+        let work = move || Recovery::open_blocking(dir, fs, for_work);
         blocking(runtime.as_ref(), "look at storage", work)
             .await
             .map_err(|_| StorageError::Stopped)?
@@ -95,34 +94,35 @@ impl Recovery {
         runtime: Arc<dyn Runtime>,
     ) -> Result<Recovery, StorageError> {
         let dir = DataDir::open_any(fs.as_ref(), &path)?;
-        // An interrupted recovery looks like a backup without a list, but may lack the mark.
+        // An interrupted recovery looks like a backup without a file list. But it may lack the
+        // sync marker, and this is no damage.
         let is_backup = dir.owner.has_file_list || dir.owner.former.is_empty();
         let not_whole = file_list::damage(fs.as_ref(), &path, &dir.owner)?.filter(|_| is_backup);
-        let mut survey = match Survey::of(fs.as_ref(), &path, &dir.owner) {
-            Ok(survey) => survey,
+        let mut scan = match Scan::of(fs.as_ref(), &path, &dir.owner) {
+            Ok(scan) => scan,
             Err(error) => return Err(not_whole.unwrap_or(error)),
         };
-        survey.damage = not_whole.or(survey.damage.take());
+        scan.damage = not_whole.or(scan.damage.take());
         let empty = || LogState::first_start(Configuration::default());
-        let state = survey.log.state.clone().unwrap_or_else(empty);
-        let mut recovery = Recovery { dir, state, survey, fs, runtime };
+        let state = scan.log.state.clone().unwrap_or_else(empty);
+        let mut recovery = Recovery { dir, state, scan, fs, runtime };
         if let Some(EntryId { term, index }) =
             recovery.dir.owner.lost.filter(|lost| *lost > recovery.last())
         {
             let problem = format!(
                 "its repair is not complete: the log ended with entry {index} of term {term}"
             );
-            recovery.survey.damage.get_or_insert(StorageError::damaged(&path, 0, &problem));
+            recovery.scan.damage.get_or_insert(StorageError::damaged(&path, 0, &problem));
         }
         if recovery.configuration().members().is_empty() {
-            if let Some(damage) = recovery.survey.damage {
+            if let Some(damage) = recovery.scan.damage {
                 return Err(
                     damage.with_advice("no usable data is left; use another node or a backup")
                 );
             }
             let problem =
                 "its node has never been a member of a cluster, so there is no data to recover";
-            return Err(StorageError::refused(&path, problem.to_owned()));
+            return Err(StorageError::refused(&path, problem));
         }
         Ok(recovery)
     }
@@ -146,7 +146,7 @@ impl Recovery {
     /// The last index that the survivor knew to be committed.
     #[must_use]
     pub fn commit(&self) -> LogIndex {
-        let snapshot = self.survey.snapshot.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index);
+        let snapshot = self.scan.snapshot.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index);
         self.state.hard_state.commit.max(snapshot)
     }
 
@@ -162,7 +162,7 @@ impl Recovery {
     /// Returns the newest snapshot if its last entry is not in the log. Then the node has received
     /// the snapshot from a leader (§7), and has not yet replaced its log with the snapshot.
     fn received(&self) -> Option<&SnapshotMeta> {
-        self.survey.snapshot.as_ref().filter(|meta| !self.state.terms.contains(meta.last))
+        self.scan.snapshot.as_ref().filter(|meta| !self.state.terms.contains(meta.last))
     }
 
     /// Starts a new cluster with a random id. This node becomes the only voter, with a new
@@ -224,11 +224,11 @@ impl Recovery {
         // old cluster never created.
         self.dir.begin_recovery(self.fs.as_ref(), identity)?;
         file_list::remove(self.fs.as_ref(), &self.dir.path)?;
-        self.survey.remove_damage(self.fs.as_ref(), self.runtime.as_ref(), &self.dir)?;
+        self.scan.remove_damage(self.fs.as_ref(), self.runtime.as_ref(), &self.dir)?;
         let options = FileStorageOptions::new(&self.dir.path, None, identity.node);
-        let log =
-            open_log((&self.dir.path, &self.dir.owner), None, &options, &self.fs, &self.runtime)?;
-        let snapshot = self.survey.snapshot.as_ref().map(|meta| meta.last);
+        let env = Env { options, fs: Arc::clone(&self.fs), runtime: Arc::clone(&self.runtime) };
+        let log = Wal::open(&env, &self.dir.path, &self.dir.owner, None)?;
+        let snapshot = self.scan.snapshot.as_ref().map(|meta| meta.last);
         let skipped =
             skip::so_far(self.fs.as_ref(), &self.dir.path, snapshot, &log.reader, last.index)?;
         log.write(&self.write(identity, members, skipped))?;

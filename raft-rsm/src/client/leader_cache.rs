@@ -1,12 +1,11 @@
 //! The leader and the members that a client remembers between operations.
 
-use std::sync::Mutex;
 use std::time::Duration;
 
 use raft_core::{LogIndex, NodeId};
 
 use super::route::following;
-use crate::Runtime;
+use super::router::Router;
 use crate::status::Status;
 use crate::sync::lock;
 
@@ -27,20 +26,20 @@ pub(super) enum RequiredNode {
     AnyMember,
     /// Any node, even one that knows no leader. A node of an old cluster may answer too, for
     /// example after a disaster recovery. So the answer does not decide which cluster the client
-    /// stays with (`Memory::stays`).
+    /// stays with (`LeaderCache::stays`).
     AnyNode,
 }
 
 /// The nodes that operations call first, and the last known members.
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct LeaderCache {
     /// The node to call first for requests that need the leader.
     leader: Option<NodeId>,
     /// The node to call first for requests that followers can carry out, too. If it is `None`,
     /// `leader` is called first.
     reader: Option<NodeId>,
-    /// The leader, from when the client first learns the members until a call to the leader fails.
-    /// Linearizable queries go there, because a follower needs one more round trip for them.
+    /// The node to call first for linearizable queries: the leader, because a follower needs one more
+    /// round trip. It is set when the client first learns the members, and cleared if a call fails.
     preferred: Option<NodeId>,
     /// When the client last asked for the members.
     asked_at: Option<Duration>,
@@ -55,24 +54,28 @@ pub(super) struct Memory {
     pub(super) stays: bool,
     /// Set if the client must compare the clusters of its nodes again. It holds the number of
     /// members that the client knew last.
-    pub(super) doubt: Option<usize>,
+    pub(super) recheck: Option<usize>,
     /// Describes the nodes of the latest comparison, if they belonged to different clusters.
     pub(super) disagreement: Option<String>,
-    /// The number of members that the client knew before [`Memory::start_over`].
+    /// The number of members that the client knew before [`LeaderCache::start_over`].
     members_before: usize,
 }
 
-impl Memory {
+impl LeaderCache {
     /// Forgets the leader and the members, because another cluster may have replaced theirs.
     pub(super) fn start_over(&mut self) {
         let members =
             if self.members.is_empty() { self.members_before } else { self.members.len() };
-        *self = Memory { doubt: Some(members), members_before: members, ..Memory::default() };
+        *self = LeaderCache {
+            recheck: Some(members),
+            members_before: members,
+            ..LeaderCache::default()
+        };
     }
 
     /// Returns the node at which an operation starts, if one is remembered.
-    pub(super) fn first(&self, asked: RequiredNode, nodes: &[NodeId]) -> Option<NodeId> {
-        let remembered = match asked {
+    pub(super) fn first(&self, required: RequiredNode, nodes: &[NodeId]) -> Option<NodeId> {
+        let remembered = match required {
             RequiredNode::Leader => self.leader,
             RequiredNode::AnyMember => self.preferred.or(self.reader).or(self.leader),
             RequiredNode::AnyNode => self.reader.or(self.leader),
@@ -80,8 +83,8 @@ impl Memory {
         remembered.filter(|node| nodes.contains(node))
     }
 
-    pub(super) fn remember(&mut self, asked: RequiredNode, node: NodeId) {
-        match asked {
+    pub(super) fn remember(&mut self, required: RequiredNode, node: NodeId) {
+        match required {
             RequiredNode::Leader => {
                 self.leader = Some(node);
                 self.preferred = self.preferred.and(self.leader);
@@ -131,8 +134,8 @@ impl Memory {
     /// member.
     pub(super) fn should_learn(&mut self, node: NodeId, now: Duration) -> bool {
         let is_old = self.learned_at.is_none_or(|at| now.saturating_sub(at) >= LEARN_EACH);
-        let is_stranger = !self.members.is_empty() && !self.members.contains(&node);
-        (is_old || is_stranger) && self.may_learn(now, LEARN_AGAIN)
+        let is_unknown = !self.members.is_empty() && !self.members.contains(&node);
+        (is_old || is_unknown) && self.may_learn(now, LEARN_AGAIN)
     }
 
     /// Stores the members that a node has reported, and returns `true`. Ignores the report if an
@@ -166,9 +169,8 @@ impl Memory {
 /// A call that has no answer yet. If the caller drops the operation while the call hangs, the next
 /// operation starts at another node. Otherwise a caller that gives up earlier than the client would
 /// call the same hung node each time.
-pub(super) struct UnderWay<'o> {
-    runtime: &'o dyn Runtime,
-    memory: &'o Mutex<Memory>,
+pub(super) struct PendingCall<'o> {
+    router: &'o Router,
     node: NodeId,
     nodes: &'o [NodeId],
     /// The instant by which a healthy node has answered. If the operation is dropped earlier, the
@@ -177,17 +179,17 @@ pub(super) struct UnderWay<'o> {
     has_ended: bool,
 }
 
-impl<'o> UnderWay<'o> {
-    /// Records that a call to the node `at.0` begins. `at.1` contains all nodes that the operation
-    /// may call. A healthy node answers within `silent_max`.
+impl<'o> PendingCall<'o> {
+    /// Records that a call to `node` begins. `nodes` are all nodes that the operation may call. A
+    /// healthy node answers within `silent_max`.
     pub(super) fn begin(
-        runtime: &'o dyn Runtime,
-        memory: &'o Mutex<Memory>,
-        at: (NodeId, &'o [NodeId]),
+        router: &'o Router,
+        node: NodeId,
+        nodes: &'o [NodeId],
         silent_max: Duration,
-    ) -> UnderWay<'o> {
-        let ((node, nodes), silent_until) = (at, runtime.now().saturating_add(silent_max));
-        UnderWay { runtime, memory, node, nodes, silent_until, has_ended: false }
+    ) -> PendingCall<'o> {
+        let silent_until = router.runtime.now().saturating_add(silent_max);
+        PendingCall { router, node, nodes, silent_until, has_ended: false }
     }
 
     /// Marks the call as complete, so that its drop has no effect.
@@ -196,10 +198,10 @@ impl<'o> UnderWay<'o> {
     }
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
-        if !self.has_ended && self.runtime.now() >= self.silent_until {
-            lock(self.memory).forget(self.node, self.nodes);
+        if !self.has_ended && self.router.runtime.now() >= self.silent_until {
+            lock(&self.router.cache).forget(self.node, self.nodes);
         }
     }
 }
@@ -210,79 +212,79 @@ mod tests {
 
     #[test]
     fn linearizable_queries_prefer_leader_until_it_fails() {
-        let (nodes, mut memory) = ([1, 2, 3].map(NodeId), Memory::default());
-        memory.prefer(Some(NodeId(3)));
-        memory.remember(RequiredNode::AnyMember, NodeId(1));
-        assert_eq!(memory.first(RequiredNode::AnyMember, &nodes), Some(NodeId(3)));
-        assert_eq!(memory.first(RequiredNode::AnyNode, &nodes), Some(NodeId(1)));
-        memory.forget(NodeId(3), &nodes);
-        assert_eq!(memory.first(RequiredNode::AnyMember, &nodes), Some(NodeId(1)));
+        let (nodes, mut cache) = ([1, 2, 3].map(NodeId), LeaderCache::default());
+        cache.prefer(Some(NodeId(3)));
+        cache.remember(RequiredNode::AnyMember, NodeId(1));
+        assert_eq!(cache.first(RequiredNode::AnyMember, &nodes), Some(NodeId(3)));
+        assert_eq!(cache.first(RequiredNode::AnyNode, &nodes), Some(NodeId(1)));
+        cache.forget(NodeId(3), &nodes);
+        assert_eq!(cache.first(RequiredNode::AnyMember, &nodes), Some(NodeId(1)));
     }
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
     #[test]
     fn answer_to_query_does_not_make_node_the_leader() {
-        let mut memory = Memory::default();
-        memory.remember(RequiredNode::Leader, NodeId(2));
-        assert_eq!(memory.first(RequiredNode::AnyMember, &NODES), Some(NodeId(2)));
-        memory.remember(RequiredNode::AnyMember, NodeId(3));
-        assert_eq!(memory.first(RequiredNode::Leader, &NODES), Some(NodeId(2)));
-        assert_eq!(memory.first(RequiredNode::AnyMember, &NODES), Some(NodeId(3)));
+        let mut cache = LeaderCache::default();
+        cache.remember(RequiredNode::Leader, NodeId(2));
+        assert_eq!(cache.first(RequiredNode::AnyMember, &NODES), Some(NodeId(2)));
+        cache.remember(RequiredNode::AnyMember, NodeId(3));
+        assert_eq!(cache.first(RequiredNode::Leader, &NODES), Some(NodeId(2)));
+        assert_eq!(cache.first(RequiredNode::AnyMember, &NODES), Some(NodeId(3)));
     }
 
     #[test]
     fn forgotten_node_is_not_called_first() {
-        let mut memory = Memory::default();
-        memory.remember(RequiredNode::Leader, NodeId(3));
-        memory.forget(NodeId(2), &NODES);
-        assert_eq!(memory.first(RequiredNode::Leader, &NODES), Some(NodeId(3)));
-        memory.forget(NodeId(3), &NODES);
-        assert_eq!(memory.first(RequiredNode::Leader, &NODES), Some(NodeId(1)));
+        let mut cache = LeaderCache::default();
+        cache.remember(RequiredNode::Leader, NodeId(3));
+        cache.forget(NodeId(2), &NODES);
+        assert_eq!(cache.first(RequiredNode::Leader, &NODES), Some(NodeId(3)));
+        cache.forget(NodeId(3), &NODES);
+        assert_eq!(cache.first(RequiredNode::Leader, &NODES), Some(NodeId(1)));
         // Reads start at the leader until another node has answered a read.
-        memory.remember(RequiredNode::Leader, NodeId(2));
-        assert_eq!(memory.first(RequiredNode::AnyMember, &NODES), Some(NodeId(2)));
-        memory.forget(NodeId(2), &NODES);
-        memory.forget(NodeId(3), &NODES);
-        assert_eq!(memory.first(RequiredNode::Leader, &NODES[1..]), None);
+        cache.remember(RequiredNode::Leader, NodeId(2));
+        assert_eq!(cache.first(RequiredNode::AnyMember, &NODES), Some(NodeId(2)));
+        cache.forget(NodeId(2), &NODES);
+        cache.forget(NodeId(3), &NODES);
+        assert_eq!(cache.first(RequiredNode::Leader, &NODES[1..]), None);
     }
 
     #[test]
     fn may_learn_is_true_once_per_pause() {
-        let (mut memory, pause) = (Memory::default(), Duration::from_millis(10));
+        let (mut cache, pause) = (LeaderCache::default(), Duration::from_millis(10));
         let asked = [0, 1, 9, 10, 11].map(Duration::from_millis);
-        let asked = asked.map(|now| memory.may_learn(now, pause));
+        let asked = asked.map(|now| cache.may_learn(now, pause));
         assert_eq!(asked, [true, false, false, true, false]);
     }
 
     #[test]
     fn should_learn_after_first_success_and_every_30_s() {
-        let mut memory = Memory::default();
+        let mut cache = LeaderCache::default();
         let status = status();
-        let mut asks = |at_secs| memory.should_learn(NodeId(1), Duration::from_secs(at_secs));
+        let mut asks = |at_secs| cache.should_learn(NodeId(1), Duration::from_secs(at_secs));
         assert_eq!(
             [5, 5, 6].map(&mut asks),
             [true, false, true],
             "until a node reports the members"
         );
-        memory.learn(&status, Duration::from_secs(6));
-        let mut asks = |at_secs| memory.should_learn(NodeId(1), Duration::from_secs(at_secs));
+        cache.learn(&status, Duration::from_secs(6));
+        let mut asks = |at_secs| cache.should_learn(NodeId(1), Duration::from_secs(at_secs));
         assert_eq!([7, 35, 36, 36].map(&mut asks), [false, false, true, false]);
-        memory.learn(&status, Duration::from_secs(40));
-        assert!(!memory.should_learn(NodeId(1), Duration::from_secs(69)));
+        cache.learn(&status, Duration::from_secs(40));
+        assert!(!cache.should_learn(NodeId(1), Duration::from_secs(69)));
     }
 
     /// An answer from a node that is not a known member shows that the known members are outdated.
     #[test]
     fn should_learn_when_unknown_node_answers() {
-        let mut memory = Memory::default();
+        let mut cache = LeaderCache::default();
         let member = raft_core::Member::new(NodeId(1), "host:1");
         let configuration = raft_core::Configuration::of_members([member], [], []);
-        memory.learn(&Status { configuration, ..status() }, Duration::ZERO);
+        cache.learn(&Status { configuration, ..status() }, Duration::ZERO);
         let now = Duration::from_secs(5);
-        assert!(!memory.should_learn(NodeId(1), now));
-        assert!(memory.should_learn(NodeId(4), now));
-        assert!(!memory.should_learn(NodeId(4), now), "at most once per second");
+        assert!(!cache.should_learn(NodeId(1), now));
+        assert!(cache.should_learn(NodeId(4), now));
+        assert!(!cache.should_learn(NodeId(4), now), "at most once per second");
     }
 
     fn status() -> Status {
@@ -293,22 +295,22 @@ mod tests {
 
     #[test]
     fn members_of_drops_other_nodes_if_a_member_is_callable() {
-        let mut memory = Memory::default();
-        assert_eq!(memory.members_of(NODES.to_vec()), NODES);
+        let mut cache = LeaderCache::default();
+        assert_eq!(cache.members_of(NODES.to_vec()), NODES);
         let members = [2, 3, 4].map(|id| raft_core::Member::new(NodeId(id), "host:1"));
         let configuration = raft_core::Configuration::of_members(members, [], []);
-        memory.learn(&Status { configuration, ..status() }, Duration::ZERO);
-        assert_eq!(memory.members_of(NODES.to_vec()), NODES[1..]);
-        assert_eq!(memory.members_of(vec![NodeId(1), NodeId(9)]), [NodeId(1), NodeId(9)]);
+        cache.learn(&Status { configuration, ..status() }, Duration::ZERO);
+        assert_eq!(cache.members_of(NODES.to_vec()), NODES[1..]);
+        assert_eq!(cache.members_of(vec![NodeId(1), NodeId(9)]), [NodeId(1), NodeId(9)]);
     }
 
     #[test]
     fn learn_ignores_node_with_lower_commit_index() {
         let mut status = status();
-        let mut memory = Memory::default();
+        let mut cache = LeaderCache::default();
         let mut is_news = |commit| {
             status.commit = LogIndex(commit);
-            memory.learn(&status, Duration::ZERO)
+            cache.learn(&status, Duration::ZERO)
         };
         assert_eq!([0, 7, 6, 7, 8].map(&mut is_news), [true, true, false, true, true]);
     }

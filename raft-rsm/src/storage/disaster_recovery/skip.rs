@@ -1,9 +1,9 @@
 //! Decides where [`crate::Context::index`] continues in a recovered cluster.
 //!
 //! The lost nodes may have used the next indexes, for example as session ids, revisions or fencing
-//! tokens. So may a cluster that was restored earlier, from this backup or from a later one. The data
-//! knows nothing of these clusters, but the wall clock does: each recovered cluster continues at the
-//! number of microseconds since 1970, and uses fewer than a million indexes a second on average.
+//! tokens. A cluster that was restored earlier may have used them too. The data does not show this.
+//! So each recovered cluster continues at the number of microseconds since 1970. This number is
+//! unused, because a cluster uses fewer than a million indexes a second on average.
 
 use std::ops::Range;
 use std::path::Path;
@@ -19,8 +19,8 @@ use crate::codec::image::ImageHeader;
 use crate::codec::payload::{self, Content, Draft, Skip};
 use crate::runtime::Runtime;
 
-/// The times that a clock can show if it is set, in microseconds: from 2005 to 2255. Up to the end,
-/// an index is exact as a floating-point number, and so in every reader of JSON.
+/// The times that a clock can show if it is set, in microseconds: from 2005 to 2255. Each of these
+/// numbers is exact as a floating-point number, so every JSON reader can hold it.
 const PLAUSIBLE_MICROS: Range<u64> = 1 << 50..1 << 53;
 
 const READ_BYTES_MAX: usize = 1024 * 1024;

@@ -12,8 +12,9 @@ use super::snapshots::{self, Verified};
 use super::wal::Replay;
 use crate::runtime::Runtime;
 
-pub(super) struct Survey {
-    /// The log up to its first damage. It has no state if it cannot be used with `snapshot`.
+pub(super) struct Scan {
+    /// The log up to its first damage. Its `state` is `None` if entries are missing between
+    /// `snapshot` and the log.
     pub(super) log: Replay,
     /// The newest intact snapshot.
     pub(super) snapshot: Option<SnapshotMeta>,
@@ -24,13 +25,9 @@ pub(super) struct Survey {
     pub(super) damage: Option<StorageError>,
 }
 
-impl Survey {
+impl Scan {
     /// Verifies all checksums in the data directory `dir`, and changes nothing.
-    pub(super) fn of(
-        fs: &dyn FileSystem,
-        dir: &Path,
-        owner: &Owner,
-    ) -> Result<Survey, StorageError> {
+    pub(super) fn of(fs: &dyn FileSystem, dir: &Path, owner: &Owner) -> Result<Scan, StorageError> {
         let mut log = Replay::read(fs, &dir.join(LOG), owner)?;
         let snapshots = dir.join(SNAPSHOTS);
         let Verified { intact: snapshot, damaged } = snapshots::verify(fs, &snapshots)?;
@@ -40,7 +37,7 @@ impl Survey {
         {
             let problem = "this snapshot comes from another cluster than the log; move it away";
             let path = snapshots.join(snapshots::name(meta.last));
-            return Err(StorageError::refused(&path, problem.to_owned()));
+            return Err(StorageError::refused(&path, problem));
         }
         let covered = snapshot.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index);
         let of_log = log.state.iter().map(|state| state.configuration());
@@ -51,7 +48,7 @@ impl Survey {
             StorageError::damaged(&snapshots, 0, &problem)
         });
         let damage = log.damage.take().or(errors.into_iter().next()).or(gap);
-        Ok(Survey { log, snapshot, configurations, damaged_snapshots, damage })
+        Ok(Scan { log, snapshot, configurations, damaged_snapshots, damage })
     }
 
     /// Removes the damaged data, and the part of the log that cannot be used without it.
@@ -71,8 +68,8 @@ impl Survey {
     }
 }
 
-/// Whether the snapshot and the log have other incarnations for the same entry. A snapshot holds no
-/// cluster id, and the entries of young clusters have the same ids.
+/// Returns whether the snapshot comes from another cluster than the log. A snapshot holds no cluster
+/// id, and two young clusters have equal entry ids. So this compares the incarnations of the voters.
 fn is_foreign(snapshot: &SnapshotMeta, log: &LogState, owner: &Owner) -> bool {
     let earlier = log.configurations.iter().rfind(|(index, _)| *index <= snapshot.last.index);
     let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);

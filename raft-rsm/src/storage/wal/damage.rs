@@ -1,4 +1,5 @@
-//! Finds out how a damaged log ended, and cuts the log at its damage.
+//! Finds the last term and entry that a damaged log had, and cuts the log at its damage. These are
+//! the steps of `storage/repair.rs` that need the format of the log.
 
 use std::path::{Path, PathBuf};
 
@@ -7,10 +8,10 @@ use raft_core::{Configuration, EntryId, Term};
 use super::super::StorageError;
 use super::super::data_dir::{Owner, create_dirs};
 use super::super::fs::FileSystem;
-use super::super::log_state::{LogState, Promises};
-use super::mark::{Mark, MarkFile};
+use super::super::log_state::{LogEnd, LogState};
 use super::record::{Meta, Record, decode_record};
 use super::segment::{self, RECORDS_OFFSET};
+use super::sync_marker::{MarkerFile, SyncMarker};
 use super::window::Window;
 use super::{Replay, Wal};
 use crate::runtime::Runtime;
@@ -26,9 +27,9 @@ struct Evidence {
 
 impl Evidence {
     /// Continues after the record `sequence`. All records on the way are unreadable.
-    fn skip_to(&mut self, sequence: u64, mark: Option<Mark>) {
-        if let Some(Mark { promises, .. }) = mark.filter(|mark| mark.sequence == sequence) {
-            *self = Evidence { sequence, term: Some(promises.term), last: Some(promises.last) };
+    fn skip_to(&mut self, sequence: u64, marker: Option<SyncMarker>) {
+        if let Some(SyncMarker { end, .. }) = marker.filter(|marker| marker.sequence == sequence) {
+            *self = Evidence { sequence, term: Some(end.term), last: Some(end.last) };
         } else if sequence != self.sequence {
             *self = Evidence { sequence, term: None, last: None };
         }
@@ -48,15 +49,16 @@ impl Evidence {
 }
 
 impl Replay {
-    /// Returns the term and the last entry that the log had before it was damaged, or `None` if the
-    /// remaining records and the mark do not prove them. The last segment suffices for this, because
-    /// its first record sums up all earlier segments.
-    pub(in super::super) fn promises(
+    /// Returns the term and the last entry that the log had before it was damaged. Returns `None` if
+    /// the remaining records and the sync marker do not prove them.
+    ///
+    /// Only the last segment is read, because its first record holds the state after all others.
+    pub(in super::super) fn end_before_damage(
         &self,
         fs: &dyn FileSystem,
         dir: &Path,
         owner: &Owner,
-    ) -> Result<Option<Promises>, StorageError> {
+    ) -> Result<Option<LogEnd>, StorageError> {
         let Some(&number) = self.numbers.last() else { return Ok(None) };
         let path = segment::path(dir, number);
         let file = fs.open(&path).map_err(StorageError::io("open", &path))?;
@@ -68,14 +70,15 @@ impl Replay {
         let mut window = Window::new(file.as_ref(), &path, file_bytes);
         let mut evidence = Evidence::default();
         // The last record that is known to have been synced.
-        let mut synced = segment.first_sequence.max(self.mark.map_or(0, |mark| mark.sequence));
+        let mut synced =
+            segment.first_sequence.max(self.marker.map_or(0, |marker| marker.sequence));
         let mut offset = RECORDS_OFFSET;
         while let Some((start, header)) = window.find_header(offset, segment.salt)? {
             offset = start + header.record_bytes();
             let previous = header.sequence.saturating_sub(1);
             let bytes = window.read(start, offset.min(file_bytes) - start)?;
             if let Ok(record) = decode_record(&header, bytes) {
-                evidence.skip_to(previous, self.mark);
+                evidence.skip_to(previous, self.marker);
                 evidence.add(record);
             } else if window.is_zero_from(offset)? {
                 // The last record may be torn.
@@ -86,17 +89,17 @@ impl Replay {
         }
         if synced.saturating_sub(evidence.sequence) > 1 {
             // Damage that has destroyed several records at the end may also have destroyed records
-            // that are newer than the mark.
+            // that are newer than the marker.
             return Ok(None);
         }
-        evidence.skip_to(synced, self.mark);
-        Ok(evidence.term.zip(evidence.last).map(|(term, last)| Promises { term, last }))
+        evidence.skip_to(synced, self.marker);
+        Ok(evidence.term.zip(evidence.last).map(|(term, last)| LogEnd { term, last }))
     }
 
     /// Returns the files that [`Replay::cut`] removes or shortens.
     pub(in super::super) fn files_to_cut(&self, dir: &Path) -> Vec<PathBuf> {
         let kept = self.state.as_ref().and(self.tail.as_ref());
-        let first = kept.map_or(0, |tail| tail.segment.number);
+        let first = kept.map_or(0, |tail| tail.last.segment);
         self.numbers
             .iter()
             .filter(|number| **number >= first)
@@ -104,8 +107,8 @@ impl Replay {
             .collect()
     }
 
-    /// Removes all records from the first damage on. Without [`Replay::state`], the log becomes that
-    /// of a node that has not joined a cluster. After a crash, read the log and cut it again.
+    /// Removes all records from the first damage on. If [`Replay::state`] is `None`, replaces the log
+    /// by an empty one without members. After a crash, read the log and cut it again.
     pub(in super::super) fn cut(
         &self,
         fs: &dyn FileSystem,
@@ -113,15 +116,15 @@ impl Replay {
         dir: &Path,
         owner: &Owner,
     ) -> Result<(), StorageError> {
-        let nothing_synced = Mark { sequence: 0, promises: Promises::default() };
-        MarkFile::open(fs, dir, owner.identity.incarnation, nothing_synced)?;
+        let nothing_synced = SyncMarker { sequence: 0, end: LogEnd::default() };
+        MarkerFile::open(fs, dir, owner.identity.incarnation, nothing_synced)?;
         if self.numbers.is_empty() {
             // The folder may be missing too.
             create_dirs(fs, dir)?;
         }
         segment::remove_unfinished(fs, dir)?;
         let kept = self.tail.as_ref().filter(|_| self.state.is_some());
-        let is_cut = |number: &&u64| kept.is_none_or(|tail| **number > tail.segment.number);
+        let is_cut = |number: &&u64| kept.is_none_or(|tail| **number > tail.last.segment);
         for number in self.numbers.iter().rev().filter(is_cut) {
             segment::remove(fs, dir, *number)?;
         }
@@ -129,7 +132,7 @@ impl Replay {
             let empty = LogState::first_start(Configuration::default());
             return Wal::create(fs, runtime, dir, &owner.identity, &empty);
         };
-        let cut = tail.file.set_len(tail.end).and_then(|()| tail.file.sync());
+        let cut = tail.file.set_len(tail.last.end).and_then(|()| tail.file.sync());
         cut.map_err(StorageError::io("cut", &tail.path))
     }
 }

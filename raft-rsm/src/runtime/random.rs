@@ -5,13 +5,13 @@ use std::hash::{BuildHasher, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A SplitMix64 generator that threads share without a lock. It is not suitable for secrets.
-pub(super) struct Chance(AtomicU64);
+pub(super) struct Random(AtomicU64);
 
-impl Chance {
+impl Random {
     /// The seed comes from the operating system, through the random keys of the standard library's
     /// hasher.
-    pub(super) fn new() -> Chance {
-        Chance(AtomicU64::new(RandomState::new().build_hasher().finish()))
+    pub(super) fn new() -> Random {
+        Random(AtomicU64::new(RandomState::new().build_hasher().finish()))
     }
 
     pub(super) fn next(&self) -> u64 {

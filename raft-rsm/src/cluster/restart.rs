@@ -1,21 +1,19 @@
-//! Restarts a node, and decides whether its damaged data can be replaced.
+//! Opens the data directory of a node that restarts. If it is damaged, decides whether
+//! `storage/repair.rs` may repair it.
 //!
 //! A repair deletes the log after the damage. So it begins only when another voter has shown that
 //! it has these entries. Until then, the directory stays as it is.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use raft_core::{EntryId, LogIndex, NodeId, Term};
 
-use crate::client::status_of;
-use crate::runtime::blocking;
-use crate::storage::fs::FileSystem;
 use crate::storage::repair::{self, Opened};
-use crate::storage::{FileStorage, FileStorageOptions, StorageError};
+use crate::storage::{Env, FileStorage, StorageError};
 use crate::transport::Connector;
+use crate::transport::request::status_of;
 use crate::{Identity, Runtime, Status};
 
 /// How long a node with damaged data waits for a voter that has its entries. After a power failure,
@@ -30,22 +28,16 @@ const ASK_AGAIN: Duration = Duration::from_millis(200);
 
 /// Opens the data directory of a node that ran before, and begins its repair if it is damaged.
 pub(super) async fn open(
-    options: FileStorageOptions,
+    env: &Env,
     connector: &dyn Connector,
-    fs: Arc<dyn FileSystem>,
-    runtime: Arc<dyn Runtime>,
 ) -> Result<FileStorage, StorageError> {
-    let work = {
-        let (options, fs, runtime) = (options.clone(), Arc::clone(&fs), Arc::clone(&runtime));
-        move || repair::open(&options, &fs, &runtime).map_err(StorageError::at_start)
-    };
-    let opened = blocking(&*runtime, "open storage", work).await;
-    let mut damage = match opened.map_err(|_| StorageError::Stopped)?? {
+    let opened = env.blocking("open storage", repair::open).await;
+    let mut damage = match opened.map_err(StorageError::at_start)? {
         Opened::Intact(storage) => return Ok(storage),
         Opened::Damaged(damage) => damage,
     };
-    // Even an empty log begins with a configuration, which the repair may remove. Without it, a node
-    // votes only while it lacks an entry.
+    // Even an empty log has a configuration, which the repair may remove. A node without one votes
+    // only if it is known to have lost an entry. So at least entry 1 counts as lost.
     damage.last = damage.last.max(EntryId::new(Term(1), LogIndex(1)));
     let (own, last) = (damage.identity(), damage.last);
     connector.learn(&damage.members);
@@ -58,7 +50,7 @@ pub(super) async fn open(
         ));
     }
     tracing::warn!(node = %own.node, damage = %damage.error, "looking for a voter that can replace damaged data");
-    let Some(source) = find_source(&others, own, last, connector, &*runtime).await else {
+    let Some(source) = find_source(&others, own, last, connector, &*env.runtime).await else {
         return Err(damage.error.with_advice(&format!(
             "no voter that answers has entry {} of term {} and knows this node as a member; start \
              the other nodes, and then this one; if all of them run and elect no leader, recover the \
@@ -67,9 +59,7 @@ pub(super) async fn open(
         )));
     };
     tracing::warn!(node = %own.node, %source, %last, "removing damaged data, which another voter has");
-    let beside = Arc::clone(&runtime);
-    let work = move || damage.repair(&options, &fs, &beside).map_err(StorageError::at_start);
-    blocking(&*runtime, "open storage", work).await.map_err(|_| StorageError::Stopped)?
+    env.blocking("open storage", |env| damage.repair(env)).await.map_err(StorageError::at_start)
 }
 
 /// Returns the first of the nodes `others` that can replace a log that ended with `last`.
@@ -85,7 +75,7 @@ async fn find_source(
         while runtime.now() < ends_at {
             let patience = ANSWER_WAIT.min(ends_at.saturating_sub(runtime.now()));
             let status = status_of(connector, node, patience).await;
-            if status.is_ok_and(|status| is_source(&status, own, last)) {
+            if status.is_some_and(|status| is_source(&status, own, last)) {
                 return Some(node);
             }
             runtime.sleep(ASK_AGAIN).await;
@@ -96,6 +86,8 @@ async fn find_source(
     answers.filter_map(std::future::ready).next().await
 }
 
+/// Returns whether the node with this status is a voter that can replace the log of `own`.
+///
 /// A log that ends in a later term has all committed entries of earlier terms (§5.4.3). The
 /// incarnation is a random number, so it also shows that both nodes belong to the same cluster.
 fn is_source(status: &Status, own: Identity, last: EntryId) -> bool {

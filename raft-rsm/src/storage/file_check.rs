@@ -7,9 +7,9 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use super::StorageError;
+use super::advice::JOIN_AGAIN;
 use super::data_dir::{DataDir, IDENTITY, LOCK, read_identity};
-use super::fs::{File, FileSystem};
-use super::remedy::JOIN_AGAIN;
+use super::fs::{File, FileSystem, read_up_to};
 
 /// Checks the directory itself, its identity, and the file `lock`. Without that file, a second
 /// process could use the directory.
@@ -26,7 +26,7 @@ pub(super) fn data_dir(
     lock_file.map_or(Ok(()), |file| unchanged(&lock, file.is_at(&lock)))
 }
 
-/// Describes what has happened to a file, given the result of a comparison with what the node wrote.
+/// Describes how a file was changed. `is_same` says whether the file is still as the node wrote it.
 ///
 /// Most errors prove nothing about the file. For example, the process may have too many open files
 /// for a moment. The next check tries again.
@@ -67,7 +67,7 @@ pub(super) fn readable(
 /// Returns whether `file` has the bytes `expected` at its start.
 pub(super) fn starts_with(file: &dyn File, expected: &[u8]) -> io::Result<bool> {
     let mut found = vec![0; expected.len()];
-    Ok(super::wal::read_up_to(file, &mut found, 0)? == expected.len() && found == expected)
+    Ok(read_up_to(file, &mut found, 0)? == expected.len() && found == expected)
 }
 
 #[cfg(test)]

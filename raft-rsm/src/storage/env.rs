@@ -1,0 +1,28 @@
+//! The arguments that all parts of a [`super::FileStorage`] need.
+
+use std::sync::Arc;
+
+use super::fs::FileSystem;
+use super::{FileStorageOptions, StorageError};
+use crate::runtime::{Runtime, blocking};
+
+#[derive(Clone)]
+pub(crate) struct Env {
+    pub(crate) options: FileStorageOptions,
+    pub(crate) fs: Arc<dyn FileSystem>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+}
+
+impl Env {
+    /// Runs `work` on a thread that may block.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce(&Env) -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<T, StorageError> {
+        let env = self.clone();
+        blocking(&*self.runtime, name, move || work(&env))
+            .await
+            .map_err(|_| StorageError::Stopped)?
+    }
+}
