@@ -119,6 +119,7 @@
 //! | `troubleshooting.md` | symptoms, causes and remedies |
 //! | `security.md` | roles, trust, and the limits of the protection |
 //! | `tls.md` | certificates, their rotation, and the move from plain TCP to TLS |
+//! | `glossary.md` | each term, with the word that other libraries use |
 //! | `formats.md` | the formats on disk and on the wire |
 //! | `testing.md` | the tests of this project |
 #![cfg_attr(docsrs, feature(doc_cfg))]
