@@ -65,12 +65,10 @@ pub async fn cluster_to_join(
     if answers.is_empty() {
         return Err(JoinError::NobodyToAsk { cluster: cluster.clone() });
     }
-    let (found, failed): (Vec<_>, Vec<_>) = answers.into_iter().partition(Result::is_ok);
-    let mut found = found.into_iter().flatten();
+    let mut found = answers.iter().flatten().cloned();
     let Some(one) = found.next() else {
-        let reasons: Vec<_> =
-            failed.into_iter().filter_map(Result::err).map(|e| e.to_string()).collect();
-        return Err(JoinError::NoAnswer { reasons: reasons.join("; ") });
+        let errors = answers.iter().filter_map(|answer| Some(answer.as_ref().err()?.to_string()));
+        return Err(JoinError::NoAnswer { reasons: errors.collect::<Vec<_>>().join("; ") });
     };
     match found.find(|other| other.1 != one.1) {
         Some(other) => Err(JoinError::Disagreement { one, other }),

@@ -48,9 +48,6 @@ fn address(member: &Member) -> &[u8] {
 }
 
 /// Removes a configuration from the front of `input` and returns it.
-///
-/// # Errors
-/// The bytes are not a valid configuration.
 pub(crate) fn decode_configuration(input: &mut impl Buf) -> Result<Configuration, NoConfiguration> {
     let (voters, outgoing) = (members(input)?, members(input)?);
     Ok(Configuration::of_members(voters, outgoing, members(input)?))

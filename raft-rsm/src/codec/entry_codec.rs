@@ -101,17 +101,11 @@ pub(crate) fn encode_without_command<'e>(
 
 /// Returns the id and the total length in bytes of the entry at the front of `input`. More bytes
 /// may follow the entry.
-///
-/// # Errors
-/// The bytes are not a valid entry.
 pub(crate) fn peek_entry(input: &[u8]) -> Result<(EntryId, usize), DecodeEntryError> {
     parse(input).map(|Parsed { id, kind: _, payload_len }| (id, ENTRY_HEADER_BYTES + payload_len))
 }
 
 /// Returns the configuration in the entry at the front of `input`, if the entry contains one.
-///
-/// # Errors
-/// The bytes are not a valid entry.
 pub(crate) fn peek_configuration(input: &[u8]) -> Result<Option<Configuration>, DecodeEntryError> {
     let Parsed { id, kind, payload_len } = parse(input)?;
     match kind {

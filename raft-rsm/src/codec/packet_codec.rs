@@ -126,7 +126,7 @@ pub(crate) fn encode_packet_with<'p>(
 ///
 /// # Errors
 /// The bytes are not a valid packet.
-pub(crate) fn decode_packet(body: Bytes) -> Result<Packet, DecodePacketError> {
+pub fn decode_packet(body: Bytes) -> Result<Packet, DecodePacketError> {
     let mut fields = Fields(body);
     let kind = fields.u8()?;
     let from = NodeId(fields.u64()?);

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 pub use crate::codec::entry_codec::DecodeEntryError;
 use crate::codec::packet::Packet;
 use crate::codec::packet_codec;
-pub use crate::codec::packet_codec::DecodePacketError;
+pub use crate::codec::packet_codec::{DecodePacketError, decode_packet};
 use crate::codec::protocol::{self, Failure, Kind};
 use crate::consistency::Consistency;
 use crate::deduplication::{SessionId, SessionRequest};
@@ -23,14 +23,6 @@ pub fn encode_packet(packet: &Packet) -> Bytes {
     let mut body = BytesMut::new();
     packet_codec::encode_packet(packet, &mut body);
     body.freeze()
-}
-
-/// Decodes a packet, which must use all of `body`. Payloads share the memory of `body`.
-///
-/// # Errors
-/// The bytes are not a valid packet.
-pub fn decode_packet(body: Bytes) -> Result<Packet, DecodePacketError> {
-    packet_codec::decode_packet(body)
 }
 
 /// Encodes a command as in a client's request and in a log entry: in the lowest version of the

@@ -69,7 +69,7 @@ pub(crate) struct Serialized<'a> {
 
 impl Serialized<'_> {
     /// Decodes the command. A long command of the type [`Bytes`] shares the buffer of its entry. But
-    /// a buffer with other users may hold a whole batch, so the command is copied out of such a buffer.
+    /// a buffer with other users may hold a whole batch, so the command is then copied out.
     fn decode<C: DeserializeOwned + 'static>(&self) -> Result<C, PayloadError> {
         let mut shared: Option<C> = None;
         if let Some(shared) = (&mut shared as &mut dyn Any).downcast_mut::<Option<Bytes>>()
@@ -104,9 +104,6 @@ pub(crate) trait Machine: Any + Send {
     fn recovered(&mut self, context: &Context);
     fn due(&self) -> Option<Duration>;
     /// Shows the response to `record`, and returns it if the command may have a caller.
-    ///
-    /// # Errors
-    /// `command` cannot be decoded.
     fn apply(
         &mut self,
         context: &Context,
@@ -114,21 +111,13 @@ pub(crate) trait Machine: Any + Send {
         record: &mut dyn FnMut(&dyn Encode),
     ) -> Result<Option<Value>, PayloadError>;
     /// `response` has the form of `version`.
-    ///
-    /// # Errors
-    /// `response` cannot be decoded.
     fn decode_response(&self, version: u32, response: &[u8]) -> Result<Value, PayloadError>;
     fn is_ready(&self, query: &Value, since: LogIndex) -> bool;
     /// Returns `None` if `query` is not of the machine's query type. This never happens, because
     /// the handle and the server check the type first.
     fn query(&self, query: Value) -> Option<Value>;
     fn snapshot(&self) -> Box<dyn SnapshotView>;
-    /// # Errors
-    /// The image cannot be read.
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()>;
-
-    /// # Errors
-    /// The machine's database has failed.
     fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()>;
 }
 
@@ -217,9 +206,6 @@ pub(crate) trait Gate: Send + Sync {
 
     /// Returns the decoded query, and its size that counts toward the limit for queries, in bytes.
     /// `query` has the form of `versions.body`.
-    ///
-    /// # Errors
-    /// `query` cannot be decoded.
     fn decode_query(
         &self,
         versions: RequestVersions,

@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// A file system that may lose data in a crash. After a crash, the disk may hold all, a part or
 /// nothing of the data that was not synced.
 ///
-/// All methods block.
+/// All methods block, and may return any error of the operating system.
 pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// Creates an empty file, and opens it for reading and writing. The file is durable only after
     /// [`FileSystem::sync_dir`] of its directory.
@@ -68,9 +68,6 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// Locks the file at `path`, and creates the file if it does not exist. Returns `None` if this
     /// process or another one already holds the lock. The lock is released when the [`Lock`] is
     /// dropped, or when the process ends for any reason.
-    ///
-    /// # Errors
-    /// Any error of the operating system.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>>;
 
     /// Returns how many more bytes the files in a directory can have, or `None` if this is not known.
@@ -80,13 +77,11 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// An open file. Any number of threads may use it at the same time.
+/// An open file. Any number of threads may use it at the same time. All methods may return any error
+/// of the operating system.
 pub trait File: fmt::Debug + Send + Sync + 'static {
     /// Reads up to `data.len()` bytes from `offset` on, and returns the number of bytes that were
     /// read. Returns 0 only at the end of the file.
-    ///
-    /// # Errors
-    /// Any error of the operating system.
     fn read_at(&self, data: &mut [u8], offset: u64) -> io::Result<usize>;
 
     /// Writes all of `data` at `offset`. If `offset` is after the end of the file, zeroes fill the
@@ -104,15 +99,9 @@ pub trait File: fmt::Debug + Send + Sync + 'static {
     fn sync(&self) -> io::Result<()>;
 
     /// Truncates the file, or extends it with zeroes.
-    ///
-    /// # Errors
-    /// Any error of the operating system.
     fn set_len(&self, bytes: u64) -> io::Result<()>;
 
     /// The length of the file, in bytes.
-    ///
-    /// # Errors
-    /// Any error of the operating system.
     fn len_bytes(&self) -> io::Result<u64>;
 
     /// Returns whether `path` names this file, and not another one such as a copy. The default

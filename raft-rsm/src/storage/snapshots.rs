@@ -82,7 +82,7 @@ impl Snapshots {
         let number = self.temporaries.fetch_add(1, Ordering::Relaxed);
         let temporary = self.dir.join(format!("{number}{TEMPORARY_SUFFIX}"));
         let file = self.fs.create(&temporary).map_err(StorageError::io("create", &temporary))?;
-        let image = ImageWriter::new(file, temporary.clone(), &meta);
+        let image = ImageWriter::new(file);
         let unfinished = Unfinished { snapshots: self.clone(), temporary, renamed: false };
         Ok(Box::new(Writer { image, meta, unfinished }))
     }
@@ -90,10 +90,8 @@ impl Snapshots {
     /// See [`super::Storage::open_snapshot`].
     pub(super) fn open_newest(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
         let newest = lock(&self.newest);
-        match newest.as_ref() {
-            Some(meta) => Ok(Some(Box::new(self.read(meta.last)?))),
-            None => Ok(None),
-        }
+        let Some(meta) = newest.as_ref() else { return Ok(None) };
+        Ok(Some(Box::new(self.read(meta.last)?)))
     }
 
     /// See [`super::Storage::check`].
@@ -212,7 +210,7 @@ impl SnapshotWriter for Writer {
 impl Writer {
     fn make_durable(self) -> Result<(), StorageError> {
         let Writer { image, meta, mut unfinished } = self;
-        image.finish()?;
+        image.finish(&unfinished.temporary, &meta)?;
         let snapshots = unfinished.snapshots.clone();
         let mut newest = lock(&snapshots.newest);
         if newest.as_ref().is_some_and(|old| old.last.index > meta.last.index) {

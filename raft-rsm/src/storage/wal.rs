@@ -89,7 +89,7 @@ struct Writer {
     /// Whether other threads may prepare the next segment and remove old ones.
     has_background_work: bool,
     /// Set while a write runs. If the write fails or panics, this stays set, and every later write
-    /// is refused.
+    /// is refused. So a poisoned lock does no harm.
     failed: bool,
     /// Whether the file may hold a torn record after the last one. The log must then stay in this
     /// file, because only the last file may end with a torn record.

@@ -108,7 +108,7 @@ impl Automatic {
             Some(Err(Failure::NotAdmitted { problem })) => {
                 format!("the leader, which refuses to admit this node: {problem}")
             }
-            // The leader continues the change after a timeout. Each repeated request extends its deadline.
+            // The leader continues the change after a timeout. Each new request gives it more time.
             Some(_) | None => catches_up(),
         }
     }

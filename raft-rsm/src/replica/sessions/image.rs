@@ -44,9 +44,6 @@ impl Sessions {
 
     /// Reads a session table from the image of a snapshot. `version` is the version of the state
     /// machine that was in force.
-    ///
-    /// # Errors
-    /// The image cannot be read, or does not contain a valid table.
     pub(crate) fn read_from(image: &mut dyn Read, version: u32) -> io::Result<Sessions> {
         let mut sessions = Sessions {
             version,
@@ -74,9 +71,6 @@ impl Sessions {
 
 impl FrozenSessions {
     /// Writes the session table to the image of a snapshot.
-    ///
-    /// # Errors
-    /// The image cannot be written.
     pub(crate) fn write_to(&self, image: &mut dyn Write) -> io::Result<()> {
         for limits in [self.session_limits, self.name_limits] {
             image.write_all(limits.to_bytes().as_flattened())?;

@@ -128,13 +128,8 @@ pub(super) fn open(shared: &Arc<Shared>) -> Result<Option<Box<dyn SnapshotReader
     let transaction = shared.database.begin_read()?;
     let Some(image) = Head::read(&transaction.open_table(HEAD)?)?.snapshot else { return Ok(None) };
     let chunks = transaction.open_table(CHUNKS)?;
-    Ok(Some(Box::new(Reader {
-        chunks,
-        _shared: Arc::clone(shared),
-        image,
-        position: 0,
-        chunk: None,
-    })))
+    let reader = Reader { chunks, _shared: Arc::clone(shared), image, position: 0, chunk: None };
+    Ok(Some(Box::new(reader)))
 }
 
 struct Reader {

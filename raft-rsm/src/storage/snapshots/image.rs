@@ -56,8 +56,6 @@ fn blocks_bytes(image_bytes: u64) -> u64 {
 #[derive(Debug)]
 pub(super) struct ImageWriter {
     file: Arc<dyn File>,
-    path: PathBuf,
-    meta: SnapshotMeta,
     image_bytes: u64,
     /// The number of bytes that were written to the file.
     written: u64,
@@ -69,17 +67,9 @@ pub(super) struct ImageWriter {
 }
 
 impl ImageWriter {
-    pub(super) fn new(file: Arc<dyn File>, path: PathBuf, meta: &SnapshotMeta) -> ImageWriter {
-        ImageWriter {
-            file,
-            path,
-            meta: meta.clone(),
-            image_bytes: 0,
-            written: 0,
-            synced: 0,
-            block: Vec::with_capacity(BLOCK_BYTES + CHECKSUM_BYTES),
-            failed: false,
-        }
+    pub(super) fn new(file: Arc<dyn File>) -> ImageWriter {
+        let block = Vec::with_capacity(BLOCK_BYTES + CHECKSUM_BYTES);
+        ImageWriter { file, image_bytes: 0, written: 0, synced: 0, block, failed: false }
     }
 
     /// Adds as much of `data` to the image as fits into the current block. Returns the number of
@@ -115,16 +105,15 @@ impl ImageWriter {
 
     /// Writes the rest of the file and syncs it. The caller then makes the name of the file
     /// durable.
-    pub(super) fn finish(mut self) -> Result<(), StorageError> {
-        let path = self.path.clone();
+    pub(super) fn finish(mut self, path: &Path, meta: &SnapshotMeta) -> Result<(), StorageError> {
         if self.failed {
             return Err(StorageError::Stopped);
         }
         if !self.block.is_empty() {
-            self.write_block().map_err(StorageError::io("write", &path))?;
+            self.write_block().map_err(StorageError::io("write", path))?;
         }
-        let mut bytes = postcard::to_stdvec(&self.meta)
-            .map_err(|error| StorageError::io("write", &path)(io::Error::other(error)))?;
+        let mut bytes = postcard::to_stdvec(meta)
+            .map_err(|error| StorageError::io("write", path)(io::Error::other(error)))?;
         let meta_bytes = bytes.len();
         let mut trailer = [0; TRAILER_BYTES];
         trailer[0..8].copy_from_slice(&MAGIC);
@@ -134,8 +123,8 @@ impl ImageWriter {
         let checksum = meta_checksum(&bytes, &trailer[16..]);
         trailer[12..16].copy_from_slice(&checksum.to_le_bytes());
         bytes.extend_from_slice(&trailer);
-        self.file.write_at(&bytes, self.written).map_err(StorageError::io("write", &path))?;
-        self.file.sync().map_err(StorageError::io("sync", &path))
+        self.file.write_at(&bytes, self.written).map_err(StorageError::io("write", path))?;
+        self.file.sync().map_err(StorageError::io("sync", path))
     }
 }
 

@@ -56,10 +56,10 @@ impl LogReader {
         // All extents (ranges of entries in a file) are looked up under one lock. If the log were
         // truncated between two look-ups, the result could mix entries from before and after the
         // truncation.
-        let Some((extents, end)) = self.extents(first, last, bytes_max) else { return Ok(None) };
+        let extents = self.extents(first, last, bytes_max);
         let mut collector = Collector { next: first, bytes: 0, bytes_max, read: Vec::new() };
         let mut open: Option<OpenSegment> = None;
-        for (extent, extent_end) in extents {
+        for (extent, end) in extents {
             let segment = match open.take() {
                 Some(same) if same.number == extent.segment => open.insert(same),
                 _ => match self.open_segment(extent.segment)? {
@@ -69,7 +69,6 @@ impl LogReader {
                     None => break,
                 },
             };
-            let end = extent_end.map_or(end, |extent_end| extent_end.min(end));
             if !collector.extent(segment, &extent, end)? {
                 break;
             }
@@ -77,21 +76,17 @@ impl LogReader {
         Ok((!collector.read.is_empty()).then_some(collector.read))
     }
 
-    /// Finds the extents (ranges of entries in a file) that hold the entries from `first` to
-    /// `last`. Stops early when the extents hold enough entries for `bytes_max`. Each extent comes
-    /// with the index after its last entry, or with `None` if it is the last extent of the log.
-    /// Also returns the index after the last entry to read. Returns `None` if the log does not hold
-    /// `first`.
-    #[expect(clippy::type_complexity, reason = "used once, above")]
+    /// Finds the extents that hold the entries from `first` to `last`, or enough of them for
+    /// `bytes_max`. Each extent comes with the index after the last entry to read from it.
     fn extents(
         &self,
         first: LogIndex,
         last: LogIndex,
         bytes_max: usize,
-    ) -> Option<(Vec<(Extent, Option<LogIndex>)>, LogIndex)> {
+    ) -> Vec<(Extent, LogIndex)> {
         let view = lock(&self.view);
         if first <= view.start || first > last.min(view.last) {
-            return None;
+            return Vec::new();
         }
         let end = last.min(view.last).next();
         let mut extents = Vec::new();
@@ -107,9 +102,9 @@ impl LogReader {
             if !extents.is_empty() {
                 bytes += extent.bytes;
             }
-            extents.push((extent, extent_end));
+            extents.push((extent, extent_end.map_or(end, |own| own.min(end))));
         }
-        Some((extents, end))
+        extents
     }
 
     /// Opens a segment. Returns `None` if the segment was removed because all of its entries are

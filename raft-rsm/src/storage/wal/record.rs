@@ -22,7 +22,7 @@
 //! The checksum of each header also covers the salt, a random number that each segment has. A
 //! client does not know the salt, so it cannot send a command whose bytes look like a valid record.
 
-use bytes::Buf;
+use bytes::{Buf, BufMut};
 use raft_core::{
     Configuration, EntryId, HardState, Incarnation, LogIndex, NodeId, SnapshotMeta, Term, Vote,
     Write,
@@ -312,15 +312,11 @@ fn encode_postcard(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), Stor
 
 fn encode_hard_state(hard_state: &HardState, out: &mut Vec<u8>) {
     let HardState { term, vote, commit } = hard_state;
-    let mut bytes = [0; HARD_STATE_BYTES];
-    bytes[0..8].copy_from_slice(&term.0.to_le_bytes());
-    bytes[8..16].copy_from_slice(&commit.0.to_le_bytes());
-    if let Some(Vote { candidate, incarnation }) = vote {
-        bytes[16] = 1;
-        bytes[17..25].copy_from_slice(&candidate.0.to_le_bytes());
-        bytes[25..33].copy_from_slice(&incarnation.0.to_le_bytes());
-    }
-    out.extend_from_slice(&bytes);
+    out.put_u64_le(term.0);
+    out.put_u64_le(commit.0);
+    out.put_u8(vote.is_some().into());
+    out.put_u64_le(vote.map_or(0, |vote| vote.candidate.0));
+    out.put_u64_le(vote.map_or(0, |vote| vote.incarnation.0));
 }
 
 fn decode_hard_state(meta: &mut &[u8]) -> Option<HardState> {

@@ -28,7 +28,7 @@ pub(in super::super) struct Replay {
     /// The segments that have intact records.
     pub(in super::super) files: Vec<DataFile>,
     pub(super) marker: Option<SyncMarker>,
-    /// `None` if the intact records do not form a valid log, for example because its start is missing.
+    /// `None` if the intact records form no valid log, for example because its start is missing.
     pub(in super::super) state: Option<LogState>,
     pub(super) positions: Positions,
     pub(super) next_sequence: Option<u64>,

@@ -121,7 +121,7 @@ pub(super) fn create(
     let salt = runtime.random();
     let mut bytes = Vec::new();
     encode_state(state, first_sequence, salt, &mut bytes)?;
-    let header = encode_header(identity, &SegmentHeader { number, first_sequence, salt });
+    let header = encode_header(identity, SegmentHeader { number, first_sequence, salt });
     bytes.splice(..0, header);
     let (file, temporary) = match spare {
         Some(spare) => spare,
@@ -139,21 +139,14 @@ pub(super) fn create(
     Ok((file, path, LastRecord { segment: number, salt, offset: RECORDS_OFFSET, end }))
 }
 
-fn encode_header(identity: &Identity, header: &SegmentHeader) -> [u8; HEADER_BYTES] {
+fn encode_header(identity: &Identity, header: SegmentHeader) -> [u8; HEADER_BYTES] {
+    let SegmentHeader { number, first_sequence, salt } = header;
     let mut bytes = [0; HEADER_BYTES];
     bytes[0..8].copy_from_slice(&MAGIC);
     bytes[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
-    let fields = [
-        header.number,
-        identity.cluster.0,
-        identity.node.0,
-        identity.incarnation.0,
-        header.first_sequence,
-        header.salt,
-    ];
-    for (place, field) in bytes[16..].chunks_exact_mut(8).zip(fields) {
-        place.copy_from_slice(&field.to_le_bytes());
-    }
+    let Identity { cluster, node, incarnation } = identity;
+    let fields = [number, cluster.0, node.0, incarnation.0, first_sequence, salt];
+    bytes[16..].copy_from_slice(fields.map(u64::to_le_bytes).as_flattened());
     let checksum = crc32fast::hash(&bytes[16..]);
     bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
     bytes
