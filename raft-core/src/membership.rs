@@ -48,6 +48,8 @@ pub(crate) struct Change {
     check: Check,
     /// The nodes that this change has added as learners, and that were no members before.
     added: Vec<NodeId>,
+    /// The learners whose incarnation or address this change has replaced, as they were before.
+    replaced: Vec<Member>,
 }
 
 #[derive(Clone, Debug)]
@@ -153,8 +155,9 @@ impl Node {
             return Err(ChangeError::Invalid(problem));
         }
         if let Some(leader) = self.leader_state() {
-            let (check, added) = (Check::default(), Vec::new());
-            leader.change = Some(Box::new(Change { target, phase: Phase::Waiting, check, added }));
+            let (phase, check) = (Phase::Waiting, Check::default());
+            let (added, replaced) = (Vec::new(), Vec::new());
+            leader.change = Some(Box::new(Change { target, phase, check, added, replaced }));
         }
         self.has_news = true;
         Ok(())
@@ -309,6 +312,11 @@ impl Node {
                 let ids = joining.iter().map(|member| member.id);
                 change.added = ids.filter(|id| !configuration.contains(*id)).collect();
                 let staged = with_learners(configuration, &joining);
+                let learners = configuration.learners().iter();
+                change.replaced = learners
+                    .filter(|before| !staged.learners().contains(before))
+                    .cloned()
+                    .collect();
                 let until = self.log.last().index;
                 let rounds = joining.iter().map(|member| {
                     let id = member.id;

@@ -83,7 +83,7 @@ impl Node {
         }
     }
 
-    /// Ends the current change of membership, and removes the learners that it has added.
+    /// Ends the current change of membership, and restores the learners as they were before it.
     /// [`crate::Effects::change`] gets no outcome of this change.
     ///
     /// Returns `false`, and does nothing, if there is no change, if the new voters are in the log
@@ -103,12 +103,13 @@ impl Node {
         self.leader_state()?.change.as_deref_mut()
     }
 
-    /// Removes the learners that a refused change has added. The voters stay the same, so the
-    /// configuration in force need not be committed.
+    /// Removes the learners that a refused change has added, and restores those that it has replaced.
+    /// The voters stay the same, so the configuration in force need not be committed.
     pub(super) fn take_back(&mut self, change: &Change) {
         let current = self.configuration();
         let next = current.without_learning_voters().unwrap_or_else(|| current.clone());
         let next = change.added.iter().fold(next, |next, id| next.without_member(*id));
+        let next = change.replaced.iter().cloned().fold(next, |next, old| next.with_learner(old));
         if next != *current {
             self.append_configuration(next);
         }

@@ -1,6 +1,6 @@
 //! A checked membership change is refused if too few voters would answer to form a majority.
 
-use raft_core::{ChangeFailed, ChangeOutcome, Configuration, Incarnation, NodeId, Options};
+use raft_core::{ChangeFailed, ChangeOutcome, Configuration, Incarnation, Member, NodeId, Options};
 
 use crate::harness::*;
 use crate::members::{configuration, incarnated};
@@ -130,4 +130,25 @@ fn cancelled_change_leaves_the_members_as_they_were() {
     cluster.run(500);
     assert_eq!(members(cluster.at(2).node.configuration()), "1 2 3");
     assert!(!cluster.at(1).node.cancel_change() && cluster.at(1).changes.is_empty());
+}
+
+#[test]
+fn cancelled_change_restores_the_replaced_learner() {
+    let before = configuration("1 2 3 +9");
+    let moved = Member { address: "elsewhere:9".into(), ..before.learners()[0].clone() };
+    for replacement in [incarnated(9, 7), moved] {
+        let mut cluster = cluster(3, &[]);
+        begin(&mut cluster, &before);
+        assert_eq!(outcome(&mut cluster), Ok(before.clone()));
+        begin(&mut cluster, &before.with_voter(replacement.clone()));
+        cluster.at(1).node.hold_change(true);
+        cluster.run(500);
+        assert_eq!(cluster.at(2).node.configuration().learners(), [replacement]);
+        assert!(cluster.at(1).node.cancel_change());
+        cluster.run(500);
+        assert_eq!(*cluster.at(2).node.configuration(), before);
+        let command = cluster.at(1).propose("afterwards");
+        cluster.run(500);
+        assert_eq!(cluster.at(9).node.commit(), command.index);
+    }
 }
