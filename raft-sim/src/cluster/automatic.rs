@@ -75,6 +75,12 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
+    /// Returns the address of a node that waits to create its data directory.
+    pub(crate) fn address_of_waiting(&self, id: NodeId) -> Option<String> {
+        let moved = self.foundings().as_ref()?.addresses.get(&id).cloned();
+        self.is_waiting(id).then(|| moved.unwrap_or_else(|| format!("{HOST}{id}")))
+    }
+
     /// Records a data directory that a node has opened.
     ///
     /// # Panics

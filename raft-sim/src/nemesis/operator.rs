@@ -14,7 +14,7 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures::FutureExt;
-use raft_rsm::raft_core::{Configuration, EntryId, LogIndex, Member, NodeId};
+use raft_rsm::raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member, NodeId};
 use raft_rsm::{MembershipChange, MembershipError, StateMachine, Status, TransferError};
 
 use super::{Nemesis, answers};
@@ -40,6 +40,9 @@ pub(super) struct Operator {
     /// The nodes that lost their disks and have not regained their earlier role yet. The flag is
     /// true for a former voter.
     pub(super) wiped: BTreeSet<(NodeId, bool)>,
+    /// The incarnations that leaders have chosen for requests that named none, apart from refused
+    /// requests. A leader takes the process that answers, which may run without the node's disk.
+    chosen: BTreeSet<Incarnation>,
 }
 
 impl<M: StateMachine> Nemesis<M> {
@@ -96,7 +99,7 @@ impl<M: StateMachine> Nemesis<M> {
 
     async fn ask(&self, replica: Replica<M>, wish: MembershipChange) -> bool {
         let change_timeout = self.change_timeout(&replica);
-        let what = describe(&wish);
+        let (what, unnamed) = (describe(&wish), unnamed_node(&wish));
         let result = replica.change_membership(wish).await;
         let outcome = match &result {
             Ok(_) => OperationOutcome::Done,
@@ -107,6 +110,10 @@ impl<M: StateMachine> Nemesis<M> {
             ) => OperationOutcome::Failed,
             Err(_) => OperationOutcome::Refused,
         };
+        if let Some(id) = unnamed.filter(|_| outcome != OperationOutcome::Refused) {
+            let chosen = replica.status().configuration.member(id).and_then(|it| it.incarnation);
+            self.operator().chosen.extend(chosen);
+        }
         let said = match &result {
             Ok(configuration) => trace::members(configuration),
             Err(error) => answers::membership_error(error),
@@ -300,6 +307,11 @@ impl<M: StateMachine> Nemesis<M> {
                     self.readmit(id, false).await;
                     continue;
                 }
+                let corrected = configuration.learners().iter().find_map(|it| self.corrected(it));
+                if let Some((learner, (_, leader))) = corrected.zip(self.leading()) {
+                    self.ask_to_change(vec![(leader, MembershipChange::AddLearner(learner))]);
+                    continue;
+                }
                 let version = self.leading().map(|(_, leader)| leader.status().version);
                 if version == Some(M::version()) {
                     return;
@@ -307,6 +319,19 @@ impl<M: StateMachine> Nemesis<M> {
             }
             self.cluster.sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns the learner as it runs, if an earlier request of the operator has given it a wrong
+    /// address or incarnation. The manual says to add such a node again.
+    fn corrected(&self, learner: &Member) -> Option<Member> {
+        if let Some(address) = self.cluster.address_of_waiting(learner.id) {
+            let is_wrong = !learner.address.is_empty() && learner.address != address;
+            return is_wrong.then(|| Member { address, ..learner.clone() });
+        }
+        let own = self.cluster.status(learner.id)?.incarnation;
+        let named = learner.incarnation?;
+        let is_wrong = named != own && self.operator().chosen.contains(&named);
+        is_wrong.then(|| Member { incarnation: Some(own), ..learner.clone() })
     }
 
     /// Whether this learner's own configuration is so old that it shows the node as a voter and
@@ -382,6 +407,14 @@ impl<M: StateMachine> Nemesis<M> {
 /// §5.4.1).
 fn order(last: EntryId) -> (u64, u64) {
     (last.term.0, last.index.0)
+}
+
+/// Returns the node that `change` adds without naming its incarnation.
+fn unnamed_node(change: &MembershipChange) -> Option<NodeId> {
+    let (MembershipChange::AddVoter(member) | MembershipChange::AddLearner(member)) = change else {
+        return None;
+    };
+    member.incarnation.is_none().then_some(member.id)
 }
 
 fn describe(change: &MembershipChange) -> String {

@@ -1,15 +1,20 @@
 use std::ops::Range;
 
+use raft_rsm::raft_core::{Configuration, Member};
+use raft_rsm::{ClientOptions, MembershipChange};
+
 use super::*;
 use crate::disk::Operation;
 use crate::event::OperationOutcome;
 use crate::faults::{Beside, Change};
-use crate::registers::Registers;
+use crate::random::Random;
+use crate::registers::{Registers, Write};
 use crate::{Report, Simulation};
 
 const MS: Duration = Duration::from_millis(1);
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
+const FOUR: NodeId = NodeId(4);
 
 #[derive(Default)]
 struct Events(Mutex<Vec<Event>>);
@@ -328,4 +333,74 @@ fn node_shut_down_as_non_member_starts_once_added() {
         },
     );
     report.unwrap();
+}
+
+/// Runs the voters 1 to 3 and the spare node 4 through `story`. Then checks that node 4 follows the
+/// cluster once the operator has let it recover.
+fn run_until_spare_follows<F>(is_automatic: bool, story: impl FnOnce(Named) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let simulation = Simulation::new(3).nodes(4).machine(Registers::default);
+    let report = simulation.scenario(
+        |setup| setup.is_spare = setup.options.core.id == FOUR,
+        |cluster| {
+            if is_automatic {
+                cluster.start_automatically();
+            }
+            let listener = Arc::new(Events::default()) as Arc<dyn Listener>;
+            let nemesis = Named::new(cluster.clone(), listener, Conditions::reliable());
+            let story = story(nemesis.clone());
+            async move {
+                cluster.sleep(MS * 3000).await;
+                story.await;
+                nemesis.heal();
+                cluster.sleep(MS * 2000).await;
+                nemesis.recover(MS * 20_000).await;
+                cluster.sleep(MS * 3000).await;
+                let (_, leader) = nemesis.leading().unwrap();
+                let commit = cluster.status(FOUR).map(|status| status.commit);
+                assert_eq!(commit, Some(leader.status().commit));
+            }
+        },
+    );
+    report.unwrap();
+}
+
+async fn request(nemesis: &Named, change: MembershipChange) -> Configuration {
+    nemesis.ask_to_change(vec![(nemesis.leading().unwrap().1, change)]);
+    nemesis.cluster.sleep(MS * 1000).await;
+    nemesis.committed().unwrap()
+}
+
+#[test]
+fn empty_learner_at_a_wrong_address_is_added_again() {
+    run_until_spare_follows(true, |nemesis| async move {
+        request(&nemesis, MembershipChange::AddLearner(Member::new(FOUR, "elsewhere:1"))).await;
+        assert!(nemesis.cluster.is_waiting(FOUR));
+    });
+}
+
+#[test]
+fn learner_follows_after_an_add_of_a_second_founding() {
+    let unnamed = || Member::new(FOUR, "");
+    // The foreign node has version 1, so the leader refuses it as a voter.
+    let cases = [
+        (MembershipChange::AddVoter(unnamed()), true),
+        (MembershipChange::AddLearner(unnamed()), false),
+    ];
+    for (change, is_refused) in cases {
+        run_until_spare_follows(false, |nemesis| async move {
+            let cluster = &nemesis.cluster;
+            let write = Write { register: 0, version: 0, value: Vec::new() };
+            cluster.client(0, ClientOptions::default()).propose(&write).await.unwrap();
+            let own = Member::of_incarnation(FOUR, cluster.status(FOUR).unwrap().incarnation, "");
+            let before = request(&nemesis, MembershipChange::AddLearner(own)).await;
+            nemesis.keep_down(FOUR);
+            let foreign = cluster.found_again(FOUR, &Random::new(1));
+            cluster.connect_second_founding(true);
+            assert_eq!(request(&nemesis, change).await == before, is_refused);
+            cluster.kill_foreign(FOUR, foreign);
+        });
+    }
 }
