@@ -1,30 +1,33 @@
-//! The parts of one replica, in the order in which a request and then its answer pass through them.
+//! One running replica. A request passes through these files in order:
 //!
-//! - `raft.rs` is the handle that users hold, and `server.rs` receives the requests of clients.
-//! - `intake.rs` has the queues in which all inputs wait for the driver.
-//! - `driver.rs` is the event loop. It runs the protocol, and starts the writes and messages that
-//!   the protocol requests.
-//! - `work_queue.rs` is the queue from the driver to the applier.
-//! - `applier.rs` runs the state machine. With `sessions.rs`, the applier applies a repeated
-//!   command only once.
-//! - `waiters.rs` and `queries.rs` keep the callers until their proposals and queries are answered,
-//!   and `responder.rs` sends them the answers.
+//! | file | job |
+//! |---|---|
+//! | `raft.rs`, `server.rs` | create a `Request` (`request.rs`), for a local caller or for a remote client |
+//! | `intake.rs` | queues requests and packets for the driver |
+//! | `driver.rs` | the event loop: runs the protocol core, starts its effects, and keeps the callers |
+//! | `applier.rs` | runs the state machine (`machine.rs`), and applies a repeated command only once (`sessions.rs`) |
+//! | `responder.rs` | sends the result to the caller |
 //!
-//! The driver begins snapshots in `driver/snapshots/taking.rs`. Sessions expire in
-//! `sessions/expiry.rs`.
+//! The other files:
+//!
+//! | file | job |
+//! |---|---|
+//! | `snapshot_transfer.rs` | the tasks that send and receive a snapshot |
+//! | `checksum.rs` | the running checksum by which replicas compare their states |
+//! | `handle.rs` | the status, the metrics (`metrics.rs`) and the intake, which all of the above share |
+//! | `tasks.rs` | counts the tasks of the replica, so that a shutdown can wait for them |
 
 pub(crate) mod applier;
-pub(crate) mod checksum;
-pub(crate) mod driver;
-pub(crate) mod intake;
-pub(crate) mod machine;
+mod checksum;
+mod driver;
+pub(crate) mod handle;
+mod intake;
+mod machine;
 pub(crate) mod metrics;
-pub(crate) mod port;
-pub(crate) mod queries;
 pub(crate) mod raft;
-pub(crate) mod responder;
-pub(crate) mod server;
+mod request;
+mod responder;
+mod server;
 pub(crate) mod sessions;
-pub(crate) mod tasks;
-pub(crate) mod waiters;
-pub(crate) mod work_queue;
+mod snapshot_transfer;
+mod tasks;

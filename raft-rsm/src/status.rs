@@ -82,7 +82,8 @@ pub struct Status {
     pub lost: Option<EntryId>,
     /// The members whose disks were rolled back: they have started from an old copy. The list has
     /// those that this node has noticed since its own start. A leader notices its followers, and a
-    /// follower only itself. Such a member does not count or vote while it shows [`Status::lost`].
+    /// follower only itself. Such a member does not count or vote while its own status shows
+    /// [`Status::lost`].
     #[serde(with = "crate::Since::<2>")]
     #[doc(alias = "rolled back", alias = "amnesia")]
     pub forgetful: Vec<NodeId>,

@@ -114,7 +114,8 @@ pub trait Storage: Send + Sync + 'static {
     fn log_bytes(&self) -> u64;
 
     /// Returns the free space: how many more bytes of entries or snapshots fit on the disk. The
-    /// storage should keep a reserve, because elections and followers write even if the result is 0.
+    /// storage should keep a reserve beyond this, because elections and followers write even if the
+    /// result is 0.
     ///
     /// The node calls this method about twice a second, and refuses commands that do not fit
     /// ([`crate::ProposeError::DiskFull`]). The default implementation returns `None`: the node then

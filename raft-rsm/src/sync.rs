@@ -6,8 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub(crate) use self::watch::{Watch, Watcher};
 
-/// Locks a mutex, even if a thread has panicked while it held the lock. The critical sections of
-/// this crate are short, and each of them leaves its data consistent.
+/// Locks a mutex, even if a thread has panicked while it held the lock. Each user must keep its
+/// data valid after a panic.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,35 +1,42 @@
-//! Runs the state machine. The [`Applier`] applies entries, answers queries, and takes and restores
-//! snapshots. The driver starts it on another thread, so that a slow command delays no heartbeat.
-//! With `Options::apply_inline_max`, the driver runs it for short work in its own task.
+//! Runs the state machine. The driver starts the [`Applier`] on another thread, so that a slow
+//! command delays no heartbeat. With `Options::apply_inline_max`, the driver runs short work in its
+//! own task.
+//!
+//! The applier does one piece of work after the other, so the machine needs no lock. It knows no
+//! callers: it returns each result to the driver.
+//!
+//! | file | job |
+//! |---|---|
+//! | `queue.rs` | the way from the driver to the applier and back |
+//! | `apply.rs` | applies entries, and calls [`crate::StateMachine::apply`] |
+//! | `query.rs` | answers queries |
+//! | `snapshot.rs` | takes and restores snapshots |
+//! | `bookmark.rs` | saves the state of a machine that has a database |
 
 mod apply;
 pub(crate) mod bookmark;
+mod query;
+mod queue;
 mod snapshot;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Applies, Configuration, EntryId, LogIndex};
+use raft_core::{Configuration, EntryId, LogIndex};
 
-use self::apply::WARM_ENTRIES;
 pub(crate) use self::bookmark::Bookmark;
-use crate::error::{StopReason, Uncertain};
+pub(crate) use self::queue::{Answer, Query, QueryId, Queue, Report, Summary, Work};
+use crate::error::StopReason;
 use crate::replica::checksum::RunningChecksum;
-use crate::replica::intake::{Completion, Intake};
-use crate::replica::machine::{Machine, Value};
-use crate::replica::queries::{NextQuery, Queries, WaitingId};
-use crate::replica::responder::Proposer;
+use crate::replica::machine::Machine;
 use crate::replica::sessions::Sessions;
 use crate::replica::tasks::Tasks;
-use crate::replica::waiters::{Unmet, Waiters};
-use crate::replica::work_queue::{Work, WorkQueue};
-use crate::sync::lock;
-use crate::{Runtime, Storage, versions};
+use crate::{Storage, versions};
 
-/// While [`Applier::pace`] is below this time, local callers get their responses together, from the driver.
+/// While [`Applier::pace`] is below this time, the applier wakes the driver only once for a whole
+/// batch of answers.
 const QUICK: Duration = Duration::from_micros(20);
 
 /// In the driver's task, the applier reads the clock after this many entries and queries.
@@ -40,7 +47,7 @@ pub(crate) struct Applier {
     machine: Box<dyn Machine>,
     /// The version of the machine at this node.
     own_version: u32,
-    /// The version of the machine that is in force at `applied`, or [`versions::UNKNOWN`].
+    /// The active version of the machine at `applied`, or [`versions::UNKNOWN`].
     version: u32,
     /// How much greater the indexes are that the machine sees than those in the log. Each recovery
     /// after the loss of a majority makes it greater, so that the machine never sees an index again
@@ -56,10 +63,8 @@ pub(crate) struct Applier {
     sessions: Sessions,
     /// The configuration in force at `applied`.
     configuration: Configuration,
-    /// The queries that wait for the machine to become ready. The shared [`Queries`] keeps their
-    /// callers and deadlines. Once a query has waited as long as it may, the machine must answer
-    /// the query, ready or not.
-    waiting: BTreeMap<WaitingId, Value>,
+    /// The queries that wait for the machine to become ready, in the order of their arrival.
+    waiting: Vec<Query>,
     /// The index of `applied` when the machine was last asked whether it is ready for the queries
     /// in `waiting`.
     waited_for: LogIndex,
@@ -84,14 +89,8 @@ pub(crate) struct Applier {
 
 /// The objects that the applier shares with the driver.
 pub(crate) struct Shared {
-    pub(crate) work: Arc<WorkQueue>,
-    /// Callers whose proposals are committed and were passed to the applier, but are not applied
-    /// yet.
-    pub(crate) waiters: Arc<Mutex<Waiters>>,
-    pub(crate) queries: Arc<Mutex<Queries>>,
-    pub(crate) intake: Arc<Intake>,
+    pub(crate) queue: Arc<Queue>,
     pub(crate) storage: Arc<dyn Storage>,
-    pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) tasks: Tasks,
 }
 
@@ -114,7 +113,7 @@ impl Applier {
             checksum: RunningChecksum::new(divergence_check_entries),
             sessions: Sessions::default(),
             configuration: Configuration::default(),
-            waiting: BTreeMap::new(),
+            waiting: Vec::new(),
             waited_for: LogIndex::ZERO,
             handed_out: LogIndex::ZERO,
             has_database: false,
@@ -129,30 +128,32 @@ impl Applier {
 
     /// Returns how long the machine will probably take for this many entries and queries.
     pub(crate) fn expects(&self, items: usize) -> Duration {
-        // `advance` may take long at a deadline of the machine. The leader writes time marks, so the
+        // `advance` may take long at a deadline of the machine. The leader writes tick entries, so the
         // log time comes this close before it passes a deadline.
         const SOON: Duration = Duration::from_secs(2);
         if self.due.is_some_and(|due| due.saturating_sub(self.time) < SOON) {
             return Duration::MAX;
         }
+        let items = items + self.waiting.len();
         self.pace.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX).max(1))
     }
 
     /// Works until the queue is empty or the node must stop. Returns the applier if the time `until`
     /// passes first. The caller must then run it again.
     pub(crate) fn run(mut self: Box<Self>, until: Option<Duration>) -> Option<Box<Applier>> {
-        let queue = Arc::clone(&self.shared.work);
+        let queue = Arc::clone(&self.shared.queue);
         self.until = until;
         loop {
-            let work;
-            (self, work) = queue.take(self)?;
-            let began_at = self.shared.runtime.now();
+            let count;
+            (self, count) = queue.park(self)?;
+            let began_at = self.shared.tasks.runtime.now();
+            let work = std::iter::from_fn(|| queue.pop()).take(count);
             if let Err(reason) = self.watched(String::new, |applier| applier.carry_out(work)) {
-                self.shared.intake.complete(Completion::Stop(reason));
+                queue.report(Report::Stop(reason));
                 return None;
             }
             let items = u32::try_from(mem::take(&mut self.items)).unwrap_or(u32::MAX).max(1);
-            let now = self.shared.runtime.now();
+            let now = self.shared.tasks.runtime.now();
             self.pace = now.saturating_sub(began_at) / items;
             if until.is_some_and(|until| now >= until) {
                 return Some(self);
@@ -160,11 +161,39 @@ impl Applier {
         }
     }
 
+    /// Does the work, or the part of it that fits into the time in the driver's task.
+    fn carry_out(&mut self, work: impl IntoIterator<Item = Work>) -> Result<(), StopReason> {
+        for work in work {
+            match work {
+                Work::Restore(meta) => self.restore(meta)?,
+                Work::Apply(applies, callers) => {
+                    if let Some(rest) = self.apply(applies, callers)? {
+                        self.shared.queue.put_back(rest);
+                        break;
+                    }
+                }
+                Work::Query(query) => {
+                    self.query(query);
+                    if self.count_item() {
+                        break;
+                    }
+                }
+                Work::EndWaits => self.end_waits(),
+                Work::Snapshot { after } => self.snapshot(after)?,
+                Work::Stub => self.save_with_stub()?,
+                // The database is ahead of these entries, so it has no changes.
+                Work::Save if self.applied.index > self.handed_out => {}
+                Work::Save => self.save()?,
+            }
+        }
+        Ok(())
+    }
+
     /// Counts an entry or a query. Returns whether the applier must leave the driver's task.
     fn count_item(&mut self) -> bool {
         self.items += 1;
         self.until.is_some_and(|until| {
-            self.items.is_multiple_of(CLOCK_EACH_ITEMS) && self.shared.runtime.now() >= until
+            self.items.is_multiple_of(CLOCK_EACH_ITEMS) && self.shared.tasks.runtime.now() >= until
         })
     }
 
@@ -176,171 +205,28 @@ impl Applier {
     ) -> T {
         // After a panic, the node stops and does not use the state machine again.
         catch_unwind(AssertUnwindSafe(|| work(self)))
-            .unwrap_or_else(|panic| report_panic(&self.shared.intake, &place(), panic))
+            .unwrap_or_else(|panic| report_panic(&self.shared.queue, &place(), panic))
     }
 
-    fn carry_out(&mut self, mut queued: VecDeque<Work>) -> Result<(), StopReason> {
-        while let Some(work) = queued.pop_front() {
-            if self.shared.work.is_closed() {
-                return Ok(());
-            }
-            let mut rest = None;
-            match work {
-                Work::Restore(meta) => self.restore(meta)?,
-                Work::Apply(applies) => rest = self.apply(applies)?,
-                Work::Answer(group) => rest = self.answer(group),
-                Work::AnswerLate => self.answer_late(),
-                Work::Snapshot { after } => self.snapshot(after)?,
-                Work::Stub => self.save_with_stub()?,
-                // The database is ahead of these entries, so it has no changes.
-                Work::Save if self.applied.index > self.handed_out => {}
-                Work::Save => self.save()?,
-            }
-            if let Some(rest) = rest {
-                queued.push_front(rest);
-                self.shared.work.put_back(queued);
-                break;
-            }
-        }
-        Ok(())
+    fn answer(&self, answer: Answer) {
+        self.shared.queue.answer(answer, self.pace >= QUICK);
     }
 
-    /// Applies entries. Returns the remaining work if the time in the driver's task is over.
-    fn apply(&mut self, applies: Applies) -> Result<Option<Work>, StopReason> {
-        let Applies { entries, configuration } = applies;
-        let has_callers = lock(&self.shared.waiters).len() > 0;
-        for (at, entry) in entries.iter().enumerate() {
-            if self.count_item() {
-                return Ok(Some(Work::Apply(Applies {
-                    entries: entries.slice(at..entries.len()),
-                    configuration,
-                })));
-            }
-            if self.sessions.is_large() && at.is_multiple_of(WARM_ENTRIES) && entries.len() > 1 {
-                self.warm_sessions(&entries[at..]);
-            }
-            if entry.id.index <= self.applied.index {
-                self.passed_by_snapshot(entry.id.index);
-            } else if entry.id.index == self.applied.index.next() {
-                let place = || format!(" at entry {}", entry.id);
-                self.watched(place, |applier| applier.apply_one(entry, has_callers))?;
-                self.applied = entry.id;
-                self.shared.work.set_applied(entry.id.index);
-                if let Some(mark) = self.checksum.passed(entry.id.index) {
-                    self.shared.intake.complete(Completion::Marked(mark));
-                }
-            } else {
-                let problem = format!("entry {} follows {}", entry.id, self.applied);
-                return Err(StopReason::Internal { problem });
-            }
-        }
-        if let Some(last) = entries.last() {
-            self.handed_out = last.id.index;
-            if self.applied == last.id {
-                self.configuration = configuration;
-            }
-            self.due = self.machine.due();
-            self.shared.intake.complete(Completion::Applied {
-                last: last.id,
-                time: self.time,
-                due: self.due,
-                fill: self.sessions.usage(),
-                version: self.version,
-            });
-            self.answer_waiting();
-        }
-        Ok(None)
-    }
-
-    /// Answers a group of queries. The state must already contain all entries that the answers
-    /// depend on. If the machine is not ready for a query, the query waits, but only for the time
-    /// that its caller allows. Returns the remaining work if the time in the driver's task is over.
-    fn answer(&mut self, group: u64) -> Option<Work> {
-        let (queries, mut is_late) = (&Arc::clone(&self.shared.queries), false);
-        let mut next = lock(queries).begin(group);
-        while let Some(NextQuery { query, may_wait }) = next {
-            is_late = self.count_item();
-            let begin_next =
-                |queries: &mut Queries| if is_late { None } else { queries.begin(group) };
-            if may_wait && !self.machine.is_ready(&query, LogIndex::ZERO) {
-                let mut queries = lock(queries);
-                if let Some(number) = queries.wait() {
-                    self.waiting.insert(number, query);
-                    next = begin_next(&mut queries);
-                    continue;
-                }
-            }
-            let answer = self.machine.query(query);
-            let respond;
-            (respond, next) = {
-                let mut queries = lock(queries);
-                (queries.finish(), begin_next(&mut queries))
-            };
-            if let (Some(respond), Some(answer)) = (respond, answer) {
-                respond.limited_to(self.version).answer(Ok(answer));
-            }
-        }
-        self.shared.intake.queries_answered();
-        is_late.then_some(Work::Answer(group))
-    }
-
-    /// Answers the waiting queries for which the machine has become ready since the last call.
-    fn answer_waiting(&mut self) {
-        let since = mem::replace(&mut self.waited_for, self.applied.index);
-        let since = LogIndex(since.0.saturating_add(self.skipped));
-        // The shared queries are not locked while the machine is asked, so the driver can check all
-        // deadlines meanwhile.
-        let ready = self.waiting.iter().filter(|(_, query)| self.machine.is_ready(query, since));
-        let ready: Vec<WaitingId> = ready.map(|(number, _)| *number).collect();
-        self.answer_kept(ready);
-    }
-
-    fn answer_late(&mut self) {
-        let late = lock(&self.shared.queries).take_late();
-        self.answer_kept(late);
-    }
-
-    /// Answers these queries from `waiting`, even if the machine is not ready for them.
-    fn answer_kept(&mut self, numbers: Vec<WaitingId>) {
-        if numbers.is_empty() {
-            return;
-        }
-        let queries = &self.shared.queries;
-        for number in numbers {
-            // If the machine became ready just before the query's time to wait was over, the query
-            // was answered already.
-            let Some(query) = self.waiting.remove(&number) else { continue };
-            if !lock(queries).resume(number) {
-                continue;
-            }
-            let answer = self.machine.query(query);
-            let respond = lock(queries).finish();
-            if let (Some(respond), Some(answer)) = (respond, answer) {
-                respond.limited_to(self.version).answer(Ok(answer));
-            }
-        }
-        self.shared.intake.queries_answered();
-    }
-
-    fn waiter(&self, index: LogIndex) -> Option<Proposer> {
-        lock(&self.shared.waiters).take_up_to(index)
-    }
-
-    fn passed_by_snapshot(&self, index: LogIndex) {
-        while let Some(respond) = self.waiter(index) {
-            respond.fail(Unmet::Maybe(Uncertain::SnapshotPassed).into());
-        }
+    fn summary(&mut self) -> Summary {
+        self.due = self.machine.due();
+        let Applier { time, due, version, .. } = *self;
+        Summary { time, due, usage: self.sessions.usage(), version }
     }
 }
 
 /// Tells the node to stop, with the message of a panic in the state machine and the `place` where it
 /// happened. The panic then continues, so that the runtime reports it too.
-fn report_panic(intake: &Intake, place: &str, panic: Box<dyn std::any::Any + Send>) -> ! {
+fn report_panic(queue: &Queue, place: &str, panic: Box<dyn std::any::Any + Send>) -> ! {
     let text = panic.downcast_ref::<&str>().copied();
     let message = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     let message = message.unwrap_or("the panic has no message");
     let problem = format!("it panicked{place}: {message}");
-    intake.complete(Completion::Stop(StopReason::Machine { problem }));
+    queue.report(Report::Stop(StopReason::Machine { problem }));
     resume_unwind(panic)
 }
 

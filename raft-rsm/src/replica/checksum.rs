@@ -15,7 +15,7 @@ pub(crate) const ANEW_EACH_ENTRIES: u64 = 1 << 16;
 
 /// Data is collected up to this size, in bytes, before it is added to the checksum. A CRC of a few
 /// bytes costs several times as much per byte as a CRC of many bytes.
-const PENDING_BYTES: usize = 4 * 1024;
+const PENDING_BYTES: usize = 1024;
 
 /// After a long response, the buffer for the collected data keeps at most this capacity, in bytes.
 const PENDING_BYTES_MAX: usize = 64 * 1024;

@@ -1,126 +1,40 @@
-//! The queues for all inputs of a driver: requests, packets from peers, and results of the node's
-//! own tasks. The driver takes all queued inputs at once.
+//! The queues in which requests, packets from peers and results of I/O wait for the driver. The
+//! driver takes all queued inputs at once.
 
 use std::mem;
 use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
 
 use bytes::BytesMut;
-use raft_core::{
-    EntryId, Envelope, FetchId, Fetched, Message, NodeId, SnapshotMeta, SnapshotOutcome,
-};
+use raft_core::{Envelope, FetchId, Fetched, Message, NodeId, SnapshotMeta};
 
-use crate::codec::payload::Draft;
-use crate::consistency::Consistency;
-use crate::error::{
-    MembershipError, ProposeError, QueryError, SnapshotError, StopReason, TransferError,
-};
-use crate::membership::MembershipChange;
+use crate::error::StopReason;
 use crate::options::Options;
-use crate::replica::checksum::ChecksumPoint;
-use crate::replica::machine::Value;
-use crate::replica::responder::{
-    ChangeCaller, Proposer, Responder, SnapshotCaller, TransferCaller,
-};
-use crate::replica::sessions::TableUsage;
-use crate::status::Refused;
+use crate::replica::request::{Refusal, Request};
+use crate::replica::snapshot_transfer::sending::TransferResult;
+use crate::status::{Refused, Status};
 use crate::storage::StorageError;
 use crate::sync::lock;
 use crate::transport::{Inbox, Packet};
 
-/// A request of a local caller or a remote client. The queue for requests has limits; beyond them,
-/// the answer is `Busy`.
-pub(crate) enum Request {
-    Propose {
-        draft: Draft,
-        respond: Proposer,
-    },
-    Query {
-        query: Value,
-        consistency: Consistency,
-        /// How long the query may wait until the machine is ready for it
-        /// ([`crate::StateMachine::is_ready`]).
-        wait: Duration,
-        /// The size of the query, which counts toward the limit for waiting queries, in bytes.
-        len_bytes: usize,
-        respond: Responder<Value, QueryError>,
-    },
-    Change {
-        change: MembershipChange,
-        respond: ChangeCaller,
-    },
-    /// Gives a member a new incarnation, if the configuration has its id and address.
-    Rejoin {
-        member: raft_core::Member,
-        respond: ChangeCaller,
-    },
-    Transfer {
-        to: Option<NodeId>,
-        respond: TransferCaller,
-    },
-    Snapshot(SnapshotCaller),
-}
-
-/// The result of a task of this node. The driver limits how many tasks run, so this queue needs no
-/// limit of its own.
+/// The result of I/O that the driver has started, or an order to stop. The driver limits its I/O, so
+/// this queue needs no limit of its own.
 #[derive(Debug)]
 pub(crate) enum Completion {
-    /// The machine has applied all entries up to `last`. `time` is the log time of that entry,
-    /// `due` is the log time at which something in the machine expires next, `fill` tells how full
-    /// the session table is, and `version` is the version of the machine that is in force.
-    Applied { last: EntryId, time: Duration, due: Option<Duration>, fill: TableUsage, version: u32 },
-    /// The running checksum at an index at which the replicas compare their states.
-    Marked(ChecksumPoint),
-    /// The machine was restored from this snapshot. `image_bytes` is 0 if the state contained the
-    /// snapshot already. The other fields have the same meaning as in `Applied`.
-    Restored {
-        meta: SnapshotMeta,
-        image_bytes: u64,
-        time: Duration,
-        due: Option<Duration>,
-        fill: TableUsage,
-        version: u32,
-    },
-    /// A snapshot of the machine is durable.
-    SnapshotTaken { meta: SnapshotMeta, image_bytes: u64 },
-    /// No snapshot was taken, because there was nothing new to store.
-    SnapshotSkipped,
-    /// The snapshot did not fit on the disk, and was discarded after this many bytes.
-    SnapshotLacksRoom { written_bytes: u64 },
     /// A snapshot from the leader is durable.
     SnapshotReceived { meta: SnapshotMeta, image_bytes: u64 },
     /// A snapshot transfer to a follower has ended.
     SnapshotSent { to: NodeId, transfer: u64, result: Result<TransferResult, StopReason> },
     /// Storage has read entries that the core no longer keeps in memory.
     Fetched { id: FetchId, result: Result<Fetched, StorageError> },
+    /// The result of [`crate::Storage::check`].
+    StorageChecked(Result<(), StorageError>),
+    /// The result of [`crate::Storage::room_bytes`].
+    FreeSpace(Option<u64>),
+    /// The status of another node, or `None` if the node has not answered.
+    PeerStatus(NodeId, Option<Box<Status>>),
     /// The node must stop.
     Stop(StopReason),
-}
-
-/// The result of a snapshot transfer to a follower.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(crate) enum TransferResult {
-    /// The receiver has all entries up to this one, from this snapshot or because it had them
-    /// already.
-    Delivered(EntryId),
-    Failed,
-    /// The image of the snapshot (the serialized state) is longer than the receiver accepts.
-    TooLong {
-        last: EntryId,
-        image_bytes: u64,
-        image_bytes_max: u64,
-    },
-}
-
-impl TransferResult {
-    /// Converts the result for the core.
-    pub(crate) fn outcome(self) -> SnapshotOutcome {
-        match self {
-            TransferResult::Delivered(last) => SnapshotOutcome::Delivered(last),
-            TransferResult::Failed | TransferResult::TooLong { .. } => SnapshotOutcome::Failed,
-        }
-    }
 }
 
 /// The inputs that the driver takes in one round.
@@ -139,6 +53,7 @@ pub(crate) struct Intake {
     limits: Limits,
 }
 
+#[derive(Default)]
 struct Inner {
     batch: Batch,
     /// The free part of the buffer that the next short proposals will share.
@@ -201,12 +116,25 @@ impl std::ops::Add for Load {
 }
 
 impl Batch {
+    /// Tells the callers of all requests that the node has stopped.
+    pub(crate) fn refuse(self) {
+        self.requests.into_iter().for_each(|request| request.refuse(Refusal::Stopped));
+    }
+
     fn is_empty(&self) -> bool {
         let Batch { completions, disconnected, packets, requests, refused: _ } = self;
         completions.is_empty()
             && disconnected.is_empty()
             && packets.is_empty()
             && requests.is_empty()
+    }
+
+    /// Frees the memory that a burst of inputs has left in an empty batch.
+    fn shrink(&mut self) {
+        let Batch { completions, disconnected: _, packets, requests, refused: _ } = self;
+        shrink_after_burst(completions);
+        shrink_after_burst(packets);
+        shrink_after_burst(requests);
     }
 }
 
@@ -218,70 +146,6 @@ pub(crate) fn shrink_after_burst<T>(list: &mut Vec<T>) {
     if list.capacity() > 4 * KEPT_ITEMS {
         list.shrink_to(KEPT_ITEMS);
     }
-}
-
-impl Batch {
-    /// Frees the memory that a burst of inputs has left in an empty batch.
-    fn shrink(&mut self) {
-        let Batch { completions, disconnected: _, packets, requests, refused: _ } = self;
-        shrink_after_burst(completions);
-        shrink_after_burst(packets);
-        shrink_after_burst(requests);
-    }
-}
-
-impl Request {
-    fn len_bytes(&self) -> usize {
-        match self {
-            Request::Propose { draft, .. } => draft.encoded().len(),
-            Request::Query { len_bytes, .. } => *len_bytes,
-            Request::Change { change, .. } => change.len_bytes(),
-            Request::Rejoin { member, .. } => member.address.len(),
-            Request::Transfer { .. } | Request::Snapshot(_) => 0,
-        }
-    }
-
-    /// Refuses a request that the driver has not taken. The request has no effect.
-    pub(crate) fn refuse(self, why: Refusal) {
-        match self {
-            Request::Propose { respond, .. } => respond.fail(match why {
-                Refusal::Busy => ProposeError::Busy,
-                Refusal::NoLeader => ProposeError::NotLeader { leader: None },
-                Refusal::Stopped => ProposeError::Stopped,
-            }),
-            Request::Query { respond, .. } => respond.answer(Err(match why {
-                Refusal::Busy => QueryError::Busy,
-                Refusal::NoLeader => QueryError::NotLeader { leader: None },
-                Refusal::Stopped => QueryError::Stopped,
-            })),
-            Request::Change { respond, .. } | Request::Rejoin { respond, .. } => {
-                respond.answer(Err(match why {
-                    Refusal::Busy => MembershipError::Busy,
-                    Refusal::NoLeader => MembershipError::NotLeader { leader: None },
-                    Refusal::Stopped => MembershipError::Stopped,
-                }))
-            }
-            Request::Transfer { respond, .. } => respond.answer(Err(match why {
-                Refusal::Busy => TransferError::Busy,
-                Refusal::NoLeader => TransferError::NotLeader { leader: None },
-                Refusal::Stopped => TransferError::Stopped,
-            })),
-            Request::Snapshot(caller) => caller.answer(Err(match why {
-                Refusal::Busy => SnapshotError::Busy,
-                Refusal::NoLeader => SnapshotError::NothingApplied,
-                Refusal::Stopped => SnapshotError::Stopped,
-            })),
-        }
-    }
-}
-
-/// Why a request is refused.
-#[derive(Copy, Clone, Debug)]
-pub(crate) enum Refusal {
-    Busy,
-    /// The node has no data yet.
-    NoLeader,
-    Stopped,
 }
 
 impl Intake {
@@ -298,17 +162,7 @@ impl Intake {
                 bytes: options.requests_pending_bytes_max,
             },
         };
-        let inner = Inner {
-            batch: Batch::default(),
-            payloads: BytesMut::new(),
-            packet_bytes: 0,
-            queries: Load::default(),
-            others: Load::default(),
-            pending: Pending::default(),
-            closed: false,
-            waker: None,
-        };
-        Intake { inner: Mutex::new(inner), limits }
+        Intake { inner: Mutex::default(), limits }
     }
 
     /// Queues a request, or refuses it if the queue is full or the node has stopped.
@@ -336,28 +190,13 @@ impl Intake {
         }
         // The draft's former buffer is freed after the lock is released. The thread that has allocated
         // a buffer frees it fastest.
-        let _emptied = match &mut request {
-            Request::Propose { draft, .. } => draft.move_into(&mut inner.payloads),
-            Request::Query { .. }
-            | Request::Change { .. }
-            | Request::Rejoin { .. }
-            | Request::Transfer { .. }
-            | Request::Snapshot(_) => None,
-        };
+        let mut _emptied = None;
+        if let Request::Propose { draft, .. } = &mut request {
+            let is_alone = inner.batch.requests.is_empty();
+            _emptied = draft.move_into(&mut inner.payloads, is_alone);
+        }
         inner.batch.requests.push(request);
         wake(inner);
-    }
-
-    /// Wakes the driver after queries were answered, if at least half of the limit for queries is
-    /// in use. The driver then reports how many queries are still pending, which makes room for new
-    /// ones. Below half of the limit, the driver reports this with the next input.
-    pub(crate) fn queries_answered(&self) {
-        let inner = lock(&self.inner);
-        let load = inner.queries + inner.pending.queries;
-        let Load { count, bytes } = self.limits.queries;
-        if load.count >= count / 2 || load.bytes >= bytes / 2 {
-            wake(inner);
-        }
     }
 
     pub(crate) fn complete(&self, completion: Completion) {
@@ -448,22 +287,12 @@ impl Inbox for Intake {
 fn packet_bytes(packet: &Packet) -> usize {
     const OVERHEAD_BYTES: usize = 128;
     let content = match packet {
-        Packet::Raft(Envelope { message, .. }) => match message {
-            Message::AppendEntries { entries, .. } => entries.cost_bytes(),
-            Message::PreVote { .. }
-            | Message::PreVoteResponse { .. }
-            | Message::RequestVote { .. }
-            | Message::VoteResponse { .. }
-            | Message::AppendResponse(_)
-            | Message::Heartbeat { .. }
-            | Message::HeartbeatResponse { .. }
-            | Message::TimeoutNow
-            | Message::ReadIndex { .. }
-            | Message::ReadIndexResponse { .. } => 0,
-        },
+        Packet::Raft(Envelope { message: Message::AppendEntries { entries, .. }, .. }) => {
+            entries.cost_bytes()
+        }
         Packet::SnapshotChunk(chunk) => chunk.data.len(),
         Packet::SnapshotResponse(response) => response.status.held_bytes(),
-        Packet::Checksum(_) => 0,
+        Packet::Raft(_) | Packet::Checksum(_) => 0,
     };
     OVERHEAD_BYTES + content
 }

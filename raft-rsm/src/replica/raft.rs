@@ -2,32 +2,33 @@
 
 mod start;
 
-use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::channel::oneshot;
-use raft_core::{Configuration, EntryId, LogIndex, Node, NodeId, Role, SnapshotMeta};
+use raft_core::{Configuration, EntryId, LogIndex, Node, NodeId, Role};
 
 pub(crate) use self::start::Starting;
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::consistency::Consistency;
-use crate::deduplication::{SessionId, SessionRequest, TableLimits};
+use crate::deduplication::{SessionId, SessionRequest};
 use crate::error::{
     MembershipError, ProposeError, QueryError, SnapshotError, StartError, StopReason,
     TransferError, Uncertain,
 };
 use crate::membership::MembershipChange;
 use crate::options::Options;
-use crate::replica::intake::{Completion, Intake, Request};
+use crate::replica::handle::{Handle, StatusChanges};
+use crate::replica::intake::Completion;
 use crate::replica::machine::{Value, check_decodable};
 use crate::replica::metrics::Metrics;
-use crate::replica::port::{Port, StatusChanges};
+use crate::replica::request::Request;
 use crate::replica::responder::{Proposer, Responder};
 use crate::replica::server::check_name;
 use crate::status::{Refused, Remembered, Status};
-use crate::sync::{Watch, Watcher, lock};
+use crate::sync::{Watcher, lock};
 use crate::transport::Connector;
 use crate::{Admission, Runtime, StateMachine, Storage, Transport, versions};
 
@@ -36,34 +37,19 @@ use crate::{Admission, Runtime, StateMachine, Storage, Transport, versions};
 /// The replica runs until [`Raft::shutdown`] is called, or until it stops by itself
 /// ([`Raft::stopped`]). Dropping the handles does not stop it.
 pub struct Raft<M: StateMachine> {
-    intake: Arc<Intake>,
-    metrics: Arc<Mutex<Metrics>>,
-    status: Arc<Watch<Status>>,
-    stopped: Arc<Watch<Option<StopReason>>>,
-    port: Arc<Port>,
+    handle: Arc<Handle>,
     admission: Admission<M::Command>,
-    session_limits: TableLimits,
-    name_limits: TableLimits,
 }
 
 impl<M: StateMachine> Clone for Raft<M> {
     fn clone(&self) -> Raft<M> {
-        Raft {
-            intake: Arc::clone(&self.intake),
-            metrics: Arc::clone(&self.metrics),
-            status: Arc::clone(&self.status),
-            stopped: Arc::clone(&self.stopped),
-            port: Arc::clone(&self.port),
-            admission: Arc::clone(&self.admission),
-            session_limits: self.session_limits,
-            name_limits: self.name_limits,
-        }
+        Raft { handle: Arc::clone(&self.handle), admission: Arc::clone(&self.admission) }
     }
 }
 
 impl<M: StateMachine> std::fmt::Debug for Raft<M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.status.read(|status| f.debug_tuple("Raft").field(status).finish())
+        self.handle.fmt(f)
     }
 }
 
@@ -88,7 +74,7 @@ impl<M: StateMachine> Raft<M> {
     ) -> Result<Raft<M>, StartError> {
         let mut starting = Starting::new(options, &machine)?;
         starting.launch(machine, storage, transport, runtime, None).await?;
-        Ok(starting.raft.clone())
+        Ok(starting.raft)
     }
 
     /// Does the same as [`Raft::start`], for a replica that can ask the other nodes for their
@@ -114,7 +100,7 @@ impl<M: StateMachine> Raft<M> {
     ) -> Result<Raft<M>, StartError> {
         let mut starting = Starting::new(options, &machine)?;
         starting.launch(machine, storage, transport, runtime, Some(connector)).await?;
-        Ok(starting.raft.clone())
+        Ok(starting.raft)
     }
 
     /// Proposes `command`, and returns the state machine's response once the command is committed
@@ -126,7 +112,7 @@ impl<M: StateMachine> Raft<M> {
     /// # Errors
     /// [`ProposeError::may_take_effect`] tells whether the command may still take effect.
     pub async fn propose(&self, command: M::Command) -> Result<M::Response, ProposeError> {
-        self.propose_known(Deduplicated::Not, command).await
+        self.propose_command(Deduplicated::Not, command).await
     }
 
     /// Proposes a command of a session, which takes effect exactly once even if it is sent several
@@ -144,7 +130,7 @@ impl<M: StateMachine> Raft<M> {
         request: SessionRequest,
         command: M::Command,
     ) -> Result<M::Response, ProposeError> {
-        self.propose_known(Deduplicated::InSession(request), command).await
+        self.propose_command(Deduplicated::InSession(request), command).await
     }
 
     /// Proposes a command under a name, for clients that use no sessions. The command takes effect
@@ -162,7 +148,7 @@ impl<M: StateMachine> Raft<M> {
         command: M::Command,
     ) -> Result<M::Response, ProposeError> {
         check_name(name).map_err(|problem| ProposeError::NotAdmitted { problem })?;
-        self.propose_known(Deduplicated::ByName(name, self.name_limits), command).await
+        self.propose_command(Deduplicated::ByName(name, self.handle.name_limits), command).await
     }
 
     /// Opens a session for [`Raft::propose_in_session`]. A session expires after
@@ -172,7 +158,7 @@ impl<M: StateMachine> Raft<M> {
     /// The caller gets no session. If [`ProposeError::may_take_effect`] is true, a session may
     /// still be opened, which stays unused until it expires.
     pub async fn open_session(&self) -> Result<SessionId, ProposeError> {
-        self.propose_session(Draft::open(self.session_limits)).await
+        self.propose_session(Draft::open(self.handle.session_limits)).await
     }
 
     /// Closes a session. Later commands of this session are refused.
@@ -185,13 +171,23 @@ impl<M: StateMachine> Raft<M> {
     }
 
     async fn propose_session(&self, draft: Draft) -> Result<SessionId, ProposeError> {
-        let (sender, receiver) = oneshot::channel();
-        let respond = Proposer::Session(Responder::Local(sender));
-        self.intake.request(Request::Propose { draft, respond });
-        receiver.await.unwrap_or(Err(ProposeError::Maybe(Uncertain::Stopped)))
+        let request = |caller| Request::Propose { draft, respond: Proposer::Session(caller) };
+        self.call(request, ProposeError::Maybe(Uncertain::Stopped)).await
     }
 
-    async fn propose_known(
+    /// Queues a request for the driver, which takes it in `driver/requests.rs`. The future returns
+    /// `lost` if the request is dropped without a result. It does not hold the request, so it is `Sync`.
+    fn call<T, E>(
+        &self,
+        request: impl FnOnce(Responder<T, E>) -> Request,
+        lost: E,
+    ) -> impl Future<Output = Result<T, E>> {
+        let (sender, receiver) = oneshot::channel();
+        self.handle.intake.request(request(Responder::Local(sender)));
+        receiver.map(|result| result.unwrap_or(Err(lost)))
+    }
+
+    async fn propose_command(
         &self,
         known: Deduplicated<'_>,
         command: M::Command,
@@ -206,11 +202,10 @@ impl<M: StateMachine> Raft<M> {
                 problem: format!("the serialized command cannot be decoded: {error}"),
             }
         })?;
-        let (sender, receiver) = oneshot::channel();
-        let respond = Proposer::Command(Responder::Local(sender));
-        self.intake.request(Request::Propose { draft: draft.since(since), respond });
+        let draft = draft.since(since);
+        let request = |caller| Request::Propose { draft, respond: Proposer::Command(caller) };
         let stopped = || ProposeError::Maybe(Uncertain::Stopped);
-        receiver.await.map_err(|_| stopped())??.take().ok_or_else(stopped)
+        self.call(request, stopped()).await?.take().ok_or_else(stopped)
     }
 
     /// Answers a query. The answer reflects every command that any node had answered before this
@@ -259,11 +254,9 @@ impl<M: StateMachine> Raft<M> {
         consistency: Consistency,
         wait: Duration,
     ) -> Result<M::Answer, QueryError> {
-        let (sender, receiver) = oneshot::channel();
-        let (len_bytes, respond) = (size_of::<M::Query>(), Responder::Local(sender));
-        let query = Value::new(query);
-        self.intake.request(Request::Query { query, consistency, wait, len_bytes, respond });
-        receiver.await.unwrap_or(Err(QueryError::Stopped))?.take().ok_or(QueryError::Stopped)
+        let (query, len_bytes) = (Value::new(query), size_of::<M::Query>());
+        let request = |respond| Request::Query { query, consistency, wait, len_bytes, respond };
+        self.call(request, QueryError::Stopped).await?.take().ok_or(QueryError::Stopped)
     }
 
     /// Changes the members of the cluster, and returns the new configuration once it is committed.
@@ -280,9 +273,8 @@ impl<M: StateMachine> Raft<M> {
         &self,
         change: MembershipChange,
     ) -> Result<Configuration, MembershipError> {
-        let (sender, receiver) = oneshot::channel();
-        self.intake.request(Request::Change { change, respond: Responder::Local(sender) });
-        receiver.await.unwrap_or(Err(MembershipError::Maybe(Uncertain::Stopped)))
+        let lost = MembershipError::Maybe(Uncertain::Stopped);
+        self.call(|respond| Request::Change { change, respond }, lost).await
     }
 
     /// Transfers the leadership to `to` (diss. §3.10). If `to` is `None`, the leader chooses the
@@ -295,9 +287,7 @@ impl<M: StateMachine> Raft<M> {
     /// The leadership was not transferred. If a transfer has begun, it may still succeed soon after
     /// the error.
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        let (sender, receiver) = oneshot::channel();
-        self.intake.request(Request::Transfer { to, respond: Responder::Local(sender) });
-        receiver.await.unwrap_or(Err(TransferError::Stopped))
+        self.call(|respond| Request::Transfer { to, respond }, TransferError::Stopped).await
     }
 
     /// Takes a snapshot of the state, with all commands that are applied on this node, and compacts
@@ -311,15 +301,13 @@ impl<M: StateMachine> Raft<M> {
     /// No snapshot was taken. [`SnapshotError::Stopped`] and [`SnapshotError::TimedOut`] are
     /// exceptions: after these errors, the snapshot may exist or may still be completed.
     pub async fn snapshot(&self) -> Result<EntryId, SnapshotError> {
-        let (sender, receiver) = oneshot::channel();
-        self.intake.request(Request::Snapshot(Responder::Local(sender)));
-        receiver.await.unwrap_or(Err(SnapshotError::Stopped))
+        self.call(Request::Snapshot, SnapshotError::Stopped).await
     }
 
     /// Returns the status of the replica, with its view of the cluster.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.status.read(Status::clone).completed_by(&self.port)
+        self.handle.status()
     }
 
     /// Returns the address on which the replica listens, with the actual port if port 0 was
@@ -327,14 +315,14 @@ impl<M: StateMachine> Raft<M> {
     /// replica, and while an automatic node has no data.
     #[must_use]
     pub fn local_address(&self) -> Option<SocketAddr> {
-        self.port.address.get().copied()
+        self.handle.listens.get().map(|(address, _)| *address)
     }
 
     /// Returns the id of the replica's cluster. Returns `None` in the same cases as
     /// [`Raft::local_address`].
     #[must_use]
     pub fn cluster_id(&self) -> Option<crate::ClusterId> {
-        self.port.cluster.get().copied()
+        self.handle.listens.get().map(|(_, cluster)| *cluster)
     }
 
     /// Returns a stream of the status: the current one, and then one after each change of role,
@@ -345,14 +333,15 @@ impl<M: StateMachine> Raft<M> {
     /// requests; [`Raft::stopped`] completes later, when no part of the replica runs any more.
     #[must_use]
     pub fn status_changes(&self) -> StatusChanges {
-        StatusChanges::new(Arc::clone(&self.status), Arc::clone(&self.port))
+        StatusChanges::new(Arc::clone(&self.handle))
     }
 
     /// Returns the counters and latency histograms of the replica's work.
     #[must_use]
     pub fn metrics(&self) -> Metrics {
-        let transport = self.port.transport().and_then(|transport| transport.connection_counters());
-        Metrics { transport, ..lock(&self.metrics).clone() }
+        let transport =
+            self.handle.transport().and_then(|transport| transport.connection_counters());
+        Metrics { transport, ..lock(&self.handle.metrics).clone() }
     }
 
     /// Stops the replica. Returns when no part of it runs any more, or after
@@ -361,26 +350,20 @@ impl<M: StateMachine> Raft<M> {
     /// A leader first transfers its leadership, for at most one election timeout. Then all callers
     /// that still wait are answered at once, and the work in progress is ended.
     pub async fn shutdown(&self) {
-        self.intake.complete(Completion::Stop(StopReason::Shutdown));
+        self.handle.intake.complete(Completion::Stop(StopReason::Shutdown));
         self.stopped().await;
     }
 
     /// Waits until the replica has stopped, and returns the reason.
     pub async fn stopped(&self) -> StopReason {
-        let mut watcher = Watcher::new(Arc::clone(&self.stopped));
-        loop {
-            match poll_fn(|cx| watcher.poll_next(cx)).await {
-                Some(Some(reason)) => return reason,
-                Some(None) => {}
-                None => return StopReason::Dropped,
-            }
-        }
+        let reason = Watcher::new(&self.handle.stopped).until(Option::is_some).await;
+        reason.flatten().unwrap_or(StopReason::Dropped)
     }
 }
 
 pub(crate) fn first_status(
     node: &Node,
-    snapshot: Option<&SnapshotMeta>,
+    snapshot: Option<EntryId>,
     log_bytes: u64,
     options: &Options,
 ) -> Status {
@@ -396,7 +379,7 @@ pub(crate) fn first_status(
         durable: node.durable(),
         log_bytes,
         tail_bytes: node.tail_bytes() as u64,
-        snapshot: snapshot.map(|meta| meta.last),
+        snapshot,
         snapshot_bytes: 0,
         remembered: Remembered::new(options),
         configuration: node.configuration().clone(),
@@ -414,4 +397,10 @@ pub(crate) fn first_status(
         tls: None,
         waits_for: None,
     }
+}
+
+/// Programs of earlier releases may share these futures between threads.
+#[cfg(test)]
+fn _futures_are_sync(raft: &Raft<crate::testing::nothing::Nothing>) -> impl Send + Sync {
+    (raft.propose(()), raft.query(()), raft.open_session(), raft.snapshot(), raft.stopped())
 }

@@ -1,16 +1,18 @@
 //! Sends the results of requests to their callers.
 
+use bytes::Bytes;
 use futures::channel::oneshot;
 use raft_core::{Configuration, EntryId, NodeId};
 
 use crate::codec::encode::Encode;
 use crate::codec::protocol::{self, Failure};
 use crate::deduplication::SessionId;
-use crate::error::{MembershipError, ProposeError, SnapshotError, TransferError};
+use crate::error::{MembershipError, ProposeError, QueryError, SnapshotError, TransferError};
 use crate::replica::machine::Value;
 use crate::transport::Reply;
 use crate::versions;
 
+pub(crate) type QueryCaller = Responder<Value, QueryError>;
 pub(crate) type ChangeCaller = Responder<Configuration, MembershipError>;
 pub(crate) type TransferCaller = Responder<NodeId, TransferError>;
 pub(crate) type SnapshotCaller = Responder<EntryId, SnapshotError>;
@@ -26,28 +28,47 @@ pub(crate) enum Responder<T, E> {
     },
 }
 
+/// The form in which a caller needs a result of the state machine.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Form {
+    /// The value itself, for a local caller.
+    Value,
+    /// An encoded answer, for a client that reads the versions up to this one.
+    Encoded(u32),
+}
+
+/// The result of a proposal or a query, ready for its caller.
+#[derive(Debug)]
+pub(crate) enum Output {
+    Value(Value),
+    Encoded(Bytes),
+    /// The session that was opened or closed.
+    Session(SessionId),
+}
+
+impl Form {
+    /// Brings `value` into this form. The applier does this, because the user's code that encodes a
+    /// value may be slow or may panic. No answer uses a later version than `active`.
+    pub(crate) fn output(self, value: Value, active: u32) -> Output {
+        match self {
+            Form::Value => Output::Value(value),
+            Form::Encoded(version) => {
+                Output::Encoded(protocol::encode_response_in(version.min(active), Ok(&value)))
+            }
+        }
+    }
+}
+
 impl<T, E> Responder<T, E> {
     /// Returns the responder to a client whose answer contains nothing of the state machine.
     pub(crate) fn remote(reply: Reply) -> Responder<T, E> {
         Responder::Remote { reply, version: versions::FIRST }
     }
 
-    /// Returns whether the caller is a remote client, which can send its request to another node.
-    pub(crate) fn is_remote(&self) -> bool {
+    pub(crate) fn form(&self) -> Form {
         match self {
-            Responder::Local(_) => false,
-            Responder::Remote { .. } => true,
-        }
-    }
-
-    /// Returns a responder that answers in the form of `in_force`, or in an earlier form if the
-    /// client can read only that.
-    pub(crate) fn limited_to(self, in_force: u32) -> Responder<T, E> {
-        match self {
-            Responder::Remote { reply, version } => {
-                Responder::Remote { reply, version: version.min(in_force) }
-            }
-            Responder::Local(_) => self,
+            Responder::Local(_) => Form::Value,
+            Responder::Remote { version, .. } => Form::Encoded(*version),
         }
     }
 }
@@ -55,17 +76,26 @@ impl<T, E> Responder<T, E> {
 impl<T: Encode, E: Into<Failure>> Responder<T, E> {
     /// Sends the result. A caller that has stopped waiting does not get it.
     pub(crate) fn answer(self, result: Result<T, E>) {
-        match self {
-            Responder::Local(sender) => {
-                let _ = sender.send(result);
+        match (self, result) {
+            (Responder::Local(sender), result) => drop(sender.send(result)),
+            (Responder::Remote { reply, .. }, Ok(result)) => {
+                reply.send(protocol::encode_response(Ok(&result)));
             }
-            Responder::Remote { reply, version } => {
-                let answer = match result {
-                    Ok(response) => protocol::encode_response_in(version, Ok(&response)),
-                    Err(error) => protocol::encode_response::<()>(Err(error.into())),
-                };
-                reply.send(answer);
+            (Responder::Remote { reply, .. }, Err(error)) => {
+                reply.send(protocol::encode_response::<()>(Err(error.into())));
             }
+        }
+    }
+}
+
+impl<E: Into<Failure>> Responder<Value, E> {
+    /// Sends a result of the state machine, which has the [form](Responder::form) of this caller.
+    pub(crate) fn deliver(self, output: Output) {
+        match (self, output) {
+            (Responder::Remote { reply, .. }, Output::Encoded(answer)) => reply.send(answer),
+            (caller, Output::Value(value)) => caller.answer(Ok(value)),
+            // The applier never mixes up the forms. The caller would see a lost answer.
+            (_, Output::Encoded(_) | Output::Session(_)) => {}
         }
     }
 }
@@ -79,6 +109,22 @@ pub(crate) enum Proposer {
 }
 
 impl Proposer {
+    pub(crate) fn form(&self) -> Form {
+        match self {
+            Proposer::Command(respond) => respond.form(),
+            Proposer::Session(respond) => respond.form(),
+        }
+    }
+
+    pub(crate) fn deliver(self, output: Output) {
+        match (self, output) {
+            (Proposer::Command(respond), output) => respond.deliver(output),
+            (Proposer::Session(respond), Output::Session(id)) => respond.answer(Ok(id)),
+            // An entry that opens or closes a session has no other result.
+            (Proposer::Session(_), Output::Value(_) | Output::Encoded(_)) => {}
+        }
+    }
+
     pub(crate) fn fail(self, error: ProposeError) {
         match self {
             Proposer::Command(respond) => respond.answer(Err(error)),

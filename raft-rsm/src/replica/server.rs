@@ -12,41 +12,24 @@ use crate::codec::protocol::{
     self, Failure, Kind, ProtocolError, RequestVersions, STATUS_WITH_VERSIONS,
 };
 use crate::consistency::Consistency;
-use crate::deduplication::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits};
+use crate::deduplication::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest};
 use crate::identity::{Incarnation, check_address};
 use crate::membership::MembershipChange;
-use crate::replica::intake::{Intake, Request};
+use crate::replica::handle::Handle;
 use crate::replica::machine::{Gate, Objection};
-use crate::replica::port::Port;
+use crate::replica::request::Request;
 use crate::replica::responder::{Proposer, Responder};
-use crate::status::Status;
-use crate::sync::Watch;
 use crate::transport::{Reply, Service};
 use crate::versions::FIRST;
 use crate::{Access, Principal};
 
 /// Passes client requests from the transport to the driver.
 pub(crate) struct Server {
-    intake: Arc<Intake>,
-    status: Arc<Watch<Status>>,
-    port: Arc<Port>,
-    gate: Arc<dyn Gate>,
-    session_limits: TableLimits,
-    name_limits: TableLimits,
+    pub(crate) handle: Arc<Handle>,
+    pub(crate) gate: Arc<dyn Gate>,
 }
 
 impl Server {
-    pub(crate) fn new(
-        intake: Arc<Intake>,
-        status: Arc<Watch<Status>>,
-        port: Arc<Port>,
-        gate: Arc<dyn Gate>,
-        session_limits: TableLimits,
-        name_limits: TableLimits,
-    ) -> Server {
-        Server { intake, status, port, gate, session_limits, name_limits }
-    }
-
     /// Passes a request on, or answers that it is refused. Returns the reason if the client lacks the
     /// right to send it.
     fn serve(
@@ -89,11 +72,11 @@ impl Server {
             Kind::ProposeOnce => {
                 let (name, command) = protocol::read_first::<Vec<u8>>(body)?;
                 check_name(&name).map_err(ProtocolError::Body)?;
-                let known = Deduplicated::ByName(&name, self.name_limits);
+                let known = Deduplicated::ByName(&name, self.handle.name_limits);
                 self.proposal(client, known, versions, command, reply)?
             }
             Kind::OpenSession => Request::Propose {
-                draft: Draft::open(self.session_limits),
+                draft: Draft::open(self.handle.session_limits),
                 respond: Proposer::Session(Responder::remote(reply.take())),
             },
             Kind::CloseSession => Request::Propose {
@@ -126,13 +109,13 @@ impl Server {
             Kind::Snapshot => Request::Snapshot(Responder::remote(reply.take())),
             Kind::Status => {
                 let version = versions.client.min(STATUS_WITH_VERSIONS);
-                let status = self.status.read(Status::clone).completed_by(&self.port);
+                let status = self.handle.status();
                 report_copy(status.id, status.incarnation, body);
                 reply.take().send(protocol::encode_response_in(version, Ok(&status)));
                 return Ok(());
             }
         };
-        self.intake.request(request);
+        self.handle.intake.request(request);
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 //! queued.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
@@ -42,6 +43,13 @@ impl<T> Watch<T> {
         }
     }
 
+    pub(crate) fn set(&self, new: T) {
+        self.change(|value| {
+            *value = new;
+            true
+        });
+    }
+
     /// Ends the watch: the value does not change any more.
     pub(crate) fn close(&self) {
         let mut inner = lock(&self.inner);
@@ -67,13 +75,13 @@ pub(crate) struct Watcher<T> {
 }
 
 impl<T: Clone> Watcher<T> {
-    pub(crate) fn new(watch: Arc<Watch<T>>) -> Watcher<T> {
+    pub(crate) fn new(watch: &Arc<Watch<T>>) -> Watcher<T> {
         let key = {
             let mut inner = lock(&watch.inner);
             inner.next_watcher += 1;
             inner.next_watcher
         };
-        Watcher { watch, key, seen: 0 }
+        Watcher { watch: Arc::clone(watch), key, seen: 0 }
     }
 
     /// Waits until there is a value that this watcher has not seen, and returns the latest value.
@@ -90,6 +98,16 @@ impl<T: Clone> Watcher<T> {
         inner.wakers.insert(self.key, cx.waker().clone());
         Poll::Pending
     }
+
+    /// Waits for a value that `is_wanted` accepts. Returns `None` if the watch ends before.
+    pub(crate) async fn until(mut self, is_wanted: impl Fn(&T) -> bool) -> Option<T> {
+        loop {
+            let value = poll_fn(|cx| self.poll_next(cx)).await?;
+            if is_wanted(&value) {
+                return Some(value);
+            }
+        }
+    }
 }
 
 impl<T> Drop for Watcher<T> {
@@ -100,8 +118,6 @@ impl<T> Drop for Watcher<T> {
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
-
     use futures::executor::block_on;
 
     use super::*;
@@ -109,7 +125,7 @@ mod tests {
     #[test]
     fn watcher_gets_the_current_value_and_then_the_latest() {
         let watch = Arc::new(Watch::new(1));
-        let mut watcher = Watcher::new(Arc::clone(&watch));
+        let mut watcher = Watcher::new(&watch);
         assert_eq!(block_on(poll_fn(|cx| watcher.poll_next(cx))), Some(1));
         watch.change(|value| {
             *value = 2;
@@ -127,7 +143,7 @@ mod tests {
     #[test]
     fn dropped_watcher_leaves_no_waker() {
         let watch = Arc::new(Watch::new(1));
-        let mut watcher = Watcher::new(Arc::clone(&watch));
+        let mut watcher = Watcher::new(&watch);
         block_on(poll_fn(|cx| {
             assert!(watcher.poll_next(cx).is_ready());
             assert!(watcher.poll_next(cx).is_pending());

@@ -6,15 +6,23 @@ use super::{Draft, SHORT_BYTES};
 
 /// The length of a buffer that short payloads share.
 const SHARED_BYTES: usize = 16 * 1024;
+/// The length of a new buffer for a proposal that arrives alone. So a replica with little load holds
+/// little memory.
+const ALONE_BYTES: usize = 512;
 
 impl Draft {
     /// Moves a short payload into `shared`, behind the previous one. Returns the former buffer.
-    pub(crate) fn move_into(&mut self, shared: &mut BytesMut) -> Option<BytesMut> {
+    pub(crate) fn move_into(&mut self, shared: &mut BytesMut, is_alone: bool) -> Option<BytesMut> {
         if self.bytes.len() >= SHORT_BYTES {
             return None;
         }
         if shared.capacity() < self.bytes.len() {
-            *shared = BytesMut::with_capacity(SHARED_BYTES);
+            let capacity = if is_alone { ALONE_BYTES } else { SHARED_BYTES };
+            if self.bytes.len() > capacity / 8 {
+                // Too much of the buffer could stay unused.
+                return None;
+            }
+            *shared = BytesMut::with_capacity(capacity);
         }
         shared.extend_from_slice(&self.bytes);
         Some(std::mem::replace(&mut self.bytes, shared.split()))
@@ -65,7 +73,7 @@ mod tests {
             (BytesMut::new(), UnusedBytes::default(), Vec::new());
         for is_accepted in decisions {
             let mut draft = Draft::encoded_command(Deduplicated::Not, 1, &[7; 91]);
-            draft.move_into(&mut shared);
+            draft.move_into(&mut shared, false);
             let place = draft.bytes.as_ptr();
             let len = unused.prepare(&mut draft);
             unused.count(len, is_accepted);

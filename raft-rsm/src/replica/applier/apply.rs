@@ -1,37 +1,38 @@
-//! Applies one log entry. The entry advances the log time, the clock of the replicated state, which
+//! Applies log entries. Each entry advances the log time, the clock of the replicated state, which
 //! lets idle sessions expire. The machine then gets the command of the entry, but only once even if
 //! the command is in the log twice (diss. §6.3).
 
-use raft_core::{Entry, LogIndex, Payload};
+use std::collections::VecDeque;
+
+use raft_core::{Applies, Entry, LogIndex, Payload};
 use smallvec::SmallVec;
 
-use super::{Applier, QUICK};
+use super::{Answer, Applier, Report, Work};
 use crate::codec::encode::Encode;
 use crate::codec::payload::{self, Content, PayloadError};
 use crate::deduplication::SessionId;
 use crate::error::{ProposeError, StopReason, Uncertain};
 use crate::replica::machine::{Serialized, Value};
-use crate::replica::responder::{Proposer, Responder};
-use crate::replica::sessions::{Answer, AnswerKey, SessionRefusal, Turn};
-use crate::sync::lock;
+use crate::replica::responder::{Form, Output};
+use crate::replica::sessions::{self, AnswerKey, SessionRefusal, Turn};
 use crate::{Context, versions};
 
 /// After a long response, the buffer for responses keeps this capacity.
 const RESPONSE_KEPT_BYTES: usize = 4096;
 
 /// The applier loads the sessions of this many entries together.
-pub(super) const WARM_ENTRIES: usize = 32;
+const WARM_ENTRIES: usize = 32;
 
 /// The result of an entry.
 enum Outcome {
     /// The response of the machine, if a caller may wait for it.
     Response(Option<Value>),
     /// The stored response to a repeated command.
-    Again(Answer),
+    Again(sessions::Answer),
     Session(SessionId),
     Refused(SessionRefusal),
-    /// The entry has no result for a caller: it is a time mark, puts a version of the machine in
-    /// force, or begins a recovered cluster.
+    /// The entry has no result for a caller: it is a tick entry, activates a version of the machine,
+    /// or begins a recovered cluster.
     Nothing,
 }
 
@@ -43,7 +44,54 @@ enum Step<'a> {
 }
 
 impl Applier {
-    pub(super) fn warm_sessions(&self, next: &[Entry]) {
+    /// Applies entries. Returns the remaining work if the time in the driver's task is over.
+    pub(super) fn apply(
+        &mut self,
+        Applies { entries, configuration }: Applies,
+        mut callers: VecDeque<(LogIndex, Form)>,
+    ) -> Result<Option<Work>, StopReason> {
+        for (at, entry) in entries.iter().enumerate() {
+            if self.count_item() {
+                let entries = entries.slice(at..entries.len());
+                return Ok(Some(Work::Apply(Applies { entries, configuration }, callers)));
+            }
+            if self.sessions.is_large() && at.is_multiple_of(WARM_ENTRIES) && entries.len() > 1 {
+                self.warm_sessions(&entries[at..]);
+            }
+            let index = entry.id.index;
+            let caller = callers.front().filter(|(of, _)| *of == index).map(|(_, form)| *form);
+            if caller.is_some() {
+                callers.pop_front();
+            }
+            if index == self.applied.index.next() {
+                let place = || format!(" at entry {}", entry.id);
+                self.watched(place, |applier| applier.apply_one(entry, caller))?;
+                self.applied = entry.id;
+                self.shared.queue.set_applied(index);
+                if let Some(point) = self.checksum.passed(index) {
+                    self.shared.queue.report(Report::Checksum(point));
+                }
+            } else if index > self.applied.index {
+                let problem = format!("entry {} follows {}", entry.id, self.applied);
+                return Err(StopReason::Internal { problem });
+            } else if caller.is_some() {
+                let error = ProposeError::Maybe(Uncertain::SnapshotPassed);
+                self.answer(Answer::Entry(index, Err(error)));
+            }
+        }
+        if let Some(last) = entries.last() {
+            self.handed_out = last.id.index;
+            if self.applied == last.id {
+                self.configuration = configuration;
+            }
+            let summary = self.summary();
+            self.shared.queue.report(Report::Applied { last: last.id, summary });
+            self.answer_ready_queries();
+        }
+        Ok(None)
+    }
+
+    fn warm_sessions(&self, next: &[Entry]) {
         let session = |entry: &Entry| {
             let Payload::Command(bytes) = &entry.payload else { return None };
             let content = payload::Payload::decode(bytes).ok()?.content;
@@ -55,7 +103,7 @@ impl Applier {
         self.sessions.warm(&ids);
     }
 
-    pub(super) fn apply_one(&mut self, entry: &Entry, has_callers: bool) -> Result<(), StopReason> {
+    fn apply_one(&mut self, entry: &Entry, caller: Option<Form>) -> Result<(), StopReason> {
         let bytes = match &entry.payload {
             Payload::Command(bytes) => bytes,
             Payload::Empty | Payload::Configuration(_) => return Ok(()),
@@ -64,9 +112,8 @@ impl Applier {
             problem: format!("entry {} is committed but cannot be read: {error}", entry.id),
         };
         let payload = payload::Payload::decode(bytes).map_err(unreadable)?;
-        let put_in_force =
-            if let Content::Version(version) = payload.content { version } else { 0 };
-        let needs = payload.version.max(put_in_force);
+        let activated = if let Content::Version(version) = payload.content { version } else { 0 };
+        let needs = payload.version.max(activated);
         if needs > self.own_version.max(versions::FIRST) {
             return Err(unreadable(PayloadError::TooNew { needs, own: self.own_version }));
         }
@@ -74,15 +121,15 @@ impl Applier {
         let index = LogIndex(entry.id.index.0.saturating_add(self.skipped));
         let context = Context { index, term: entry.id.term, time: self.time };
         self.sessions.expire(self.time);
-        if put_in_force > self.version {
-            self.version = put_in_force;
+        if activated > self.version {
+            self.version = activated;
             self.sessions.put_in_force(self.version);
         }
         let serialized = |command| Serialized {
             entry: bytes,
             version: payload.version,
             command,
-            may_have_caller: has_callers,
+            may_have_caller: caller.is_some(),
         };
         let outcome = versions::while_in_force(self.version, || {
             self.machine.advance(&context);
@@ -97,8 +144,8 @@ impl Applier {
             }
         });
         let outcome = outcome.map_err(unreadable)?;
-        if has_callers {
-            self.tell(entry.id.index, outcome);
+        if let Some(form) = caller {
+            self.answer(Answer::Entry(entry.id.index, self.result(outcome, form)));
         }
         Ok(())
     }
@@ -151,7 +198,7 @@ impl Applier {
     }
 
     /// Applies a command, and adds it to the running checksum. The response counts in the form of the
-    /// version in force. So replicas with different versions of the program have equal checksums.
+    /// active version. So replicas with different versions of the program have equal checksums.
     fn apply_command(
         &mut self,
         context: &Context,
@@ -173,39 +220,22 @@ impl Applier {
         })
     }
 
-    fn tell(&self, index: LogIndex, outcome: Outcome) {
-        let mut waiters = lock(&self.shared.waiters);
-        let Some(proposer) = waiters.take_up_to(index) else { return };
-        let told = match (outcome, proposer) {
-            (
-                Outcome::Response(Some(response)),
-                Proposer::Command(respond @ Responder::Local(_)),
-            ) if self.pace < QUICK => {
-                return waiters.answered.push((respond, response));
+    fn result(&self, outcome: Outcome, form: Form) -> Result<Output, ProposeError> {
+        match outcome {
+            Outcome::Response(Some(response)) => Ok(form.output(response, self.version)),
+            // The response may come from another version of the program, and this version may be
+            // unable to read it.
+            Outcome::Again(answer) => {
+                match self.machine.decode_response(answer.version, &answer.bytes) {
+                    Ok(response) => Ok(form.output(response, self.version)),
+                    Err(_) => Err(SessionRefusal::Forgotten.into()),
+                }
             }
-            told => told,
-        };
-        drop(waiters);
-        match told {
-            (Outcome::Response(Some(response)), Proposer::Command(respond)) => {
-                respond.limited_to(self.version).answer(Ok(response));
-            }
-            (Outcome::Again(answer), Proposer::Command(respond)) => {
-                // The response may come from another version of the program, and this version may
-                // be unable to read it.
-                let response = self.machine.decode_response(answer.version, &answer.bytes);
-                let respond = respond.limited_to(self.version);
-                respond.answer(response.map_err(|_| SessionRefusal::Forgotten.into()));
-            }
-            (Outcome::Session(id), Proposer::Session(respond)) => respond.answer(Ok(id)),
-            (Outcome::Refused(why), proposer) => proposer.fail(why.into()),
-            // A caller waits only for the entry that it has proposed, so the result always has the
-            // kind that the caller expects, and this case does not occur.
-            (
-                Outcome::Response(_) | Outcome::Again(_) | Outcome::Session(_) | Outcome::Nothing,
-                proposer,
-            ) => {
-                proposer.fail(ProposeError::Maybe(Uncertain::LostLead));
+            Outcome::Session(id) => Ok(Output::Session(id)),
+            Outcome::Refused(why) => Err(why.into()),
+            // This does not occur, because each entry that a caller proposes has a result.
+            Outcome::Response(None) | Outcome::Nothing => {
+                Err(ProposeError::Maybe(Uncertain::LostLead))
             }
         }
     }

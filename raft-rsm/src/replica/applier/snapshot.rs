@@ -1,5 +1,5 @@
 //! Takes snapshots of the replicated state, and restores them. The driver decides when a snapshot
-//! is taken (`driver/snapshots/taking.rs`).
+//! is taken (`driver/duties/snapshots.rs`).
 
 use std::io::{self, BufReader, BufWriter, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -8,10 +8,9 @@ use std::sync::Arc;
 use raft_core::{LogIndex, SnapshotMeta};
 
 use super::bookmark::read_state;
-use super::{Applier, report_panic};
+use super::{Applier, Report, report_panic};
 use crate::codec::image::{Counting, ImageHeader, STUB, STUB_BYTES};
 use crate::error::{StopReason, with_causes};
-use crate::replica::intake::Completion;
 use crate::replica::sessions::FrozenSessions;
 use crate::runtime::blocking;
 use crate::{SnapshotView, Storage, versions};
@@ -21,7 +20,7 @@ const IMAGE_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The snapshot of a machine with a database leaves this part of the free space unused. The database
 /// may be on the same disk, and the node stops if a save does not fit.
-const ROOM_LEFT_PART: u64 = 8;
+const FREE_LEFT_PART: u64 = 8;
 
 impl Applier {
     /// Restores the state from the newest stored snapshot. If the state already contains all
@@ -60,12 +59,9 @@ impl Applier {
         {
             image_bytes = STUB_BYTES;
         }
-        self.due = self.machine.due();
-        let (time, due, fill) = (self.time, self.due, self.sessions.usage());
-        let version = self.version;
-        let restored = Completion::Restored { meta: wanted, image_bytes, time, due, fill, version };
-        self.shared.intake.complete(restored);
-        self.answer_waiting();
+        let summary = self.summary();
+        self.shared.queue.report(Report::Restored { last: wanted.last, image_bytes, summary });
+        self.answer_ready_queries();
         Ok(())
     }
 
@@ -77,9 +73,9 @@ impl Applier {
         self.save()?;
         let ((meta, header), sessions) = (self.position(), self.sessions.freeze());
         let (view, needs) = versions::write_in(header.version, || self.machine.snapshot());
-        self.store(self.has_database, move |storage, room_bytes| {
+        self.store(self.has_database, move |storage, free_bytes| {
             check_fields(needs, header)?;
-            write_snapshot(storage, room_bytes, meta, header, sessions, &*view)
+            write_snapshot(storage, free_bytes, meta, header, sessions, &*view)
         });
         Ok(())
     }
@@ -101,49 +97,49 @@ impl Applier {
         // snapshot must not end after that entry, because the core's log would not reach that far.
         let skips = self.applied.index <= after || self.applied.index > self.handed_out;
         if skips {
-            self.shared.intake.complete(Completion::SnapshotSkipped);
+            self.shared.queue.report(Report::SnapshotSkipped);
         }
         skips
     }
 
-    /// Starts a task that runs `write`, and passes its result to the driver. With `measures_room`,
+    /// Starts a task that runs `write`, and passes its result to the driver. With `measures_space`,
     /// `write` gets the free space on the disk, in bytes.
     fn store(
         &self,
-        measures_room: bool,
-        write: impl FnOnce(&dyn Storage, Option<u64>) -> Result<Completion, StopReason> + Send + 'static,
+        measures_space: bool,
+        write: impl FnOnce(&dyn Storage, Option<u64>) -> Result<Report, StopReason> + Send + 'static,
     ) {
         let storage = Arc::clone(&self.shared.storage);
-        let intake = Arc::clone(&self.shared.intake);
-        let runtime = Arc::clone(&self.shared.runtime);
+        let queue = Arc::clone(&self.shared.queue);
+        let runtime = Arc::clone(&self.shared.tasks.runtime);
         let task = async move {
-            let room_bytes = if measures_room { storage.room_bytes().await } else { None };
-            let told = Arc::clone(&intake);
+            let free_bytes = if measures_space { storage.room_bytes().await } else { None };
+            let told = Arc::clone(&queue);
             let work = move || {
-                catch_unwind(AssertUnwindSafe(|| write(&*storage, room_bytes))).unwrap_or_else(
+                catch_unwind(AssertUnwindSafe(|| write(&*storage, free_bytes))).unwrap_or_else(
                     |panic| report_panic(&told, " while it wrote a snapshot", panic),
                 )
             };
-            intake.complete(match blocking(&*runtime, "snapshot", work).await {
-                Ok(written) => written.unwrap_or_else(Completion::Stop),
-                Err(lost) => Completion::Stop(StopReason::Machine { problem: lost.to_string() }),
+            queue.report(match blocking(&*runtime, "snapshot", work).await {
+                Ok(written) => written.unwrap_or_else(Report::Stop),
+                Err(lost) => Report::Stop(StopReason::Machine { problem: lost.to_string() }),
             });
         };
-        self.shared.tasks.spawn(&*self.shared.runtime, "snapshot", task);
+        self.shared.tasks.spawn("snapshot", task);
     }
 }
 
 /// Writes a snapshot to storage, and returns once it is durable. The image may use most of
-/// `room_bytes`, or the whole disk if that is `None`.
+/// `free_bytes`, or the whole disk if that is `None`.
 pub(super) fn write_snapshot(
     storage: &dyn Storage,
-    room_bytes: Option<u64>,
+    free_bytes: Option<u64>,
     meta: SnapshotMeta,
     header: ImageHeader,
     sessions: FrozenSessions,
     view: &dyn SnapshotView,
-) -> Result<Completion, StopReason> {
-    write_image(storage, room_bytes, meta, |image| {
+) -> Result<Report, StopReason> {
+    write_image(storage, free_bytes, meta, |image| {
         header.write_to(image)?;
         sessions.write_to(image)?;
         // The frozen copy shares its parts with the session table. While the copy exists, the first
@@ -156,16 +152,16 @@ pub(super) fn write_snapshot(
 
 fn write_image(
     storage: &dyn Storage,
-    room_bytes: Option<u64>,
+    free_bytes: Option<u64>,
     meta: SnapshotMeta,
     content: impl FnOnce(&mut dyn Write) -> io::Result<Result<(), StopReason>>,
-) -> Result<Completion, StopReason> {
+) -> Result<Report, StopReason> {
     let last = meta.last;
     let failed = |error: &dyn std::error::Error, is_full: bool, written_bytes| match is_full {
         true => {
-            // Another attempt needs more room than this one had.
-            let written_bytes = room_bytes.map_or(written_bytes, |room| room.saturating_add(1));
-            Ok(Completion::SnapshotLacksRoom { written_bytes })
+            // Another attempt needs more space than this one had.
+            let written_bytes = free_bytes.map_or(written_bytes, |free| free.saturating_add(1));
+            Ok(Report::SnapshotDoesNotFit { written_bytes })
         }
         false => Err(StopReason::Storage {
             problem: format!("cannot write the snapshot up to {last}: {}", with_causes(error)),
@@ -175,7 +171,7 @@ fn write_image(
         Ok(writer) => writer,
         Err(error) => return failed(&error, error.is_full(), 0),
     };
-    let bytes_max = room_bytes.map_or(u64::MAX, |room| room - room / ROOM_LEFT_PART);
+    let bytes_max = free_bytes.map_or(u64::MAX, |free| free - free / FREE_LEFT_PART);
     let counting = Counting { inner, bytes: 0, bytes_max, is_full: false };
     let mut image = BufWriter::with_capacity(IMAGE_BUFFER_BYTES, counting);
     let written = content(&mut image).and_then(|checked| image.flush().map(|()| checked));
@@ -185,7 +181,7 @@ fn write_image(
         Err(error) => return failed(&error, is_full, image_bytes),
     }
     match inner.finish() {
-        Ok(()) => Ok(Completion::SnapshotTaken { meta, image_bytes }),
+        Ok(()) => Ok(Report::SnapshotTaken { meta, image_bytes }),
         Err(error) => failed(&error, error.is_full(), image_bytes),
     }
 }

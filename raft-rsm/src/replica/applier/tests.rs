@@ -1,21 +1,20 @@
 use std::any::Any;
 use std::io::{self, Read, Write};
 
-use futures::FutureExt;
-use futures::channel::oneshot;
 use futures::executor::block_on;
-use raft_core::{Entries, Entry, NodeId, Payload, SnapshotMeta, Term};
+use raft_core::{Applies, Entries, Entry, NodeId, Payload, SnapshotMeta, Term};
 
 use super::snapshot::write_snapshot;
 use super::*;
 use crate::codec::image::ImageHeader;
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::deduplication::{SessionId, SessionRequest, TableLimits};
-use crate::error::{ProposeError, QueryError};
+use crate::error::{ProposeError, Uncertain};
 use crate::options::Options;
 use crate::replica::checksum::ChecksumPoint;
-use crate::replica::queries::PendingQuery;
-use crate::replica::responder::Responder;
+use crate::replica::intake::Intake;
+use crate::replica::machine::Value;
+use crate::replica::responder::{Form, Output};
 use crate::runtime::ThreadRuntime;
 use crate::storage::MemoryStorage;
 use crate::{Context, SnapshotView, StateMachine};
@@ -33,8 +32,6 @@ struct Times {
     restores: usize,
     /// The index and the log time of each call of `advance`.
     advanced: Vec<(u64, Duration)>,
-    /// Called when the machine is asked whether it is ready for a query. The answer is always no.
-    asked: Option<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl StateMachine for Times {
@@ -54,9 +51,6 @@ impl StateMachine for Times {
     }
 
     fn is_ready(&self, (): &(), _: LogIndex) -> bool {
-        if let Some(asked) = &self.asked {
-            asked();
-        }
         false
     }
 
@@ -98,13 +92,12 @@ fn applier() -> Applier {
         1,
         CHECK_ENTRIES,
         Shared {
-            work: Arc::default(),
-            waiters: Arc::new(Mutex::new(Waiters::new())),
-            queries: Arc::new(Mutex::new(Queries::new())),
-            intake: Arc::new(Intake::new(&Options::new(NodeId(1)))),
+            queue: Arc::default(),
             storage: Arc::new(MemoryStorage::new(voters())),
-            runtime: Arc::new(ThreadRuntime::new()),
-            tasks: Tasks::new(|| ()),
+            tasks: Tasks::new(
+                Arc::new(Intake::new(&Options::new(NodeId(1)))),
+                Arc::new(ThreadRuntime::new()),
+            ),
         },
     )
 }
@@ -114,35 +107,39 @@ fn machine(applier: &Applier) -> &Times {
     machine.downcast_ref().expect("the machine of these tests")
 }
 
-fn machine_mut(applier: &mut Applier) -> &mut Times {
-    let machine: &mut dyn Any = &mut *applier.machine;
-    machine.downcast_mut().expect("the machine of these tests")
+/// Returns the work for entries without callers.
+fn work(entries: Entries) -> Work {
+    Work::Apply(Applies { entries, configuration: voters() }, [].into())
 }
 
-/// A result that can be converted to the type that the caller gets from [`crate::Raft`].
-trait Plain {
-    type Type;
-    fn plain(self) -> Self::Type;
+/// Gives the entry at `index` a local caller.
+fn with_caller(work: Work, index: u64) -> Work {
+    let Work::Apply(applies, _) = work else { panic!("{work:?}") };
+    Work::Apply(applies, [(LogIndex(index), Form::Value)].into())
 }
 
-impl Plain for Value {
-    type Type = u8;
-    fn plain(self) -> u8 {
-        self.take().expect("a byte")
-    }
+fn answers(applier: &Applier) -> Vec<Answer> {
+    let mut answers = Vec::new();
+    applier.shared.queue.take_answers(&mut answers);
+    answers
 }
 
-impl Plain for SessionId {
-    type Type = SessionId;
-    fn plain(self) -> SessionId {
-        self
-    }
+/// Returns the only answer, which must belong to an entry.
+fn response(applier: &Applier) -> Result<Output, ProposeError> {
+    let Ok([Answer::Entry(_, result)]) = <[Answer; 1]>::try_from(answers(applier)) else {
+        panic!("not the answer to one entry")
+    };
+    result
 }
 
-type Answer<T> = Option<Result<Result<T, QueryError>, oneshot::Canceled>>;
+fn byte(output: Output) -> u8 {
+    let Output::Value(value) = output else { panic!("{output:?}") };
+    value.take().expect("a byte")
+}
 
-fn plain(answer: Answer<Value>) -> Answer<u8> {
-    answer.map(|answer| answer.map(|answer| answer.map(Plain::plain)))
+fn session_id(output: Output) -> SessionId {
+    let Output::Session(id) = output else { panic!("{output:?}") };
+    id
 }
 
 /// Creates entries from index `first` on. Each command is a value, with its log time in seconds.
@@ -153,7 +150,7 @@ fn apply(first: u64, commands: &[(u8, u64)]) -> Work {
         Entry::command(id(index), payload)
     });
     let entries: Entries = entries.collect();
-    Work::Apply(Applies { entries, configuration: voters() })
+    work(entries)
 }
 
 fn restore(last: u64) -> Work {
@@ -161,7 +158,7 @@ fn restore(last: u64) -> Work {
 }
 
 fn carry_out(applier: &mut Applier, work: impl IntoIterator<Item = Work>) {
-    applier.carry_out(work.into_iter().collect()).expect("it can be done");
+    applier.carry_out(work).expect("it can be done");
 }
 
 fn store(applier: &Applier, last: u64, value: u8, time: Duration) {
@@ -173,19 +170,8 @@ fn store(applier: &Applier, last: u64, value: u8, time: Duration) {
 }
 
 fn marks(applier: &Applier) -> Vec<ChecksumPoint> {
-    let is_mark = |completion| match completion {
-        Completion::Marked(mark) => Some(mark),
-        Completion::Applied { .. }
-        | Completion::Restored { .. }
-        | Completion::SnapshotTaken { .. }
-        | Completion::SnapshotSkipped
-        | Completion::SnapshotReceived { .. }
-        | Completion::SnapshotLacksRoom { .. }
-        | Completion::SnapshotSent { .. }
-        | Completion::Fetched { .. }
-        | Completion::Stop(_) => None,
-    };
-    completions(applier).into_iter().filter_map(is_mark).collect()
+    let point = |report| if let Report::Checksum(point) = report { Some(point) } else { None };
+    reports(applier).into_iter().filter_map(point).collect()
 }
 
 /// Ten commands. A machine that applies them reports three marks, after the entries 3, 6 and 9.
@@ -199,8 +185,11 @@ fn marks_of_ten() -> Vec<ChecksumPoint> {
     marks(&applier)
 }
 
-fn completions(applier: &Applier) -> Vec<Completion> {
-    applier.shared.intake.close().completions
+fn reports(applier: &Applier) -> Vec<Report> {
+    let (mut reports, waker) = (Vec::new(), std::task::Waker::noop());
+    let _ =
+        applier.shared.queue.poll_reports(&mut std::task::Context::from_waker(waker), &mut reports);
+    reports
 }
 
 #[test]
@@ -210,9 +199,10 @@ fn log_time_is_the_greatest_stamp_so_far() {
     // long as it does not know the log time.
     carry_out(&mut applier, [apply(1, &[(1, 5), (2, 3), (3, 0), (4, 7)])]);
     assert_eq!(machine(&applier).times, [5, 5, 5, 7].map(seconds));
-    let completions = completions(&applier);
-    let [.., Completion::Applied { last, time, due: None, .. }] = completions[..] else {
-        panic!("{completions:?}")
+    let reports = reports(&applier);
+    let [.., Report::Applied { last, summary: Summary { time, due: None, .. } }] = reports[..]
+    else {
+        panic!("{reports:?}")
     };
     assert_eq!((last, time), (id(4), seconds(7)));
 }
@@ -232,32 +222,26 @@ fn newer_of_two_received_snapshots_is_restored_once() {
     // The second snapshot is stored before the machine restores the first one, so the first restore
     // already finds the second snapshot.
     store(&applier, 8, 80, seconds(8));
-    let (sender, mut answer) = oneshot::channel();
-    lock(&applier.shared.waiters).add(
-        id(6),
-        seconds(60),
-        Proposer::Command(Responder::Local(sender)),
-    );
 
-    carry_out(&mut applier, [restore(5), apply(6, &[(6, 6)]), SNAPSHOT, restore(8)]);
-    let answer = (&mut answer).now_or_never().expect("answered").expect("not dropped");
+    carry_out(
+        &mut applier,
+        [restore(5), with_caller(apply(6, &[(6, 6)]), 6), SNAPSHOT, restore(8)],
+    );
+    let answer = response(&applier);
     assert_eq!(answer.err(), Some(ProposeError::Maybe(Uncertain::SnapshotPassed)));
     assert_eq!((machine(&applier).value, machine(&applier).restores), (80, 1));
     assert!(machine(&applier).times.is_empty(), "nothing that the snapshot contains is applied");
 
     carry_out(&mut applier, [apply(9, &[(9, 0)])]);
     assert_eq!((machine(&applier).value, machine(&applier).times.clone()), (9, vec![seconds(8)]));
-    let ends = completions(&applier).into_iter().map(|completion| match completion {
-        Completion::Applied { last, .. } => last.index.0,
-        Completion::Restored { meta, .. } => meta.last.index.0,
-        Completion::SnapshotSkipped => 0,
-        other @ (Completion::SnapshotTaken { .. }
-        | Completion::SnapshotReceived { .. }
-        | Completion::SnapshotLacksRoom { .. }
-        | Completion::SnapshotSent { .. }
-        | Completion::Fetched { .. }
-        | Completion::Marked(_)
-        | Completion::Stop(_)) => panic!("{other:?}"),
+    let ends = reports(&applier).into_iter().map(|completion| match completion {
+        Report::Applied { last, .. } => last.index.0,
+        Report::Restored { last, .. } => last.index.0,
+        Report::SnapshotSkipped => 0,
+        other @ (Report::SnapshotTaken { .. }
+        | Report::SnapshotDoesNotFit { .. }
+        | Report::Checksum(_)
+        | Report::Stop(_)) => panic!("{other:?}"),
     });
     assert_eq!(ends.collect::<Vec<u64>>(), [5, 6, 0, 8, 9]);
 }
@@ -269,14 +253,14 @@ fn no_snapshot_is_taken_ahead_of_the_core() {
     carry_out(&mut applier, [restore(5)]);
     // The state now ends at entry 8, but the core has handed out only the entries up to 5.
     carry_out(&mut applier, [SNAPSHOT]);
-    let completions = completions(&applier);
-    assert!(matches!(completions.last(), Some(Completion::SnapshotSkipped)), "{completions:?}");
+    let reports = reports(&applier);
+    assert!(matches!(reports.last(), Some(Report::SnapshotSkipped)), "{reports:?}");
 }
 
 #[test]
 fn gap_between_entries_is_an_error() {
     let mut applier = applier();
-    let result = applier.carry_out([apply(2, &[(1, 1)])].into_iter().collect());
+    let result = applier.carry_out([apply(2, &[(1, 1)])]);
     assert!(matches!(result, Err(StopReason::Internal { .. })), "{result:?}");
     assert!(machine(&applier).times.is_empty());
 }
@@ -288,9 +272,8 @@ fn driver_sees_each_applied_entry_of_an_unfinished_batch() {
     let command = |index| Entry::command(id(index), Draft::tick().stamp(seconds(1)));
     let empty = Entry { id: id(2), payload: Payload::Empty };
     let entries: Entries = [command(1), empty, command(4)].into_iter().collect();
-    let work = Work::Apply(Applies { entries, configuration: voters() });
-    assert!(applier.carry_out([work].into()).is_err(), "entry 3 is missing");
-    assert_eq!((applier.shared.work.applied(), completions(&applier).len()), (LogIndex(2), 0));
+    assert!(applier.carry_out([work(entries)]).is_err(), "entry 3 is missing");
+    assert_eq!((applier.shared.queue.applied(), reports(&applier).len()), (LogIndex(2), 0));
 }
 
 #[test]
@@ -329,7 +312,7 @@ fn entries_without_a_command_change_no_checksum() {
     let configuration = Entry { id: id(2), payload: Payload::Configuration(voters()) };
     let entries: Entries = [empty(1), configuration, empty(3)].into_iter().collect();
     let mut applier = applier();
-    carry_out(&mut applier, [Work::Apply(Applies { entries, configuration: voters() })]);
+    carry_out(&mut applier, [work(entries)]);
     assert_eq!(marks(&applier), [ChecksumPoint { index: LogIndex(3), checksum: 0 }]);
 }
 
@@ -362,41 +345,35 @@ fn disabled_check_makes_no_marks_and_stores_no_checksum() {
     assert!(marks(&other).is_empty(), "what it would compare is not known");
 }
 
-/// The driver sets its timer to the next deadline of the waiting queries. An idle node has no other
-/// timer, so a query that the driver does not find would never time out. The driver must find the
-/// query even while the applier asks the machine whether it is ready for the query.
+fn query(wait_until: Option<Duration>, deadline: Duration) -> Query {
+    let (value, arrived_at) = (Value::new(()), Duration::ZERO);
+    Query { id: QueryId(1), value, form: Form::Value, arrived_at, wait_until, deadline }
+}
+
+fn answers_to_queries(applier: &Applier) -> Vec<u8> {
+    let output = |answer| if let Answer::Query(_, output) = answer { Some(output) } else { None };
+    answers(applier).into_iter().filter_map(output).map(byte).collect()
+}
+
 #[test]
-fn driver_finds_a_waiting_query_while_the_machine_is_asked() {
+fn query_waits_for_the_machine_until_its_wait_is_over() {
     let mut applier = applier();
-    let (sender, mut answer) = oneshot::channel();
-    let asked = PendingQuery {
-        arrived_at: Duration::ZERO,
-        query: Value::new(()),
-        respond: Responder::Local(sender),
-        len_bytes: 9,
-        deadline: seconds(20),
-        wait_until: seconds(10),
-    };
-    let group = lock(&applier.shared.queries).hand_to_machine(vec![asked], None);
-    carry_out(&mut applier, [Work::Answer(group)]);
-    assert!((&mut answer).now_or_never().is_none(), "it waits");
-
-    let (queries, found) = (Arc::clone(&applier.shared.queries), Arc::new(Mutex::new(Vec::new())));
-    machine_mut(&mut applier).asked = Some(Box::new({
-        let found = Arc::clone(&found);
-        move || {
-            let mut queries = lock(&queries);
-            let ends = (queries.end_waits(seconds(3)), queries.sweep(seconds(3)));
-            lock(&found).push((ends, queries.load().count, queries.load().bytes));
-        }
-    }));
-    carry_out(&mut applier, [apply(1, &[(7, 1)])]);
-    assert_eq!(*lock(&found), [((false, Some(seconds(10))), 1, 9)]);
-
-    assert!(lock(&applier.shared.queries).end_waits(seconds(10)));
-    carry_out(&mut applier, [Work::AnswerLate]);
-    assert_eq!(plain((&mut answer).now_or_never()), Some(Ok(Ok(7))));
+    let waits = Work::Query(query(Some(Duration::MAX), Duration::MAX));
+    carry_out(&mut applier, [waits, apply(1, &[(7, 1)]), Work::EndWaits]);
+    assert!(answers(&applier).is_empty(), "it waits");
+    applier.waiting[0].wait_until = Some(Duration::ZERO);
+    carry_out(&mut applier, [Work::EndWaits]);
+    assert_eq!(answers_to_queries(&applier), [7]);
     assert!(applier.waiting.is_empty());
+}
+
+/// A query may reach the machine so late that its time to wait is already over. If the query could
+/// still wait, the caller would get an error at the deadline instead of an answer.
+#[test]
+fn query_after_its_wait_is_answered_at_once() {
+    let mut applier = applier();
+    carry_out(&mut applier, [Work::Query(query(Some(Duration::ZERO), Duration::MAX))]);
+    assert_eq!(answers_to_queries(&applier), [0]);
 }
 
 /// The applier keeps the query itself. If it did not remove the query after the timeout, the query
@@ -404,44 +381,25 @@ fn driver_finds_a_waiting_query_while_the_machine_is_asked() {
 #[test]
 fn applier_forgets_a_query_that_has_timed_out() {
     let mut applier = applier();
-    let (sender, answer) = oneshot::channel();
-    let (respond, len_bytes) = (Responder::Local(sender), 9);
-    let (deadline, wait_until) = (seconds(20), seconds(10));
-    let asked = PendingQuery {
-        arrived_at: Duration::ZERO,
-        query: Value::new(()),
-        respond,
-        len_bytes,
-        deadline,
-        wait_until,
-    };
-    let group = lock(&applier.shared.queries).hand_to_machine(vec![asked], None);
-    carry_out(&mut applier, [Work::Answer(group)]);
-    assert!(lock(&applier.shared.queries).end_waits(seconds(20)));
-    assert_eq!(lock(&applier.shared.queries).sweep(seconds(20)), None);
-    assert_eq!(plain(answer.now_or_never()), Some(Ok(Err(QueryError::TimedOut))));
-    carry_out(&mut applier, [Work::AnswerLate]);
-    assert!(applier.waiting.is_empty());
+    applier.waiting.push(query(Some(Duration::ZERO), Duration::ZERO));
+    carry_out(&mut applier, [Work::EndWaits]);
+    assert!(applier.waiting.is_empty() && answers(&applier).is_empty());
 }
 
 const LIMITS: TableLimits =
     TableLimits { age_max_nanos: 60_000_000_000, count_max: 10, bytes_max: 10_000 };
 
 /// Applies an entry at the log time `at`, in seconds. Returns the answer that its caller gets.
-fn outcome<T: Plain>(
+fn outcome<T>(
     applier: &mut Applier,
     index: u64,
     at: u64,
     draft: Draft,
-    proposer: impl FnOnce(Responder<T, ProposeError>) -> Proposer,
-) -> Result<T::Type, ProposeError> {
-    let (sender, answer) = oneshot::channel();
-    let proposer = proposer(Responder::Local(sender));
-    lock(&applier.shared.waiters).add(id(index), seconds(60), proposer);
-    let entries: Entries =
-        [Entry::command(id(index), draft.stamp(seconds(at)))].into_iter().collect();
-    carry_out(applier, [Work::Apply(Applies { entries, configuration: voters() })]);
-    answer.now_or_never().expect("answered").expect("not dropped").map(Plain::plain)
+    plain: fn(Output) -> T,
+) -> Result<T, ProposeError> {
+    let entries = [Entry::command(id(index), draft.stamp(seconds(at)))].into_iter().collect();
+    carry_out(applier, [with_caller(work(entries), index)]);
+    response(applier).map(plain)
 }
 
 fn in_session(session: SessionId, sequence: u64, value: u8) -> Draft {
@@ -452,15 +410,15 @@ fn in_session(session: SessionId, sequence: u64, value: u8) -> Draft {
 #[test]
 fn command_of_a_session_is_applied_once() {
     let mut applier = applier();
-    let id = outcome(&mut applier, 1, 0, Draft::open(LIMITS), Proposer::Session).unwrap();
+    let id = outcome(&mut applier, 1, 0, Draft::open(LIMITS), session_id).unwrap();
     for index in 2..5 {
         let draft = in_session(id, 0, 7);
-        assert_eq!(outcome(&mut applier, index, index, draft, Proposer::Command), Ok(7));
+        assert_eq!(outcome(&mut applier, index, index, draft, byte), Ok(7));
     }
     assert_eq!(machine(&applier).times, [seconds(2)]);
-    let closed = outcome(&mut applier, 5, 5, Draft::close(id), Proposer::Session);
+    let closed = outcome(&mut applier, 5, 5, Draft::close(id), session_id);
     assert_eq!(closed, Ok(id));
-    let late = outcome(&mut applier, 6, 6, in_session(id, 0, 7), Proposer::Command);
+    let late = outcome(&mut applier, 6, 6, in_session(id, 0, 7), byte);
     assert_eq!((late, machine(&applier).times.len()), (Err(ProposeError::SessionExpired), 1));
 }
 
@@ -473,10 +431,7 @@ fn commands_of_many_sessions_are_applied_once() {
     let commands = || (1..=5100).map(|id| in_session(SessionId(id), 0, 7));
     let drafts = opens.chain(commands()).chain(commands()).zip(1..);
     let entries = drafts.map(|(draft, at)| Entry::command(id(at), draft.stamp(seconds(1))));
-    carry_out(
-        &mut applier,
-        [Work::Apply(Applies { entries: entries.collect(), configuration: voters() })],
-    );
+    carry_out(&mut applier, [work(entries.collect())]);
     assert!(applier.sessions.is_large());
     assert_eq!(machine(&applier).times.len(), 5000);
 }
@@ -486,9 +441,9 @@ fn command_with_a_name_is_applied_once() {
     let mut applier = applier();
     let named =
         |value: u8| Draft::command(Deduplicated::ByName(b"me", LIMITS), &value).expect("a byte");
-    assert_eq!(outcome(&mut applier, 1, 0, named(7), Proposer::Command), Ok(7));
-    assert_eq!(outcome(&mut applier, 2, 1, named(7), Proposer::Command), Ok(7));
-    let other = outcome(&mut applier, 3, 1, named(8), Proposer::Command);
+    assert_eq!(outcome(&mut applier, 1, 0, named(7), byte), Ok(7));
+    assert_eq!(outcome(&mut applier, 2, 1, named(7), byte), Ok(7));
+    let other = outcome(&mut applier, 3, 1, named(8), byte);
     assert_eq!((other, machine(&applier).times.len()), (Err(ProposeError::NameTaken), 1));
 }
 
@@ -496,8 +451,8 @@ fn command_with_a_name_is_applied_once() {
 #[test]
 fn sessions_are_restored_with_a_snapshot() {
     let mut first = applier();
-    let session = outcome(&mut first, 1, 0, Draft::open(LIMITS), Proposer::Session).unwrap();
-    assert_eq!(outcome(&mut first, 2, 1, in_session(session, 0, 7), Proposer::Command), Ok(7));
+    let session = outcome(&mut first, 1, 0, Draft::open(LIMITS), session_id).unwrap();
+    assert_eq!(outcome(&mut first, 2, 1, in_session(session, 0, 7), byte), Ok(7));
     let mut second = applier();
     let meta = SnapshotMeta::new(id(2), voters());
     let header = ImageHeader { version: 0, skipped: 0, time: seconds(1), checksum: None };
@@ -505,10 +460,10 @@ fn sessions_are_restored_with_a_snapshot() {
     let view = |image: &mut dyn Write| image.write_all(&[7]);
     write_snapshot(&*second.shared.storage, None, meta, header, sessions, &view).expect("stored");
     carry_out(&mut second, [restore(2)]);
-    assert_eq!(outcome(&mut second, 3, 9, in_session(session, 0, 7), Proposer::Command), Ok(7));
+    assert_eq!(outcome(&mut second, 3, 9, in_session(session, 0, 7), byte), Ok(7));
     assert!(machine(&second).times.is_empty());
     // The session was last used at 9 seconds. It expires after 60 idle seconds on this replica too.
-    let late = outcome(&mut second, 4, 69, in_session(session, 1, 7), Proposer::Command);
+    let late = outcome(&mut second, 4, 69, in_session(session, 1, 7), byte);
     assert_eq!(late, Err(ProposeError::SessionExpired));
 }
 
@@ -518,8 +473,8 @@ fn machine_never_sees_the_indexes_that_a_recovery_skips() {
     const SKIPPED: u64 = 1 << 32;
     let mut applier = applier();
     let begin = Entry::command(id(2), Draft::recovered(SKIPPED).stamp(seconds(0)));
-    let begin = Applies { entries: [begin].into_iter().collect(), configuration: voters() };
-    carry_out(&mut applier, [apply(1, &[(1, 1)]), Work::Apply(begin), apply(3, &[(1, 1)])]);
+    let begin = work([begin].into_iter().collect());
+    carry_out(&mut applier, [apply(1, &[(1, 1)]), begin, apply(3, &[(1, 1)])]);
     carry_out(&mut applier, [SNAPSHOT]);
     block_on(applier.shared.tasks.ended());
     let indexes = |applier: &Applier| -> Vec<u64> {
@@ -533,12 +488,12 @@ fn machine_never_sees_the_indexes_that_a_recovery_skips() {
 }
 
 #[test]
-fn time_mark_advances_the_machine_without_a_command() {
+fn tick_entry_advances_the_machine_without_a_command() {
     let mut applier = applier();
     carry_out(&mut applier, [apply(1, &[(1, 5)])]);
     let entries: Entries =
         [Entry::command(id(2), Draft::tick().stamp(seconds(9)))].into_iter().collect();
-    carry_out(&mut applier, [Work::Apply(Applies { entries, configuration: voters() })]);
+    carry_out(&mut applier, [work(entries)]);
     assert_eq!((applier.time, machine(&applier).times.clone()), (seconds(9), vec![seconds(5)]));
     assert_eq!(machine(&applier).advanced, [(1, seconds(5)), (2, seconds(9))]);
 }
@@ -546,7 +501,7 @@ fn time_mark_advances_the_machine_without_a_command() {
 #[test]
 fn late_applier_leaves_remaining_entries_for_another_thread() {
     let mut applier = Box::new(applier());
-    let queue = Arc::clone(&applier.shared.work);
+    let queue = Arc::clone(&applier.shared.queue);
     queue.push(apply(1, &TEN));
     queue.push(apply(11, &TEN));
     for applied in [7, 14, 20] {
@@ -559,21 +514,10 @@ fn late_applier_leaves_remaining_entries_for_another_thread() {
 #[test]
 fn late_applier_leaves_remaining_queries_for_another_thread() {
     let applier = Box::new(applier());
-    let queries = Arc::clone(&applier.shared.queries);
-    let query = |_| PendingQuery {
-        arrived_at: Duration::ZERO,
-        query: Value::new(()),
-        respond: Responder::Local(oneshot::channel().0),
-        len_bytes: 1,
-        deadline: seconds(60),
-        wait_until: Duration::ZERO,
-    };
-    applier
-        .shared
-        .work
-        .push_answer(|group| lock(&queries).hand_to_machine((0..20).map(query).collect(), group));
+    applier.shared.queue.push_queries((0..20).map(|_| query(None, seconds(60))).collect());
     let applier = applier.run(Some(Duration::ZERO)).expect("late");
-    assert_eq!(lock(&queries).load().count, 20 - CLOCK_EACH_ITEMS);
+    assert_eq!(answers(&applier).len(), CLOCK_EACH_ITEMS);
+    let queue = Arc::clone(&applier.shared.queue);
     assert!(applier.run(None).is_none());
-    assert_eq!(lock(&queries).load().count, 0);
+    assert_eq!(answers(&queue.close().expect("idle")).len(), 20 - CLOCK_EACH_ITEMS);
 }

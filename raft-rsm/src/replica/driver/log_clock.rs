@@ -1,6 +1,6 @@
 //! The log time is the total time that leaders have led so far, each measured by its own clock.
 //! [`LogClock`] stamps proposals with the log time. It also decides when a leader must propose a
-//! time mark, which is an entry that only advances the log time.
+//! tick entry, which only advances the log time.
 
 use std::time::Duration;
 
@@ -20,23 +20,23 @@ pub(crate) struct LogClock {
     told: Duration,
     /// The log time at which something in the machine expires next.
     due: Option<Duration>,
-    /// When the latest time mark was proposed, on the leader's own clock. `None` at first, and
-    /// again once the mark has had an effect.
-    marked_at: Option<Duration>,
+    /// When the latest tick entry was proposed, on the leader's own clock. `None` at first, and
+    /// again once that entry has had an effect.
+    ticked_at: Option<Duration>,
 }
 
-/// If a time mark has had no effect after this time, another one is proposed. The core may have
+/// If a tick entry has had no effect after this time, another one is proposed. The core may have
 /// refused the first one, or it was lost when the leader changed.
 const REPEAT_AFTER: Duration = Duration::from_millis(100);
 
-/// While a leader waits for the next expiry, it proposes early time marks. The time until the next
-/// mark is the remaining wait, divided by this number. The marks write the log time into the log,
+/// While a leader waits for the next expiry, it proposes early tick entries. The time until the next
+/// one is the remaining wait, divided by this number. The ticks write the log time into the log,
 /// where a new leader finds it. Without them, each new leader would start the whole wait again, and
 /// nothing would expire when leaders change often.
-const TOLD_EACH_PART: u32 = 4;
+const TICK_EACH_PART: u32 = 4;
 
-/// The shortest time between two early time marks, which keeps their cost negligible.
-const TOLD_EACH_MIN: Duration = Duration::from_secs(1);
+/// The shortest time between two early tick entries, which keeps their cost negligible.
+const TICK_EACH_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 struct Anchor {
@@ -60,30 +60,30 @@ impl LogClock {
     /// Records the log time that was passed to the machine, and the log time at which something in
     /// the machine expires next.
     pub(crate) fn told(&mut self, told: Duration, due: Option<Duration>) {
-        // Something in the machine may stay overdue although the log time advances. `marked_at`
+        // Something in the machine may stay overdue although the log time advances. `ticked_at`
         // then stays set, so that the leader waits for `REPEAT_AFTER` before it proposes another
-        // mark.
+        // tick entry.
         let is_told = self.told != told && due.is_some_and(|due| told < due);
         if is_told || self.due != due {
-            self.marked_at = None;
+            self.ticked_at = None;
         }
         (self.told, self.due) = (told, due);
     }
 
-    /// Returns when the leader of `term` must propose the next time mark, on its own clock.
-    pub(crate) fn mark_at(&self, term: Term) -> Option<Duration> {
+    /// Returns when the leader of `term` must propose the next tick entry, on its own clock.
+    pub(crate) fn tick_at(&self, term: Term) -> Option<Duration> {
         let anchor = self.anchor.as_ref().filter(|anchor| anchor.term == term)?;
         let due = self.due?;
-        let part = due.saturating_sub(self.told) / TOLD_EACH_PART;
-        let told_by = due.min(self.told.saturating_add(part.max(TOLD_EACH_MIN)));
+        let part = due.saturating_sub(self.told) / TICK_EACH_PART;
+        let told_by = due.min(self.told.saturating_add(part.max(TICK_EACH_MIN)));
         let told_by = anchor.at.saturating_add(told_by.saturating_sub(anchor.time));
-        let repeated_at = self.marked_at.map(|at| at.saturating_add(REPEAT_AFTER));
+        let repeated_at = self.ticked_at.map(|at| at.saturating_add(REPEAT_AFTER));
         Some(repeated_at.map_or(told_by, |at| at.max(told_by)))
     }
 
-    /// Records that a time mark was proposed, whether the core has accepted it or not.
-    pub(crate) fn marked(&mut self, now: Duration) {
-        self.marked_at = Some(now);
+    /// Records that a tick entry was proposed, whether the core has accepted it or not.
+    pub(crate) fn ticked(&mut self, now: Duration) {
+        self.ticked_at = Some(now);
     }
 
     /// Returns whether the clock runs for `term`. The leader of this term then knows the replicated
@@ -130,49 +130,49 @@ mod tests {
     }
 
     #[test]
-    fn log_clock_repeats_a_time_mark_without_effect() {
+    fn log_clock_repeats_a_tick_entry_without_effect() {
         let mut clock = LogClock::default();
         clock.told(10 * SECOND, Some(11 * SECOND));
-        assert_eq!(clock.mark_at(Term(3)), None, "the clock does not run yet");
+        assert_eq!(clock.tick_at(Term(3)), None, "the clock does not run yet");
         clock.own_term_applied(Term(3), 10 * SECOND, 100 * SECOND);
-        assert_eq!(clock.mark_at(Term(3)), Some(101 * SECOND));
-        assert_eq!(clock.mark_at(Term(4)), None);
-        clock.marked(101 * SECOND);
+        assert_eq!(clock.tick_at(Term(3)), Some(101 * SECOND));
+        assert_eq!(clock.tick_at(Term(4)), None);
+        clock.ticked(101 * SECOND);
         clock.told(10 * SECOND, Some(11 * SECOND));
-        assert_eq!(clock.mark_at(Term(3)), Some(101 * SECOND + REPEAT_AFTER));
+        assert_eq!(clock.tick_at(Term(3)), Some(101 * SECOND + REPEAT_AFTER));
         clock.told(11 * SECOND, Some(12 * SECOND));
-        assert_eq!(clock.mark_at(Term(3)), Some(102 * SECOND));
-        // If something should have expired before the clock started, the leader proposes a time
-        // mark as soon as the clock starts.
+        assert_eq!(clock.tick_at(Term(3)), Some(102 * SECOND));
+        // If something should have expired before the clock started, the leader proposes a tick
+        // entry as soon as the clock starts.
         clock.told(11 * SECOND, Some(9 * SECOND));
-        assert_eq!(clock.mark_at(Term(3)), Some(100 * SECOND));
-        // Something in the machine may stay overdue forever. This must not fill the log with time
-        // marks.
-        clock.marked(100 * SECOND);
+        assert_eq!(clock.tick_at(Term(3)), Some(100 * SECOND));
+        // Something in the machine may stay overdue forever. This must not fill the log with tick
+        // entries.
+        clock.ticked(100 * SECOND);
         clock.told(12 * SECOND, Some(9 * SECOND));
-        assert_eq!(clock.mark_at(Term(3)), Some(100 * SECOND + REPEAT_AFTER));
+        assert_eq!(clock.tick_at(Term(3)), Some(100 * SECOND + REPEAT_AFTER));
         clock.told(12 * SECOND, None);
-        assert_eq!(clock.mark_at(Term(3)), None);
+        assert_eq!(clock.tick_at(Term(3)), None);
     }
 
     #[test]
     fn log_clock_advances_despite_frequent_leader_changes() {
         let mut clock = LogClock::default();
         let due = Some(30 * SECOND);
-        let (mut told, mut marks) = (10 * SECOND, Vec::new());
+        let (mut told, mut ticks) = (10 * SECOND, Vec::new());
         // Each leader leads for 6 seconds. A new leader knows only the log time that is in the log.
         for change in 1..=10_u32 {
             let (term, begin) = (Term(change.into()), 100 * change * SECOND);
             clock.told(told, due);
             clock.own_term_applied(term, told, begin);
-            while let Some(at) = clock.mark_at(term).filter(|at| *at <= begin + 6 * SECOND) {
-                clock.marked(at);
+            while let Some(at) = clock.tick_at(term).filter(|at| *at <= begin + 6 * SECOND) {
+                clock.ticked(at);
                 told = clock.stamp(term, at);
-                marks.push(told);
+                ticks.push(told);
                 clock.told(told, due.filter(|due| told < *due));
             }
         }
-        assert_eq!(told, 30 * SECOND, "{marks:?}");
-        assert!(marks.len() <= 16, "{marks:?}");
+        assert_eq!(told, 30 * SECOND, "{ticks:?}");
+        assert!(ticks.len() <= 16, "{ticks:?}");
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use raft_core::LogIndex;
 
+use crate::replica::applier::Query;
 use crate::replica::metrics::Metrics;
-use crate::replica::queries::PendingQuery;
 use crate::sync::lock;
 
 /// Beyond this number of groups, proposals join the newest group, which overstates their latency.
@@ -63,7 +63,7 @@ impl Meter {
         self.unapplied.clear();
     }
 
-    pub(super) fn confirmed(&self, queries: &[PendingQuery], now: Duration) {
+    pub(super) fn confirmed(&self, queries: &[Query], now: Duration) {
         for group in queries.chunk_by(|one, next| one.arrived_at == next.arrived_at) {
             let took = now.saturating_sub(group[0].arrived_at);
             let count = u32::try_from(group.len()).unwrap_or(u32::MAX);

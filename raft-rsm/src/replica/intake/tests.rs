@@ -1,11 +1,16 @@
 use std::task::Waker;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::channel::oneshot;
 use raft_core::{Incarnation, Term};
 
 use super::*;
-use crate::codec::payload::Deduplicated;
+use crate::codec::payload::{Deduplicated, Draft};
+use crate::consistency::Consistency;
+use crate::error::{ProposeError, QueryError};
+use crate::replica::machine::Value;
+use crate::replica::responder::{Proposer, Responder};
 
 fn intake(change: impl FnOnce(&mut Options)) -> Intake {
     let mut options = Options::new(NodeId(1));
@@ -132,7 +137,7 @@ fn intake_frees_memory_after_a_burst() {
     for _ in 0..10_000 {
         assert!(ask(&intake, 1));
         intake.deliver(packet());
-        intake.complete(Completion::SnapshotSkipped);
+        intake.complete(Completion::FreeSpace(None));
     }
     assert!(take(&intake, &mut batch, Pending::default()));
     assert_eq!((batch.requests.len(), batch.packets.len()), (10_000, 10_000));
@@ -145,26 +150,6 @@ fn intake_frees_memory_after_a_burst() {
     for room in [batch.requests.capacity(), batch.packets.capacity(), batch.completions.capacity()]
     {
         assert!(room <= 4 * KEPT_ITEMS, "room for {room}");
-    }
-}
-
-#[test]
-fn answered_queries_wake_the_driver_near_the_limit() {
-    struct Woken(std::sync::atomic::AtomicBool);
-    impl std::task::Wake for Woken {
-        fn wake(self: std::sync::Arc<Self>) {
-            self.0.store(true, std::sync::atomic::Ordering::SeqCst);
-        }
-    }
-    let intake = intake(|options| options.queries_pending_max = 4);
-    for (held, wakes) in [(0, false), (1, false), (2, true), (4, true)] {
-        let woken = std::sync::Arc::new(Woken(false.into()));
-        let waker = Waker::from(std::sync::Arc::clone(&woken));
-        let mut context = Context::from_waker(&waker);
-        let batch = &mut Batch::default();
-        assert!(intake.poll_take(&mut context, batch, pending((held, 0), 0)).is_pending());
-        intake.queries_answered();
-        assert_eq!(woken.0.load(std::sync::atomic::Ordering::SeqCst), wakes, "{held} of 4");
     }
 }
 

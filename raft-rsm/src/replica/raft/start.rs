@@ -13,11 +13,13 @@ use super::{Raft, first_status};
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
 use crate::replica::applier::Bookmark;
-use crate::replica::driver::{Driver, Found, Parts, is_wait_of_driver, was_member};
-use crate::replica::intake::{Batch, Completion, Intake, Pending, Refusal};
+use crate::replica::driver::{Driver, Io, Parts, Stored, is_wait_of_driver, was_member};
+use crate::replica::handle::{Handle, StopGuard};
+use crate::replica::intake::{Batch, Completion, Pending};
 use crate::replica::machine::{Gate, MachineGate};
+use crate::replica::request::Refusal;
 use crate::replica::server::Server;
-use crate::sync::{Watch, Watcher};
+use crate::sync::Watcher;
 use crate::transport::Connector;
 use crate::{Runtime, StateMachine, Storage, TlsStatus, Transport};
 
@@ -27,8 +29,8 @@ pub(crate) struct Starting<M: StateMachine> {
     pub(crate) raft: Raft<M>,
     options: Options,
     gate: Arc<dyn Gate>,
-    /// The reason that the handle reports after the drop. `None` once the driver runs.
-    stop_reason: Option<StopReason>,
+    /// `None` once the driver has taken it.
+    stop: Option<StopGuard>,
 }
 
 impl<M: StateMachine> Starting<M> {
@@ -38,17 +40,9 @@ impl<M: StateMachine> Starting<M> {
         let mut status = first_status(&node, None, 0, &options);
         status.version_known = own_version;
         let (admission, gate) = MachineGate::of(machine, own_version);
-        let raft = Raft {
-            intake: Arc::new(Intake::new(&options)),
-            metrics: Arc::default(),
-            status: Arc::new(Watch::new(status)),
-            stopped: Arc::new(Watch::new(None)),
-            port: Arc::default(),
-            admission,
-            session_limits: options.session_limits(),
-            name_limits: options.name_limits(),
-        };
-        Ok(Starting { raft, options, gate, stop_reason: Some(StopReason::Dropped) })
+        let handle = Handle::new(&options, status);
+        let stop = Some(StopGuard { handle: Arc::clone(&handle), reason: StopReason::Dropped });
+        Ok(Starting { raft: Raft { handle, admission }, options, gate, stop })
     }
 
     /// Makes the checks of the options that [`Starting::launch`] would make only after the wait.
@@ -59,7 +53,7 @@ impl<M: StateMachine> Starting<M> {
 
     /// Sets [`crate::Status::tls`] for the time before the replica has its transport.
     pub(crate) fn set_tls(&self, tls: Option<TlsStatus>) {
-        self.raft.status.change(|status| {
+        self.raft.handle.published.change(|status| {
             status.tls = tls;
             false
         });
@@ -67,14 +61,13 @@ impl<M: StateMachine> Starting<M> {
 
     /// Records the results of [`Raft::local_address`] and [`Raft::cluster_id`].
     pub(crate) fn listens_on(&self, address: SocketAddr, cluster: crate::ClusterId) {
-        self.raft.port.cluster.get_or_init(|| cluster);
-        self.raft.port.address.get_or_init(|| address);
+        self.raft.handle.listens.get_or_init(|| (address, cluster));
     }
 
     /// Runs `work`, and meanwhile refuses all requests to the handle. Returns `None` after a call of
     /// [`Raft::shutdown`].
     pub(crate) async fn refuse_during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        let intake = Arc::clone(&self.raft.intake);
+        let intake = Arc::clone(&self.raft.handle.intake);
         let refusing = async move {
             let mut batch = Batch::default();
             loop {
@@ -90,7 +83,7 @@ impl<M: StateMachine> Starting<M> {
         match select(pin!(work), pin!(refusing)).await {
             Either::Left((result, _)) => Some(result),
             Either::Right((reason, _)) => {
-                self.stop_reason = Some(reason);
+                self.stop_with(reason);
                 None
             }
         }
@@ -98,7 +91,13 @@ impl<M: StateMachine> Starting<M> {
 
     /// Lets the handle report that the start has failed.
     pub(crate) fn fail(mut self, problem: String) {
-        self.stop_reason = Some(StopReason::NotStarted { problem });
+        self.stop_with(StopReason::NotStarted { problem });
+    }
+
+    fn stop_with(&mut self, reason: StopReason) {
+        if let Some(stop) = &mut self.stop {
+            stop.reason = reason;
+        }
     }
 
     /// Reads the storage, and starts the transport and the driver. The arguments are those of
@@ -111,10 +110,10 @@ impl<M: StateMachine> Starting<M> {
         runtime: Arc<dyn Runtime>,
         connector: Option<Arc<dyn Connector>>,
     ) -> Result<(), StartError> {
-        let (raft, options) = (&self.raft, self.options.clone());
+        let (handle, options) = (&self.raft.handle, self.options.clone());
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
         let (mut restored, lost) = storage.load_partial().await?;
-        let snapshot = restored.snapshot.clone();
+        let snapshot = restored.snapshot.as_ref().map(|meta| meta.last);
         let own_version = M::version().min(options.version_max);
         let bookmark = machine
             .saved_bookmark()
@@ -134,39 +133,22 @@ impl<M: StateMachine> Starting<M> {
         }
         node.set_clock_counts_suspension(runtime.counts_suspension());
 
-        let room_bytes = storage.room_bytes().await;
-        let mut first = first_status(&node, snapshot.as_ref(), storage.log_bytes(), &options);
+        let free_bytes = storage.room_bytes().await;
+        let mut first = first_status(&node, snapshot, storage.log_bytes(), &options);
         first.version_known = own_version;
-        raft.status.change(|status| {
+        handle.published.change(|status| {
             first.waits_for = status.waits_for.take();
             *status = first;
             false
         });
-        raft.port.transport.get_or_init(|| Arc::downgrade(&transport));
-        let server = Server::new(
-            Arc::clone(&raft.intake),
-            Arc::clone(&raft.status),
-            Arc::clone(&raft.port),
-            Arc::clone(&self.gate),
-            raft.session_limits,
-            raft.name_limits,
-        );
-        transport.start(Arc::clone(&raft.intake) as _, Arc::new(server));
-        let parts = Parts {
-            intake: Arc::clone(&raft.intake),
-            metrics: Arc::clone(&raft.metrics),
-            status: Arc::clone(&raft.status),
-            stopped: Arc::clone(&raft.stopped),
-            storage,
-            transport,
-            runtime: Arc::clone(&runtime),
-        };
-        let found = Found { snapshot, bookmark, room_bytes };
-        let mut driver = Driver::new(node, options, Box::new(machine), own_version, found, parts);
-        if let Some(connector) = connector {
-            driver.check_with_peers(connector, was_member);
-        }
-        self.stop_reason = None;
+        handle.transport.get_or_init(|| Arc::downgrade(&transport));
+        let server = Server { handle: Arc::clone(handle), gate: Arc::clone(&self.gate) };
+        transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
+        let Some(stop) = self.stop.take() else { return Ok(()) };
+        let parts = Parts { storage, transport, connector, runtime: Arc::clone(&runtime) };
+        let stored = Stored { snapshot, bookmark, free_bytes, was_member };
+        let io = Io::new(parts, stop, &options);
+        let driver = Driver::new(node, options, Box::new(machine), own_version, stored, io);
         runtime.spawn("raft", Box::pin(driver.run()));
         Ok(())
     }
@@ -176,28 +158,11 @@ fn empty_node(options: raft_core::Options) -> Result<Node, StartError> {
     Ok(Node::new(options, Restored::first_start(Configuration::default()))?)
 }
 
-impl<M: StateMachine> Drop for Starting<M> {
-    fn drop(&mut self) {
-        let Some(reason) = self.stop_reason.take() else { return };
-        let Raft { intake, status, stopped, .. } = &self.raft;
-        status.change(|status| {
-            status.running = false;
-            true
-        });
-        status.close();
-        intake.close().requests.into_iter().for_each(|request| request.refuse(Refusal::Stopped));
-        stopped.change(|stopped| {
-            *stopped = Some(reason);
-            true
-        });
-    }
-}
-
 impl<M: StateMachine> Raft<M> {
     /// Sets [`crate::Status::waits_for`], and logs each new text.
     pub(crate) fn set_waits_for(&self, text: Option<String>) {
         let mut news = None;
-        self.status.change(|status| {
+        self.handle.published.change(|status| {
             let is_free = !status.waits_for.as_deref().is_some_and(is_wait_of_driver);
             if status.running && is_free && status.waits_for != text {
                 news = Some(status.id);
@@ -214,8 +179,6 @@ impl<M: StateMachine> Raft<M> {
 
     /// Completes when [`crate::Status::waits_for`] has a value, or when the replica has stopped.
     pub(crate) async fn begins_to_wait(&self) {
-        let mut watcher = Watcher::new(Arc::clone(&self.status));
-        while poll_fn(|cx| watcher.poll_next(cx)).await.is_some_and(|now| now.waits_for.is_none()) {
-        }
+        Watcher::new(&self.handle.published).until(|status| status.waits_for.is_some()).await;
     }
 }

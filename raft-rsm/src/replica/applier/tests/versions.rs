@@ -84,7 +84,7 @@ fn add(number: u64, factor: Option<u64>) -> Draft {
 fn entries(first: u64, drafts: Vec<Draft>) -> Work {
     let entries = (first..).zip(drafts);
     let entries = entries.map(|(index, draft)| Entry::command(id(index), draft.stamp(seconds(1))));
-    Work::Apply(Applies { entries: entries.collect(), configuration: voters() })
+    work(entries.collect())
 }
 
 /// Six commands that version 1 knows.
@@ -107,7 +107,7 @@ fn old_and_new_version_have_equal_checksums_during_upgrade() {
 fn old_machine_stops_at_a_version_that_it_does_not_have() {
     for draft in [Draft::put_in_force(2), add(1, Some(2))] {
         let mut old = applier_of::<1>(memory());
-        let stopped = old.carry_out([entries(1, vec![draft])].into_iter().collect());
+        let stopped = old.carry_out([entries(1, vec![draft])]);
         let text = stopped.unwrap_err().to_string();
         assert!(text.contains("version 2") && text.contains("version 1"), "{text}");
     }
@@ -141,7 +141,7 @@ fn snapshot_crosses_versions_in_the_form_that_is_in_force() {
     let machine: &Sum<2> = machine.downcast_ref().expect("the machine of this test");
     assert_eq!((other.version, machine.total, machine.with_factor), (2, 26, 1));
     let mut old = applier_of::<1>(storage);
-    let stopped = old.carry_out([restore(10)].into_iter().collect());
+    let stopped = old.carry_out([restore(10)]);
     assert!(matches!(stopped, Err(StopReason::Unreadable { .. })), "{stopped:?}");
 }
 
@@ -152,8 +152,8 @@ fn snapshot_with_a_field_of_a_later_version_stops_the_node() {
         let mut new = applier_of::<2>(memory());
         carry_out(&mut new, [entries(1, vec![add(number, Some(3))]), SNAPSHOT]);
         block_on(new.shared.tasks.ended());
-        let stopped = completions(&new).pop();
-        let Some(Completion::Stop(StopReason::Machine { problem })) = stopped else {
+        let stopped = reports(&new).pop();
+        let Some(Report::Stop(StopReason::Machine { problem })) = stopped else {
             panic!("{stopped:?}")
         };
         assert!(problem.contains("since version 2"), "{problem}");

@@ -1,0 +1,328 @@
+//! The only connection between the driver and the applier. [`Work`] goes to the applier, and
+//! [`Report`]s and [`Answer`]s come back.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use raft_core::{Applies, EntryId, LogIndex, SnapshotMeta};
+
+use super::Applier;
+use crate::error::{ProposeError, StopReason};
+use crate::replica::checksum::ChecksumPoint;
+use crate::replica::intake::KEPT_ITEMS;
+use crate::replica::machine::Value;
+use crate::replica::responder::{Form, Output};
+use crate::replica::sessions::TableUsage;
+use crate::sync::lock;
+
+/// A piece of work for the applier, which does all work in the order of the queue.
+#[derive(Debug)]
+pub(crate) enum Work {
+    /// Replace the state with the newest stored snapshot, which is this one or a later one.
+    Restore(SnapshotMeta),
+    /// Apply these entries. The list names the entries that have a caller, in ascending order.
+    Apply(Applies, VecDeque<(LogIndex, Form)>),
+    /// Answer this query. The work before it contains all entries that the answer must reflect.
+    Query(Query),
+    /// Answer the queries whose wait for the machine is over, even if the machine is not ready.
+    EndWaits,
+    /// Take a snapshot, if the state contains entries after this index.
+    Snapshot { after: LogIndex },
+    /// Save the state in the machine's own database, and store a stub as the snapshot.
+    Stub,
+    /// Save the state in the machine's own database, and leave the snapshot as it is.
+    Save,
+}
+
+/// Identifies a query in the driver's table of callers.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct QueryId(pub(crate) u64);
+
+/// A query without its caller. All times are on the runtime's clock.
+#[derive(Debug)]
+pub(crate) struct Query {
+    pub(crate) id: QueryId,
+    pub(crate) value: Value,
+    pub(crate) form: Form,
+    pub(crate) arrived_at: Duration,
+    /// Until this time, the query may wait for the machine to become ready.
+    pub(crate) wait_until: Option<Duration>,
+    /// At this time, the caller gets an error, and the query is dropped.
+    pub(crate) deadline: Duration,
+}
+
+/// The result for one caller.
+#[derive(Debug)]
+pub(crate) enum Answer {
+    Entry(LogIndex, Result<Output, ProposeError>),
+    Query(QueryId, Output),
+}
+
+/// News of the applier for the driver itself.
+#[derive(Debug)]
+pub(crate) enum Report {
+    /// The machine has applied all entries up to `last`.
+    Applied { last: EntryId, summary: Summary },
+    /// The running checksum at an index at which the replicas compare their states.
+    Checksum(ChecksumPoint),
+    /// The state contains the snapshot up to `last`. `image_bytes` is 0 if no image had to be read.
+    Restored { last: EntryId, image_bytes: u64, summary: Summary },
+    /// A snapshot of the machine is durable.
+    SnapshotTaken { meta: SnapshotMeta, image_bytes: u64 },
+    /// No snapshot was taken, because there was nothing new to store.
+    SnapshotSkipped,
+    /// The snapshot did not fit on the disk, and was discarded after this many bytes.
+    SnapshotDoesNotFit { written_bytes: u64 },
+    /// The node must stop.
+    Stop(StopReason),
+}
+
+/// The facts about the replicated state that the driver needs.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Summary {
+    /// The log time.
+    pub(crate) time: Duration,
+    /// The log time at which something in the machine expires next.
+    pub(crate) due: Option<Duration>,
+    pub(crate) usage: TableUsage,
+    /// The active version of the machine.
+    pub(crate) version: u32,
+}
+
+/// The queues in both directions, and the applier itself while it is idle.
+///
+/// The queued work is limited. The core hands out only a limited number of entries that are not
+/// applied yet, and a received snapshot replaces all of them. The intake limits the queries, and
+/// those that time out are removed. Each [`Work::Save`] follows a batch of entries, and there is at
+/// most one [`Work::EndWaits`]. Reports and answers are limited by the work.
+#[derive(Default)]
+pub(crate) struct Queue {
+    inner: Mutex<Inner>,
+    /// The index of the last entry that the applier has applied.
+    applied: AtomicU64,
+}
+
+#[derive(Default)]
+struct Inner {
+    work: VecDeque<Work>,
+    reports: Vec<Report>,
+    answers: Vec<Answer>,
+    idle: Option<Box<Applier>>,
+    driver: Option<Waker>,
+    closed: bool,
+}
+
+/// The driver's side.
+impl Queue {
+    pub(crate) fn push(&self, work: Work) {
+        let queued = &mut lock(&self.inner).work;
+        match work {
+            // The snapshot replaces the queued entries. Otherwise the queue would grow while
+            // snapshots arrive faster than a slow machine restores them. Queued queries must still
+            // reflect these entries, so the restore goes in front of them.
+            Work::Restore(_) => {
+                queued
+                    .retain(|old| !matches!(old, Work::Restore(_) | Work::Apply(..) | Work::Save));
+                queued.push_front(work);
+            }
+            Work::EndWaits if queued.iter().any(|old| matches!(old, Work::EndWaits)) => {}
+            Work::Apply(..)
+            | Work::Query(_)
+            | Work::EndWaits
+            | Work::Snapshot { .. }
+            | Work::Stub
+            | Work::Save => queued.push_back(work),
+        }
+    }
+
+    pub(crate) fn push_queries(&self, queries: Vec<Query>) {
+        lock(&self.inner).work.extend(queries.into_iter().map(Work::Query));
+    }
+
+    /// Removes the queries whose callers have timed out.
+    pub(crate) fn expire_queries(&self, now: Duration) {
+        let is_late = |work: &Work| matches!(work, Work::Query(query) if query.deadline <= now);
+        lock(&self.inner).work.retain(|work| !is_late(work));
+    }
+
+    /// Returns the applier if it is idle and has work. The caller must run it. Also returns the
+    /// number of queued entries and queries, or `None` if some work needs the disk.
+    pub(crate) fn take_idle(&self) -> Option<(Box<Applier>, Option<usize>)> {
+        let Inner { work, idle, driver, .. } = &mut *lock(&self.inner);
+        let applier = idle.take_if(|_| !work.is_empty())?;
+        // The driver is awake, and polls again before it sleeps.
+        *driver = None;
+        let items = |work: &Work| match work {
+            Work::Apply(applies, _) => Some(applies.entries.len()),
+            Work::Query(_) => Some(1),
+            Work::EndWaits => Some(0),
+            Work::Restore(_) | Work::Snapshot { .. } | Work::Stub | Work::Save => None,
+        };
+        Some((applier, work.iter().map(items).sum()))
+    }
+
+    /// Swaps the queued answers for the list `empty`, so that both lists keep their memory.
+    pub(crate) fn take_answers(&self, empty: &mut Vec<Answer>) {
+        mem::swap(&mut lock(&self.inner).answers, empty);
+    }
+
+    /// Moves the queued reports to `reports`. Is ready if there are any. Otherwise the task is woken
+    /// by the next reports or answers.
+    pub(crate) fn poll_reports(&self, cx: &mut Context<'_>, reports: &mut Vec<Report>) -> Poll<()> {
+        let mut inner = lock(&self.inner);
+        if inner.reports.is_empty() {
+            inner.driver.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+            return Poll::Pending;
+        }
+        reports.append(&mut inner.reports);
+        Poll::Ready(())
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        lock(&self.inner).idle.is_some()
+    }
+
+    /// Returns the last applied entry. A [`Report::Applied`] follows only after a whole batch.
+    pub(crate) fn applied(&self) -> LogIndex {
+        LogIndex(self.applied.load(Ordering::Relaxed))
+    }
+
+    /// Closes the queue, and drops the work in it. Returns the applier if it is idle.
+    pub(crate) fn close(&self) -> Option<Box<Applier>> {
+        let mut inner = lock(&self.inner);
+        (inner.closed, inner.driver) = (true, None);
+        inner.work.clear();
+        inner.idle.take()
+    }
+}
+
+/// The applier's side.
+impl Queue {
+    /// Returns the applier with the number of queued pieces of work. Without any, the queue keeps
+    /// the applier until [`Queue::take_idle`], or drops it if the queue is closed. In all cases, the
+    /// driver is woken for the answers so far.
+    pub(super) fn park(&self, applier: Box<Applier>) -> Option<(Box<Applier>, usize)> {
+        let (mut inner, mut applier) = (lock(&self.inner), Some(applier));
+        let count = inner.work.len();
+        if count == 0 && !inner.closed {
+            inner.idle = applier.take();
+            if inner.work.capacity() > 4 * KEPT_ITEMS {
+                inner.work.shrink_to(KEPT_ITEMS);
+            }
+        }
+        let wakes = !inner.answers.is_empty();
+        unlock(inner, wakes);
+        Some((applier.filter(|_| count > 0)?, count))
+    }
+
+    pub(super) fn pop(&self) -> Option<Work> {
+        lock(&self.inner).work.pop_front()
+    }
+
+    /// Returns unfinished work to the front of the queue. Only the driver's task may call this: no
+    /// restore can then have replaced the work.
+    pub(super) fn put_back(&self, work: Work) {
+        lock(&self.inner).work.push_front(work);
+    }
+
+    /// Queues an answer. Unless `is_urgent`, the driver takes it later, together with others.
+    pub(super) fn answer(&self, answer: Answer, is_urgent: bool) {
+        let mut inner = lock(&self.inner);
+        inner.answers.push(answer);
+        unlock(inner, is_urgent);
+    }
+
+    pub(super) fn report(&self, report: Report) {
+        let mut inner = lock(&self.inner);
+        inner.reports.push(report);
+        unlock(inner, true);
+    }
+
+    pub(super) fn set_applied(&self, index: LogIndex) {
+        self.applied.store(index.0, Ordering::Relaxed);
+    }
+}
+
+/// Releases the lock before it wakes the driver, because the driver needs the lock at once.
+fn unlock(mut inner: MutexGuard<'_, Inner>, wakes: bool) {
+    if let Some(driver) = inner.driver.take_if(|_| wakes) {
+        drop(inner);
+        driver.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Configuration, Entry, NodeId, Term};
+
+    use super::*;
+
+    fn id(index: u64) -> EntryId {
+        EntryId::new(Term(1), LogIndex(index))
+    }
+
+    fn voters() -> Configuration {
+        Configuration::new([NodeId(1)], [])
+    }
+
+    fn apply(index: u64) -> Work {
+        let entries = [Entry::command(id(index), "x")].into_iter().collect();
+        Work::Apply(Applies { entries, configuration: voters() }, VecDeque::new())
+    }
+
+    /// The number is also the deadline, in seconds.
+    fn query(number: u64) -> Work {
+        Work::Query(Query {
+            id: QueryId(number),
+            value: Value::new(()),
+            form: Form::Value,
+            arrived_at: Duration::ZERO,
+            wait_until: None,
+            deadline: Duration::from_secs(number),
+        })
+    }
+
+    fn queued(queue: &Queue) -> Vec<String> {
+        let name = |work: &Work| match work {
+            Work::Restore(meta) => format!("restore {}", meta.last.index),
+            Work::Apply(applies, _) => format!("apply {}", applies.entries.len()),
+            Work::Query(query) => format!("answer {}", query.id.0),
+            Work::EndWaits => "end waits".to_owned(),
+            Work::Snapshot { .. } | Work::Stub | Work::Save => "snapshot".to_owned(),
+        };
+        lock(&queue.inner).work.iter().map(name).collect()
+    }
+
+    #[test]
+    fn queue_of_a_hanging_machine_does_not_grow() {
+        let queue = Queue::default();
+        queue.push(apply(1));
+        for second in 0..100 {
+            queue.push(query(second + 2));
+            queue.push(Work::EndWaits);
+            queue.expire_queries(Duration::from_secs(second));
+        }
+        assert_eq!(queued(&queue), ["apply 1", "end waits", "answer 100", "answer 101"]);
+    }
+
+    /// Snapshots may arrive faster than a slow machine restores them, with entries between them.
+    /// Queries that wait for these entries are answered from the snapshot, which contains them.
+    #[test]
+    fn received_snapshot_replaces_queued_entries() {
+        let queue = Queue::default();
+        for last in [10, 20, 30] {
+            queue.push(apply(last - 2));
+            queue.push(Work::Restore(SnapshotMeta::new(id(last), voters())));
+            queue.push(query(last));
+        }
+        queue.push(apply(31));
+        assert_eq!(
+            queued(&queue),
+            ["restore 30", "answer 10", "answer 20", "answer 30", "apply 1"]
+        );
+    }
+}

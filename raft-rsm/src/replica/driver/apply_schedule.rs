@@ -1,0 +1,108 @@
+//! Decides when the applier starts, and whether it runs in the driver's task. A follower collects
+//! entries for up to `Options::batch_delay_max`, so that they share a switch of threads.
+
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::Role;
+
+use super::callers::Callers;
+use super::state::State;
+use crate::replica::applier::{Answer, Applier, Query, Queue, Work};
+use crate::replica::intake::shrink_after_burst;
+
+/// While the applier works, the driver takes its answers at least this often. So quick commands do
+/// not wait for a slow one in the same batch.
+const ANSWERS_EACH: Duration = Duration::from_millis(5);
+
+#[derive(Default)]
+pub(super) struct ApplySchedule {
+    pub(super) queue: Arc<Queue>,
+    /// Whether entries were queued since the last start.
+    has_entries: bool,
+    /// Whether the applier must start at once. Only entries without callers can wait.
+    is_urgent: bool,
+    /// When a follower starts the applier for the queued entries.
+    start_at: Duration,
+    /// An empty list, which is kept for its memory.
+    answers: Vec<Answer>,
+}
+
+impl ApplySchedule {
+    pub(super) fn push(&mut self, work: Work) {
+        let can_wait = matches!(&work, Work::Apply(_, callers) if callers.is_empty());
+        self.has_entries |= can_wait;
+        self.is_urgent |= !can_wait;
+        self.queue.push(work);
+    }
+
+    pub(super) fn push_queries(&mut self, queries: Vec<Query>) {
+        if !queries.is_empty() {
+            self.is_urgent = true;
+            self.queue.push_queries(queries);
+        }
+    }
+
+    /// Returns the applier if it must start now. Also returns until when it may run in the driver's
+    /// task, or `None` if it must start on another thread.
+    pub(super) fn take_due(&mut self, state: &State) -> Option<(Box<Applier>, Option<Duration>)> {
+        let can_wait =
+            state.node.role() == Role::Follower && state.now < self.start_at && !state.is_behind();
+        if !mem::take(&mut self.is_urgent) && (!self.has_entries || can_wait) {
+            return None;
+        }
+        (self.has_entries, self.start_at) = (false, state.after(state.options.batch_delay_max));
+        let (applier, items) = self.queue.take_idle()?;
+        let inline_max = state.options.apply_inline_max;
+        let is_short = items.is_some_and(|items| applier.expects(items) < inline_max);
+        Some((applier, is_short.then(|| state.after(inline_max.saturating_mul(2)))))
+    }
+
+    pub(super) fn take_answers(&mut self) -> impl Iterator<Item = Answer> {
+        shrink_after_burst(&mut self.answers);
+        self.queue.take_answers(&mut self.answers);
+        self.answers.drain(..)
+    }
+
+    pub(super) fn next_deadline(&self, state: &State, callers: &Callers) -> Duration {
+        let start_at = if self.has_entries { self.start_at } else { Duration::MAX };
+        if callers.wait_for_applier() && !self.queue.is_idle() {
+            return start_at.min(state.after(ANSWERS_EACH));
+        }
+        start_at
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Applies, Entries, LogIndex};
+
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+    use crate::replica::responder::Form;
+
+    #[test]
+    fn follower_delays_only_entries_without_callers() {
+        let (mut schedule, state, callers) =
+            (ApplySchedule::default(), follower(), Callers::default());
+        let entries = || Applies {
+            entries: Entries::new(),
+            configuration: state.node.configuration().clone(),
+        };
+        let mut deadline_after = |work| {
+            schedule.push(work);
+            schedule.take_due(&state);
+            schedule.next_deadline(&state, &callers)
+        };
+        assert_eq!(deadline_after(Work::Apply(entries(), [].into())), Duration::MAX);
+        assert_eq!(
+            deadline_after(Work::Apply(entries(), [].into())),
+            state.options.batch_delay_max
+        );
+        assert_eq!(
+            deadline_after(Work::Apply(entries(), [(LogIndex(1), Form::Value)].into())),
+            Duration::MAX
+        );
+    }
+}

@@ -1,0 +1,310 @@
+//! The table of the callers that wait for a result. Only the driver uses it, and every caller in it
+//! has a deadline. So a caller gets an answer even if the disk or the state machine hangs.
+//!
+//! A caller enters the table when the core gets its request. A proposal that waits for its batch, and
+//! a change that waits for a lookup, still carry their callers.
+//!
+//! `callers/waiters.rs` has the callers of proposals, and `callers/queries.rs` those of queries.
+
+mod queries;
+mod waiters;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raft_core::{Configuration, Entry, EntryId, LogIndex, NodeId};
+
+use self::queries::Queries;
+use self::waiters::Waiters;
+use super::state::State;
+use crate::error::{MembershipError, SnapshotError, TransferError, Uncertain};
+use crate::replica::applier::{Answer, Query};
+use crate::replica::intake::Pending;
+use crate::replica::machine::Value;
+use crate::replica::responder::{
+    ChangeCaller, Form, Proposer, QueryCaller, SnapshotCaller, TransferCaller,
+};
+
+/// The shortest time between two checks of all deadlines.
+const SWEEP_EACH: Duration = Duration::from_millis(20);
+
+/// If a node has known no leader for this many election timeouts, it stops waiting for the outcome
+/// of entries that it proposed as a leader. It is then probably cut off from the majority. In a
+/// healthy network, another node usually leads after two election timeouts at most, and its entries
+/// then decide the outcome.
+const LEADERLESS_TIMEOUTS: u32 = 5;
+
+/// All times are on the runtime's clock.
+#[derive(Default)]
+pub(super) struct Callers {
+    /// The callers of entries that are not committed yet.
+    proposed: Waiters,
+    /// The callers of committed entries, which the applier has got.
+    committed: Waiters,
+    pub(super) queries: Queries,
+    /// The callers of operations, each with its deadline.
+    operations: Vec<(Operation, Duration)>,
+    /// When all deadlines are checked next. `None` if there is no deadline.
+    sweep_at: Option<Duration>,
+    /// When the callers in `proposed` get an error, unless the node learns of a leader before.
+    leaderless_until: Option<Duration>,
+}
+
+enum Operation {
+    Change(ChangeCaller),
+    /// A transfer of the leadership to this node.
+    Transfer(TransferCaller, NodeId),
+    /// The caller waits for a snapshot that has not begun. An earlier one could lack entries.
+    NextSnapshot(SnapshotCaller),
+    /// The caller waits for the snapshot in progress.
+    Snapshot(SnapshotCaller),
+}
+
+/// The result of a check of all deadlines.
+pub(super) struct Swept {
+    /// Whether a query has waited for the machine as long as it may.
+    pub(super) has_ended_waits: bool,
+}
+
+impl Callers {
+    fn watch(&mut self, deadline: Duration) -> Duration {
+        self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
+        deadline
+    }
+
+    pub(super) fn add_proposal(&mut self, id: EntryId, caller: Proposer, state: &State) {
+        let deadline = self.watch(state.after(state.options.request_timeout));
+        self.proposed.add(id, deadline, caller);
+    }
+
+    /// Returns the query without its caller. The time that the query may wait for the machine to
+    /// become ready is added to the request timeout.
+    pub(super) fn add_query(
+        &mut self,
+        value: Value,
+        wait: Duration,
+        len_bytes: usize,
+        caller: QueryCaller,
+        state: &State,
+    ) -> Query {
+        let timeout = state.options.request_timeout;
+        let wait = wait.min(timeout);
+        let wait_until = (!wait.is_zero()).then(|| self.watch(state.after(wait)));
+        let deadline = self.watch(state.after(timeout.saturating_add(wait)));
+        let (id, form) = (self.queries.next_id(), caller.form());
+        let query = Query { id, value, form, arrived_at: state.now, wait_until, deadline };
+        self.queries.add(&query, len_bytes, caller);
+        query
+    }
+
+    pub(super) fn add_change(&mut self, caller: ChangeCaller, deadline: Duration) {
+        self.add(Operation::Change(caller), deadline);
+    }
+
+    pub(super) fn add_transfer(&mut self, caller: TransferCaller, to: NodeId, state: &State) {
+        self.add(Operation::Transfer(caller, to), state.after(state.options.request_timeout));
+    }
+
+    pub(super) fn add_snapshot(&mut self, caller: SnapshotCaller, state: &State) {
+        self.add(Operation::NextSnapshot(caller), state.after(state.options.snapshot_timeout));
+    }
+
+    fn add(&mut self, operation: Operation, deadline: Duration) {
+        self.watch(deadline);
+        self.operations.push((operation, deadline));
+    }
+
+    /// Takes committed entries. Returns those that have a caller, for the applier.
+    pub(super) fn committed(&mut self, entries: &[Entry]) -> VecDeque<(LogIndex, Form)> {
+        let before = self.committed.len();
+        self.proposed.hand_over(entries, &mut self.committed);
+        self.committed.forms_after(before)
+    }
+
+    /// Ends the waits for entries that a snapshot replaces, also in the applier's queue.
+    pub(super) fn passed_by_snapshot(&mut self, last: EntryId) {
+        self.proposed.passed_by_snapshot(last);
+        self.committed.passed_by_snapshot(last);
+    }
+
+    /// Sends an answer of the applier to its caller, unless the caller has timed out.
+    pub(super) fn answer(&mut self, answer: Answer) {
+        match answer {
+            Answer::Entry(index, result) => match (self.committed.take_up_to(index), result) {
+                (Some(caller), Ok(output)) => caller.deliver(output),
+                (Some(caller), Err(error)) => caller.fail(error),
+                (None, _) => {}
+            },
+            Answer::Query(id, output) => self.queries.answer(id, output),
+        }
+    }
+
+    pub(super) fn change_ended(&mut self, result: Result<Configuration, MembershipError>) {
+        if let Some(Operation::Change(caller)) =
+            self.take(|it| matches!(it, Operation::Change(_))).pop()
+        {
+            caller.answer(result);
+        }
+    }
+
+    pub(super) fn transfer_ended(&mut self, result: Result<NodeId, TransferError>) {
+        if let Some(Operation::Transfer(caller, _)) =
+            self.take(|it| matches!(it, Operation::Transfer(..))).pop()
+        {
+            caller.answer(result);
+        }
+    }
+
+    pub(super) fn wait_for_next_snapshot(&self) -> bool {
+        self.operations.iter().any(|(it, _)| matches!(it, Operation::NextSnapshot(_)))
+    }
+
+    pub(super) fn snapshot_begun(&mut self) {
+        let begun = |(operation, deadline)| match operation {
+            Operation::NextSnapshot(caller) => (Operation::Snapshot(caller), deadline),
+            Operation::Change(_) | Operation::Transfer(..) | Operation::Snapshot(_) => {
+                (operation, deadline)
+            }
+        };
+        self.operations = std::mem::take(&mut self.operations).into_iter().map(begun).collect();
+    }
+
+    /// Answers the callers of the snapshot in progress. Returns whether there were any.
+    pub(super) fn snapshot_ended(&mut self, result: &Result<EntryId, SnapshotError>) -> bool {
+        let ended = self.take(|it| matches!(it, Operation::Snapshot(_)));
+        let had_callers = !ended.is_empty();
+        for operation in ended {
+            if let Operation::Snapshot(caller) = operation {
+                caller.answer(result.clone());
+            }
+        }
+        had_callers
+    }
+
+    fn take(&mut self, is_wanted: impl Fn(&Operation) -> bool) -> Vec<Operation> {
+        self.operations.extract_if(.., |(it, _)| is_wanted(it)).map(|(it, _)| it).collect()
+    }
+
+    pub(super) fn wait_for_entries(&self) -> bool {
+        self.proposed.len() + self.committed.len() > 0
+    }
+
+    /// Whether the applier may have an answer for a caller.
+    pub(super) fn wait_for_applier(&self) -> bool {
+        self.committed.len() + self.queries.load().count > 0
+    }
+
+    /// Returns the callers that count toward the limits of the intake.
+    pub(super) fn pending(&self) -> Pending {
+        let others = self.proposed.len() + self.committed.len() + self.operations.len();
+        Pending { queries: self.queries.load(), others }
+    }
+
+    /// Answers the callers whose deadline has passed. Returns `None` if no check was due.
+    pub(super) fn expire(&mut self, state: &State) -> Option<Swept> {
+        let now = state.now;
+        let gives_up_at =
+            || state.after(state.election_timeout().saturating_mul(LEADERLESS_TIMEOUTS));
+        self.leaderless_until = match state.node.leader() {
+            Some(_) => None,
+            None => Some(self.leaderless_until.unwrap_or_else(gives_up_at)),
+        };
+        if self.leaderless_until.is_some_and(|until| until <= now) {
+            self.proposed.give_up(Uncertain::LostLead);
+        }
+        self.sweep_at.take_if(|at| *at <= now)?;
+        for (operation, _) in self.operations.extract_if(.., |(_, deadline)| *deadline <= now) {
+            operation.fail(Uncertain::TimedOut);
+        }
+        let has_ended_waits = self.queries.end_waits(now);
+        let next = [self.proposed.sweep(now), self.committed.sweep(now), self.queries.sweep(now)];
+        let operations = self.operations.iter().map(|(_, deadline)| *deadline);
+        let earliest = next.into_iter().flatten().chain(operations).min();
+        self.sweep_at = earliest.map(|at| at.max(state.after(SWEEP_EACH)));
+        Some(Swept { has_ended_waits })
+    }
+
+    pub(super) fn next_deadline(&self) -> Duration {
+        let gives_up_at = self.leaderless_until.filter(|_| self.proposed.len() > 0);
+        self.sweep_at.into_iter().chain(gives_up_at).min().unwrap_or(Duration::MAX)
+    }
+
+    /// Tells all callers that the node has stopped.
+    pub(super) fn stop(&mut self) {
+        self.proposed.give_up(Uncertain::Stopped);
+        self.committed.give_up(Uncertain::Stopped);
+        self.queries.stop();
+        self.operations.drain(..).for_each(|(operation, _)| operation.fail(Uncertain::Stopped));
+    }
+}
+
+impl Operation {
+    /// `why` is [`Uncertain::Stopped`] or [`Uncertain::TimedOut`].
+    fn fail(self, why: Uncertain) {
+        let is_stop = why == Uncertain::Stopped;
+        match self {
+            Operation::Change(caller) => caller.answer(Err(MembershipError::Maybe(why))),
+            Operation::Transfer(caller, to) => {
+                caller.answer(Err(if is_stop {
+                    TransferError::Stopped
+                } else {
+                    TransferError::TimedOut { to }
+                }));
+            }
+            Operation::NextSnapshot(caller) | Operation::Snapshot(caller) => {
+                caller.answer(Err(if is_stop {
+                    SnapshotError::Stopped
+                } else {
+                    SnapshotError::TimedOut
+                }));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::{ProposeError, QueryError};
+    use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn every_kind_of_caller_gets_an_error_at_its_deadline() {
+        let (mut callers, mut state) = (Callers::default(), leader());
+        let (proposal, query, change, transfer, snapshot) =
+            (caller(), caller(), caller(), caller(), caller());
+        state.options.snapshot_timeout = state.options.request_timeout;
+        let deadline = state.after(state.options.request_timeout);
+        callers.add_proposal(state.node.last(), Proposer::Command(proposal.0), &state);
+        callers.add_query(Value::new(()), Duration::ZERO, 1, query.0, &state);
+        callers.add_change(change.0, deadline);
+        callers.add_transfer(transfer.0, NodeId(2), &state);
+        callers.add_snapshot(snapshot.0, &state);
+        assert!(callers.expire(&state).is_none());
+        assert_eq!((callers.next_deadline(), callers.pending().others), (deadline, 4));
+
+        state.now = deadline;
+        assert!(callers.expire(&state).is_some());
+        assert_eq!({ proposal.1 }.error(), Some(ProposeError::Maybe(Uncertain::TimedOut)));
+        assert_eq!({ query.1 }.error(), Some(QueryError::TimedOut));
+        assert_eq!({ change.1 }.error(), Some(MembershipError::Maybe(Uncertain::TimedOut)));
+        assert_eq!({ transfer.1 }.error(), Some(TransferError::TimedOut { to: NodeId(2) }));
+        assert_eq!({ snapshot.1 }.error(), Some(SnapshotError::TimedOut));
+        assert_eq!(
+            (callers.next_deadline(), callers.pending()),
+            (Duration::MAX, Pending::default())
+        );
+    }
+
+    #[test]
+    fn proposal_is_given_up_after_a_long_time_without_a_leader() {
+        let (mut callers, mut state) = (Callers::default(), follower());
+        let (caller, mut receipt) = caller();
+        callers.add_proposal(state.node.last(), Proposer::Command(caller), &state);
+        callers.expire(&state);
+        state.now = callers.next_deadline();
+        assert_eq!(state.now, LEADERLESS_TIMEOUTS * state.election_timeout());
+        callers.expire(&state);
+        assert_eq!(receipt.error(), Some(ProposeError::Maybe(Uncertain::LostLead)));
+    }
+}

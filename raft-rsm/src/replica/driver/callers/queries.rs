@@ -1,0 +1,168 @@
+//! The callers of queries, and the queries that the applier must not get yet.
+//!
+//! A linearizable query first waits for a read index (diss. §6.4). It then waits until the applier's
+//! queue contains the entry at that index, and follows this entry into the queue.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use raft_core::{LogIndex, Read, ReadId, ReadRefused};
+
+use crate::error::QueryError;
+use crate::replica::applier::{Query, QueryId};
+use crate::replica::intake::{KEPT_ITEMS, Load};
+use crate::replica::responder::{Output, QueryCaller};
+
+/// The event that a group of queries waits for.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    /// The applier's queue gets this entry.
+    Index(LogIndex),
+    /// The core confirms this read.
+    Read(ReadId),
+}
+
+/// The times are those of the [`Query`].
+struct Caller {
+    id: QueryId,
+    respond: QueryCaller,
+    /// The size that counts toward the limit for queries, in bytes.
+    len_bytes: usize,
+    wait_until: Option<Duration>,
+    deadline: Duration,
+}
+
+#[derive(Default)]
+pub(crate) struct Queries {
+    groups: BTreeMap<Stage, Vec<Query>>,
+    /// The callers in the order of their ids. Most queries are answered in this order.
+    callers: VecDeque<Caller>,
+    /// The callers that still wait although a later query was answered.
+    overtaken: BTreeMap<QueryId, Caller>,
+    load: Load,
+    last_id: QueryId,
+}
+
+impl Queries {
+    /// Returns the number of all callers, and the total size of their queries.
+    pub(super) fn load(&self) -> Load {
+        self.load
+    }
+
+    pub(super) fn next_id(&mut self) -> QueryId {
+        self.last_id.0 += 1;
+        self.last_id
+    }
+
+    pub(super) fn add(&mut self, query: &Query, len_bytes: usize, respond: QueryCaller) {
+        let Query { id, wait_until, deadline, .. } = *query;
+        self.load = self.load + Load { count: 1, bytes: len_bytes };
+        self.callers.push_back(Caller { id, respond, len_bytes, wait_until, deadline });
+    }
+
+    pub(crate) fn wait_for_read(&mut self, read: ReadId, queries: Vec<Query>) {
+        self.put(Stage::Read(read), queries);
+    }
+
+    pub(crate) fn wait_for_index(&mut self, index: LogIndex, queries: Vec<Query>) {
+        self.put(Stage::Index(index), queries);
+    }
+
+    fn put(&mut self, stage: Stage, mut queries: Vec<Query>) {
+        if !queries.is_empty() {
+            self.groups
+                .entry(stage)
+                .and_modify(|group| group.append(&mut queries))
+                .or_insert(queries);
+        }
+    }
+
+    /// Takes the core's result for a read: the index that its queries wait for, or a refusal.
+    pub(crate) fn take_read(&mut self, read: Read) {
+        let queries = self.groups.remove(&Stage::Read(read.id)).unwrap_or_default();
+        match read.index {
+            Ok(index) => self.wait_for_index(index, queries),
+            Err(ReadRefused::TimedOut) => self.fail(queries, &QueryError::TimedOut),
+            Err(ReadRefused::Busy) => self.fail(queries, &QueryError::Busy),
+            Err(ReadRefused::LostLeader | _) => self.fail(queries, &QueryError::Superseded),
+        }
+    }
+
+    /// Removes and returns the queries that wait for an index up to `index`.
+    pub(crate) fn ready(&mut self, index: LogIndex) -> Vec<Query> {
+        let mut ready = Vec::new();
+        while let Some(first) = self.groups.first_entry()
+            && *first.key() <= Stage::Index(index)
+        {
+            match ready.is_empty() {
+                true => ready = first.remove(),
+                false => ready.append(&mut first.remove()),
+            }
+        }
+        ready
+    }
+
+    pub(super) fn answer(&mut self, id: QueryId, output: Output) {
+        if let Some(caller) = self.take(id) {
+            caller.deliver(output);
+        }
+    }
+
+    pub(crate) fn fail(&mut self, queries: impl IntoIterator<Item = Query>, error: &QueryError) {
+        let callers = queries.into_iter().filter_map(|query| self.take(query.id));
+        callers.for_each(|caller| caller.answer(Err(error.clone())));
+    }
+
+    fn take(&mut self, id: QueryId) -> Option<QueryCaller> {
+        let caller = loop {
+            if self.callers.front().is_none_or(|first| first.id > id) {
+                break self.overtaken.remove(&id)?;
+            }
+            match self.callers.pop_front()? {
+                first if first.id == id => break first,
+                first => self.overtaken.insert(first.id, first),
+            };
+        };
+        if self.callers.is_empty() && self.callers.capacity() > 4 * KEPT_ITEMS {
+            self.callers.shrink_to(KEPT_ITEMS);
+        }
+        self.load.count -= 1;
+        self.load.bytes -= caller.len_bytes;
+        Some(caller.respond)
+    }
+
+    /// Returns whether the wait of a query for the machine has ended since the last call.
+    pub(super) fn end_waits(&mut self, now: Duration) -> bool {
+        let callers = self.callers.iter_mut().chain(self.overtaken.values_mut());
+        callers.filter_map(|caller| caller.wait_until.take_if(|until| *until <= now)).count() > 0
+    }
+
+    /// Answers the callers whose deadline has passed. Returns the next deadline or end of a wait.
+    pub(super) fn sweep(&mut self, now: Duration) -> Option<Duration> {
+        self.fail_until(now, &QueryError::TimedOut);
+        self.all().map(|caller| caller.wait_until.unwrap_or(caller.deadline)).min()
+    }
+
+    /// Tells all callers that the node has stopped.
+    pub(super) fn stop(&mut self) {
+        self.fail_until(Duration::MAX, &QueryError::Stopped);
+    }
+
+    fn fail_until(&mut self, time: Duration, error: &QueryError) {
+        self.groups.retain(|_, group| {
+            group.retain(|query| query.deadline > time);
+            !group.is_empty()
+        });
+        let late = self.all().filter(|caller| caller.deadline <= time);
+        for id in late.map(|caller| caller.id).collect::<Vec<_>>() {
+            self.take(id).into_iter().for_each(|caller| caller.answer(Err(error.clone())));
+        }
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Caller> {
+        self.overtaken.values().chain(&self.callers)
+    }
+}
+
+#[cfg(test)]
+mod tests;

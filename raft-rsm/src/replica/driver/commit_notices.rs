@@ -1,0 +1,86 @@
+//! Delays commit notices by up to `Options::batch_delay_max`. A commit notice is a heartbeat that
+//! carries only the commit index. Under load, the next entries carry this index too, and replace it.
+
+use std::time::Duration;
+
+use raft_core::{Envelope, Message};
+
+use super::state::State;
+
+#[derive(Default)]
+pub(super) struct CommitNotices {
+    /// At most one notice for each peer.
+    waiting: Vec<Envelope>,
+    send_at: Duration,
+}
+
+impl CommitNotices {
+    /// Takes the core's messages, and passes those that are due to `send`, in their order.
+    pub(super) fn pass(
+        &mut self,
+        messages: &mut Vec<Envelope>,
+        state: &State,
+        mut send: impl FnMut(Envelope),
+    ) {
+        for envelope in messages.drain(..) {
+            let at = self.waiting.iter().position(|notice| notice.to == envelope.to);
+            let earlier = at.map(|at| self.waiting.remove(at));
+            if let Message::Heartbeat { round: None, .. } = envelope.message {
+                self.waiting.push(envelope);
+                continue;
+            }
+            let has_commit = matches!(
+                envelope.message,
+                Message::AppendEntries { .. } | Message::Heartbeat { .. }
+            );
+            earlier.filter(|_| !has_commit).into_iter().for_each(&mut send);
+            send(envelope);
+        }
+        if self.next_deadline() <= state.now {
+            self.take_all().for_each(send);
+            self.send_at = state.after(state.options.batch_delay_max);
+        }
+    }
+
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Envelope> {
+        self.waiting.drain(..)
+    }
+
+    pub(super) fn next_deadline(&self) -> Duration {
+        if self.waiting.is_empty() { Duration::MAX } else { self.send_at }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Incarnation, LogIndex, NodeId, Term};
+
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn later_message_replaces_a_notice_or_follows_it() {
+        let (mut notices, mut state) = (CommitNotices::default(), follower());
+        let heartbeat = |commit, round| Message::Heartbeat { commit: LogIndex(commit), round };
+        let mut pass = |message: Option<Message>, state: &State| {
+            let (from, to, incarnation, term) = (NodeId(1), NodeId(2), Incarnation(0), Term(1));
+            let wrap = |message| Envelope { from, incarnation, is_meant: true, to, term, message };
+            let mut sent = Vec::new();
+            notices.pass(&mut message.map(wrap).into_iter().collect(), state, |it| {
+                sent.push(it.message)
+            });
+            sent
+        };
+        assert_eq!(pass(Some(heartbeat(1, None)), &state), [heartbeat(1, None)]);
+        assert_eq!(pass(Some(heartbeat(2, None)), &state), []);
+        assert_eq!(pass(Some(heartbeat(2, Some(7))), &state), [heartbeat(2, Some(7))]);
+        assert_eq!(pass(Some(heartbeat(3, None)), &state), []);
+        assert_eq!(
+            pass(Some(Message::TimeoutNow), &state),
+            [heartbeat(3, None), Message::TimeoutNow]
+        );
+        assert_eq!(pass(Some(heartbeat(4, None)), &state), []);
+        state.now += 2 * MS;
+        assert_eq!(pass(None, &state), [heartbeat(4, None)]);
+    }
+}

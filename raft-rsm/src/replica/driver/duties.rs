@@ -1,0 +1,187 @@
+//! Phase 3 of a round: everything that a node does by itself, apart from Raft.
+//!
+//! A duty is a type that owns its state and performs no I/O. Its method `run` is called in every
+//! round. It reads the [`State`], may call the core, requests actions (`State::actions`), and returns
+//! the time at which it must run again at the latest. `storage_check.rs` is the shortest example.
+//!
+//! To add a duty, write its file in `duties/`. In this file, add its module, its row in the table, its
+//! field in [`Duties`] and `Duties::new`, and its call in [`Duties::run`]. Only a new kind of I/O needs
+//! more: an `Action` (`state.rs`), and a `Completion` for the result (`intake.rs`).
+//!
+//! | file | duty |
+//! |---|---|
+//! | `storage_check.rs` | stops the node if its files are gone |
+//! | `peers.rs` | keeps the node out of other histories than its own |
+//! | `versions.rs` | raises the active version of the state machine once all members have it |
+//! | `disk_space.rs` | refuses commands, and gives up the leadership, before the disk is full |
+//! | `membership.rs` | checks and begins changes of the members |
+//! | `tick_entries.rs` | advances the log time while no commands arrive |
+//! | `apply_stall.rs` | gives up the leadership if the state machine hangs |
+//! | `leadership.rs` | transfers the leadership for a caller or a shutdown; ends a transfer after the round |
+//! | `warnings.rs` | logs that the node was removed, or that a member has forgotten entries |
+//! | `transfers.rs` | decides which followers get a snapshot, and when |
+//! | `snapshots.rs` | decides when the node takes a snapshot |
+//! | `routes.rs` | tells the transport the addresses of the members; runs in the effects phase |
+//! | `divergence.rs` | compares checksums of the state with the other members; reacts only to inputs |
+
+mod apply_stall;
+mod disk_space;
+mod divergence;
+mod leadership;
+mod membership;
+mod peers;
+mod routes;
+mod snapshots;
+mod storage_check;
+mod tick_entries;
+mod transfers;
+mod versions;
+mod warnings;
+
+use std::time::Duration;
+
+use raft_core::{LogIndex, NodeId};
+
+use self::apply_stall::ApplyStall;
+use self::disk_space::DiskSpace;
+use self::divergence::Comparison;
+use self::leadership::Leadership;
+use self::membership::Membership;
+use self::peers::Peers;
+pub(crate) use self::peers::{is_wait_of_driver, was_member};
+use self::routes::Routes;
+use self::snapshots::Snapshots;
+use self::storage_check::StorageCheck;
+use self::transfers::Transfers;
+use self::versions::Versions;
+use self::warnings::Warnings;
+use super::Stored;
+use super::callers::Callers;
+use super::state::State;
+use crate::codec::payload::Draft;
+use crate::error::ProposeError;
+use crate::status::Status;
+
+/// The result of a duty that needs no timer.
+const NEVER: Duration = Duration::MAX;
+
+pub(super) struct Duties {
+    pub(super) storage_check: StorageCheck,
+    /// `None` if the node has no connector.
+    pub(super) peers: Option<Box<Peers>>,
+    pub(super) versions: Versions,
+    pub(super) disk_space: DiskSpace,
+    pub(super) membership: Membership,
+    apply_stall: ApplyStall,
+    pub(super) leadership: Leadership,
+    warnings: Warnings,
+    pub(super) transfers: Transfers,
+    pub(super) snapshots: Snapshots,
+    pub(super) routes: Routes,
+    pub(super) divergence: Comparison,
+    /// The earliest deadline of the last run. `None` if the duties must run again at once.
+    deadline: Option<Duration>,
+}
+
+impl Duties {
+    /// `program_version` is the version of the program's state machine. `listed` are the nodes of the
+    /// connector, if there is one. `random` is a random number.
+    pub(super) fn new(
+        state: &mut State,
+        stored: &Stored,
+        program_version: u32,
+        listed: Option<Vec<NodeId>>,
+        random: u64,
+    ) -> Duties {
+        Duties {
+            storage_check: StorageCheck::default(),
+            peers: listed.map(|listed| Box::new(Peers::new(listed, stored.was_member, state))),
+            versions: Versions::default(),
+            disk_space: DiskSpace::new(stored.free_bytes),
+            membership: Membership::default(),
+            apply_stall: ApplyStall::new(
+                state.options.apply_stall_max.max(state.election_timeout()),
+            ),
+            leadership: Leadership::default(),
+            warnings: Warnings::default(),
+            transfers: Transfers::new(random),
+            snapshots: Snapshots::new(stored, program_version, state),
+            routes: Routes::default(),
+            divergence: Comparison::new(state.node.id()),
+            deadline: None,
+        }
+    }
+
+    /// Runs all duties. `completed` is the last entry that the applier has applied, even if it has
+    /// not reported this yet.
+    pub(super) fn run(&mut self, state: &mut State, callers: &mut Callers, completed: LogIndex) {
+        let deadlines = [
+            self.storage_check.run(state),
+            self.peers.as_mut().map_or(NEVER, |peers| peers.run(state)),
+            self.versions.run(state),
+            self.disk_space.run(state),
+            self.membership.run(state, callers, &self.versions),
+            tick_entries::run(state),
+            self.apply_stall.run(state, completed, &self.snapshots),
+            self.leadership.next_deadline(),
+            self.warnings.run(state),
+            self.transfers.run(state, &self.snapshots),
+            self.snapshots.run(state, callers, &self.disk_space, &self.transfers),
+        ];
+        self.deadline = deadlines.into_iter().min();
+    }
+
+    /// Updates the routes. This follows each drain of the core, because a drain can append a
+    /// configuration, and its messages need the new addresses.
+    pub(super) fn follow_configuration(&mut self, state: &mut State) {
+        let next = self.routes.run(state, &self.membership);
+        self.deadline = self.deadline.map(|deadline| deadline.min(next));
+    }
+
+    /// Requests another round, because the effects have changed something that the duties read.
+    pub(super) fn run_again_at_once(&mut self) {
+        self.deadline = None;
+    }
+
+    pub(super) fn are_due_at_once(&self) -> bool {
+        self.deadline.is_none()
+    }
+
+    pub(super) fn next_deadline(&self) -> Duration {
+        self.deadline.unwrap_or(NEVER)
+    }
+
+    /// Checks whether a leader may add this proposal to its log. Other nodes leave the refusal to the
+    /// core, which names the leader.
+    pub(super) fn admit(&mut self, draft: &Draft, state: &mut State) -> Result<(), ProposeError> {
+        if !state.leads() {
+            return Ok(());
+        }
+        // An entry that is refused only when it is applied costs every node as much as an accepted
+        // one, and clients repeat refused requests. So the leader refuses a new session at once. It
+        // does not refuse a named command here: a repeated command gets its first response even when
+        // the table is full.
+        if draft.opens_session() && state.leads_up_to_date() {
+            let time = state.clock.stamp(state.node.term(), state.now);
+            if state.usage.has_no_room_for_a_session(&state.options.session_limits(), time) {
+                return Err(ProposeError::SessionsFull);
+            }
+        }
+        self.versions.admit(draft.needs(), state)?;
+        self.disk_space.admit(draft.overhead() + draft.encoded().len(), state)
+    }
+
+    /// Updates the fields of the status that the duties own.
+    pub(super) fn publish(&self, status: &mut Status, state: &State) {
+        status.diverged = self.divergence.found();
+        status.disk_full = self.disk_space.is_full();
+        status.version_waits_for = self.versions.members_without(state.own_version, state);
+        status.forgetful.clone_from(&self.warnings.ever_forgetful);
+        self.snapshots.publish(status);
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.membership.stop();
+        self.transfers.clear();
+    }
+}

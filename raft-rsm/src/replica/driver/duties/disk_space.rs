@@ -1,0 +1,226 @@
+//! Watches the free space on the disks, so that a leader refuses commands before a write fails.
+//!
+//! A node with a full disk tells the other members. A leader with a full disk transfers its
+//! leadership, if enough other voters have space.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_core::{Entry, Member, NodeId};
+
+use super::NEVER;
+use crate::error::ProposeError;
+use crate::replica::driver::peer_message::PeerMessage;
+use crate::replica::driver::state::{Action, State};
+
+const MEASURE_EACH: Duration = Duration::from_millis(500);
+/// The node also measures when it has written the measured space divided by this number, because
+/// snapshots and other programs use the same disk.
+const MEASURE_EACH_PART: u64 = 8;
+/// How long the report of a full disk is valid. A node repeats its report after each measurement.
+const REPORT_LASTS: Duration = Duration::from_secs(2);
+/// The number of election timeouts between two attempts to transfer the leadership.
+const TRANSFER_EACH_TIMEOUTS: u32 = 4;
+
+#[derive(Default)]
+pub(crate) struct DiskSpace {
+    /// The latest result of [`crate::Storage::room_bytes`].
+    measured_bytes: Option<u64>,
+    /// The size of the entries that were written since that measurement began.
+    written_bytes: u64,
+    /// The size of the commands that this leader has accepted, and has not written yet.
+    unwritten_bytes: u64,
+    /// The size of the commands that did not fit, if one was refused. The disk then counts as full
+    /// until this much space is free.
+    wanted_bytes: u64,
+    /// The value of `written_bytes` at the start of the measurement in progress.
+    measuring: Option<u64>,
+    measure_at: Duration,
+    is_full: bool,
+    /// The members with full disks, each with the time at which its report expires.
+    full_peers: BTreeMap<NodeId, Duration>,
+    /// When each member has last responded to this leader. A silent member counts as full.
+    heard_at: BTreeMap<NodeId, Duration>,
+    leads_since: Duration,
+    transfer_at: Duration,
+}
+
+impl DiskSpace {
+    pub(super) fn new(measured_bytes: Option<u64>) -> DiskSpace {
+        DiskSpace { measured_bytes, ..DiskSpace::default() }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    pub(super) fn free_bytes(&self) -> u64 {
+        self.measured_bytes.map_or(u64::MAX, |bytes| bytes.saturating_sub(self.written_bytes))
+    }
+
+    /// Whether the write in progress waits for free space.
+    pub(crate) fn blocks_write(&self, state: &State) -> bool {
+        let overdue = state.now.saturating_sub(state.election_timeout());
+        self.is_full && state.writing_since.is_some_and(|since| since < overdue)
+    }
+
+    pub(crate) fn accepted(&mut self, command_bytes: usize) {
+        self.unwritten_bytes += (Entry::OVERHEAD_BYTES + command_bytes) as u64;
+    }
+
+    pub(crate) fn written(&mut self, bytes: u64) {
+        self.written_bytes = self.written_bytes.saturating_add(bytes);
+        self.unwritten_bytes = self.unwritten_bytes.saturating_sub(bytes);
+    }
+
+    pub(crate) fn measured(&mut self, free_bytes: Option<u64>, state: &mut State) {
+        self.measured_bytes = free_bytes.or(self.measured_bytes);
+        self.written_bytes -= self.measuring.take().unwrap_or(0);
+        // The proposals of this round must see whether the disk is still full.
+        self.run(state);
+    }
+
+    /// Records that a member has responded to a heartbeat.
+    pub(crate) fn heard(&mut self, member: NodeId, now: Duration) {
+        self.heard_at.insert(member, now);
+    }
+
+    pub(crate) fn heard_of_disk(&mut self, peer: NodeId, is_full: bool, state: &State) {
+        match is_full {
+            true => self.full_peers.insert(peer, state.after(REPORT_LASTS)),
+            false => self.full_peers.remove(&peer),
+        };
+    }
+
+    /// Measures the free space if that is due, and acts on a full disk. An idle node writes nothing,
+    /// so the measurement sets no timer.
+    pub(super) fn run(&mut self, state: &mut State) -> Duration {
+        let (now, node) = (state.now, state.node.id());
+        if !state.leads() {
+            (self.unwritten_bytes, self.leads_since) = (0, now);
+            self.heard_at.clear();
+        }
+        self.full_peers.retain(|_, until| *until > now);
+        let Some(measured_bytes) = self.measured_bytes else { return NEVER };
+        let is_due = self.measuring.is_none()
+            && (now >= self.measure_at || self.written_bytes > measured_bytes / MEASURE_EACH_PART);
+        if is_due {
+            (self.measuring, self.measure_at) =
+                (Some(self.written_bytes), state.after(MEASURE_EACH));
+            state.actions.push(Action::MeasureFreeSpace);
+        }
+        let is_full = self.free_bytes() <= self.wanted_bytes;
+        let has_changed = is_full != std::mem::replace(&mut self.is_full, is_full);
+        if has_changed && is_full {
+            tracing::error!(%node, "the disk is full; free some space");
+        } else if has_changed {
+            self.wanted_bytes = 0;
+            tracing::info!(%node, "the disk has room again");
+        }
+        if has_changed || (is_full && is_due) {
+            state.broadcast(PeerMessage::DiskFull(is_full));
+        }
+        if is_full && state.leads() && now >= self.transfer_at && self.quorum_has_space(state) {
+            self.transfer_leadership(state);
+        }
+        NEVER
+    }
+
+    /// Refuses a command of a leader if it does not fit on this disk, or on those of a majority.
+    pub(super) fn admit(
+        &mut self,
+        command_bytes: usize,
+        state: &mut State,
+    ) -> Result<(), ProposeError> {
+        if command_bytes > state.options.core.limits.command_bytes_max {
+            // The core refuses this command with a better reason.
+            return Ok(());
+        }
+        let wanted_bytes = self.unwritten_bytes + (Entry::OVERHEAD_BYTES + command_bytes) as u64;
+        if !self.is_full && wanted_bytes >= self.free_bytes() {
+            self.wanted_bytes = wanted_bytes;
+            self.run(state);
+        }
+        let fits = !self.is_full && (self.full_peers.is_empty() || self.quorum_has_space(state));
+        // During a transfer, the core sends the client to the next leader.
+        if fits || state.node.transferring().is_some() {
+            Ok(())
+        } else {
+            Err(ProposeError::DiskFull)
+        }
+    }
+
+    fn transfer_leadership(&mut self, state: &mut State) {
+        self.transfer_at =
+            state.after(state.election_timeout().saturating_mul(TRANSFER_EACH_TIMEOUTS));
+        let mut peers = state.node.status().peers;
+        peers.sort_by_key(|peer| std::cmp::Reverse(peer.matched));
+        for to in peers.into_iter().map(|peer| peer.id) {
+            if self.has_space(to, state) && state.node.transfer_leadership(Some(to)).is_ok() {
+                tracing::warn!(node = %state.node.id(), %to, "the disk is full; transferring leadership");
+                return;
+            }
+        }
+    }
+
+    fn has_space(&self, id: NodeId, state: &State) -> bool {
+        if id == state.node.id() {
+            return !self.is_full;
+        }
+        let heard_at = self.heard_at.get(&id).unwrap_or(&self.leads_since);
+        !self.full_peers.contains_key(&id)
+            && state.now.saturating_sub(*heard_at) < state.election_timeout()
+    }
+
+    fn quorum_has_space(&self, state: &State) -> bool {
+        let has_majority = |voters: &[Member]| {
+            let with_space = voters.iter().filter(|voter| self.has_space(voter.id, state));
+            voters.is_empty() || with_space.count() * 2 > voters.len()
+        };
+        let configuration = state.node.configuration();
+        has_majority(configuration.voters()) && has_majority(configuration.outgoing())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn disk_is_full_until_the_refused_command_fits() {
+        let (mut disk, mut state) = (DiskSpace::new(Some(1000)), leader());
+        // The followers have no space either, so this node stays the leader.
+        [2, 3].into_iter().for_each(|id| disk.heard_of_disk(NodeId(id), true, &state));
+        assert_eq!(disk.admit(2000, &mut state), Err(ProposeError::DiskFull));
+        assert_eq!(sent(&mut state), [2, 3].map(|to| (to, PeerMessage::DiskFull(true))));
+        disk.measured(Some(2000), &mut state);
+        assert!(disk.is_full());
+        disk.measured(Some(3000), &mut state);
+        assert_eq!(sent(&mut state), [2, 3].map(|to| (to, PeerMessage::DiskFull(false))));
+    }
+
+    #[test]
+    fn full_leader_transfers_to_a_voter_with_space() {
+        let (mut disk, mut state) = (DiskSpace::new(Some(0)), leader());
+        disk.heard(NodeId(2), state.now);
+        disk.run(&mut state);
+        assert_eq!(state.node.transferring(), None, "node 3 is silent");
+        disk.heard(NodeId(3), state.now);
+        disk.run(&mut state);
+        assert!(state.node.transferring().is_some());
+    }
+
+    #[test]
+    fn leader_refuses_commands_while_a_majority_is_full() {
+        let (mut disk, mut state) = (DiskSpace::new(None), leader());
+        [2, 3].into_iter().for_each(|id| disk.heard(NodeId(id), state.now));
+        disk.heard_of_disk(NodeId(2), true, &state);
+        assert_eq!(disk.admit(1, &mut state), Ok(()));
+        disk.heard_of_disk(NodeId(3), true, &state);
+        assert_eq!(disk.admit(1, &mut state), Err(ProposeError::DiskFull));
+        state.now += REPORT_LASTS;
+        disk.run(&mut state);
+        assert_eq!(disk.admit(1, &mut state), Ok(()));
+    }
+}

@@ -1,0 +1,131 @@
+//! Transfers the leadership, for a caller or because the node shuts down.
+
+use std::time::Duration;
+
+use raft_core::NodeId;
+
+use super::NEVER;
+use crate::error::{StopReason, TransferError};
+use crate::replica::driver::callers::Callers;
+use crate::replica::driver::state::State;
+use crate::replica::responder::TransferCaller;
+
+#[derive(Default)]
+pub(crate) struct Leadership {
+    /// The transfer that a caller has requested.
+    transfer: Option<Transfer>,
+    /// The latest time at which the node stops. Set only while a leader shuts down.
+    leaving_until: Option<Duration>,
+}
+
+struct Transfer {
+    to: NodeId,
+    /// Whether the caller has chosen `to`. Otherwise any other leader is a success.
+    is_chosen: bool,
+}
+
+impl Transfer {
+    /// `successor` is the leader if it is another node than this one.
+    fn result(&self, successor: Option<NodeId>) -> Result<NodeId, TransferError> {
+        let successor = successor.filter(|successor| !self.is_chosen || *successor == self.to);
+        successor.ok_or(TransferError::TimedOut { to: self.to })
+    }
+}
+
+impl Leadership {
+    pub(crate) fn transfer(
+        &mut self,
+        chosen: Option<NodeId>,
+        caller: TransferCaller,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        let to = match state.node.transfer_leadership(chosen) {
+            Ok(to) => to,
+            Err(error) => return caller.answer(Err(error.into())),
+        };
+        // The core accepts one transfer at a time. So an earlier one has failed in this round.
+        if let Some(earlier) = self.transfer.replace(Transfer { to, is_chosen: chosen.is_some() }) {
+            callers.transfer_ended(earlier.result(None));
+        }
+        callers.add_transfer(caller, to, state);
+    }
+
+    /// Begins the shutdown. A leader first transfers its leadership, for at most one election
+    /// timeout, and keeps answering callers during this time. Any other node stops at once.
+    pub(crate) fn shut_down(&mut self, state: &mut State) -> Result<(), StopReason> {
+        if self.leaving_until.is_none() {
+            let node = &mut state.node;
+            if node.transferring().is_none() && node.transfer_leadership(None).is_err() {
+                return Err(StopReason::Shutdown);
+            }
+            self.leaving_until = Some(state.after(state.election_timeout()));
+        }
+        Ok(())
+    }
+
+    pub(super) fn next_deadline(&self) -> Duration {
+        self.leaving_until.unwrap_or(NEVER)
+    }
+
+    /// Answers the caller of a transfer that has ended. Returns [`StopReason::Shutdown`] if the node is
+    /// shutting down and may stop now. This follows the round, so the status shows the new leader.
+    pub(crate) fn settle(
+        &mut self,
+        state: &State,
+        callers: &mut Callers,
+    ) -> Result<(), StopReason> {
+        let node = &state.node;
+        let successor = node.leader().filter(|leader| *leader != node.id());
+        if let Some(ended) = self.transfer.take_if(|_| has_failed(state) || successor.is_some()) {
+            let votes = node.configuration().voters().iter().any(|voter| voter.id == ended.to)
+                && node.forgetful().all(|forgetful| forgetful != ended.to);
+            callers.transfer_ended(match state.leads() && !votes {
+                true => Err(TransferError::NoCandidate),
+                false => ended.result(successor),
+            });
+        }
+        let Some(until) = self.leaving_until else { return Ok(()) };
+        let has_handed_over = !state.leads() && !callers.wait_for_entries();
+        match until <= state.now || has_handed_over || has_failed(state) {
+            true => Err(StopReason::Shutdown),
+            false => Ok(()),
+        }
+    }
+}
+
+/// Whether the node still leads, and the core has given up the transfer.
+fn has_failed(state: &State) -> bool {
+    state.leads() && state.node.transferring().is_none()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn transfer_succeeds_only_if_the_chosen_node_leads() {
+        let answer = |is_chosen, successor: u64| {
+            Transfer { to: NodeId(2), is_chosen }.result(Some(NodeId(successor)))
+        };
+        assert_eq!(answer(true, 2), Ok(NodeId(2)));
+        assert_eq!(answer(true, 3), Err(TransferError::TimedOut { to: NodeId(2) }));
+        assert_eq!(answer(false, 3), Ok(NodeId(3)));
+    }
+
+    #[test]
+    fn leader_stops_after_the_handover_and_a_follower_at_once() {
+        assert_eq!(Leadership::default().shut_down(&mut follower()), Err(StopReason::Shutdown));
+        let (mut state, mut others) = leader_with_followers();
+        let (mut leadership, mut callers) = (Leadership::default(), Callers::default());
+        let (caller, mut receipt) = caller();
+        leadership.transfer(Some(NodeId(3)), caller, &mut state, &mut callers);
+        assert_eq!(leadership.shut_down(&mut state), Ok(()));
+        assert_eq!(leadership.next_deadline(), state.after(state.election_timeout()));
+        assert_eq!(leadership.settle(&state, &mut callers), Ok(()));
+        exchange(&mut state, &mut others);
+        assert_eq!(leadership.settle(&state, &mut callers), Err(StopReason::Shutdown));
+        assert_eq!(receipt.result(), Some(Ok(NodeId(3))));
+    }
+}

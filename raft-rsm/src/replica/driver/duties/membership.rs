@@ -1,0 +1,184 @@
+//! Checks and begins changes of the members. The core carries them out.
+//!
+//! A change first waits until the leader knows the incarnations of its nodes
+//! (`membership/incarnation_lookup.rs`). The core then adds new voters as learners, and promotes them
+//! only after their programs are checked (`membership/new_voters.rs`).
+
+mod incarnation_lookup;
+mod new_voters;
+
+use std::time::Duration;
+
+use raft_core::{Configuration, Incarnation, Member, NodeId};
+
+use self::incarnation_lookup::IncarnationLookup;
+use self::new_voters::NewVoters;
+use super::NEVER;
+use super::versions::Versions;
+use crate::error::MembershipError;
+use crate::membership::MembershipChange;
+use crate::replica::driver::callers::Callers;
+use crate::replica::driver::state::State;
+use crate::replica::responder::ChangeCaller;
+
+#[derive(Default)]
+pub(crate) struct Membership {
+    /// The change that the core has not got yet, with its caller and the caller's deadline.
+    lookup: Option<(IncarnationLookup, ChangeCaller, Duration)>,
+    /// The check of the voters that the core's change adds, until the change ends.
+    new_voters: Option<NewVoters>,
+}
+
+impl Membership {
+    pub(crate) fn change(
+        &mut self,
+        change: MembershipChange,
+        caller: ChangeCaller,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        if self.lookup.is_some() {
+            let configuration = state.node.configuration().clone();
+            return caller.answer(Err(MembershipError::InProgress { configuration }));
+        }
+        // Voters that join get extra time to catch up.
+        let deadline = state
+            .after(state.options.request_timeout.saturating_add(state.options.core.catch_up_max));
+        let lookup = IncarnationLookup::new(change, state);
+        match lookup.asked.is_empty() {
+            true => self.begin(Ok(lookup.change), caller, deadline, state, callers),
+            false => self.lookup = Some((lookup, caller, deadline)),
+        }
+    }
+
+    /// Gives a member a new incarnation.
+    pub(crate) fn rejoin(
+        &mut self,
+        member: Member,
+        caller: ChangeCaller,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        let node = &mut state.node;
+        // A large state can take longer than `catch_up_max`. So the change goes on as long as its
+        // node repeats the request.
+        if node.configuration().learners().contains(&member)
+            && node.joining_voters().eq([member.id])
+        {
+            node.extend_catch_up();
+        }
+        self.change(MembershipChange::rejoin(member, node.configuration()), caller, state, callers);
+    }
+
+    fn begin(
+        &mut self,
+        change: Result<MembershipChange, MembershipError>,
+        caller: ChangeCaller,
+        deadline: Duration,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        let node = &mut state.node;
+        let target = change.map(|change| change.target(node.configuration()));
+        if let Err(error) = target.and_then(|target| Ok(node.change_membership_checked(&target)?)) {
+            return caller.answer(Err(error));
+        }
+        node.hold_change(true);
+        self.new_voters = Some(NewVoters::default());
+        callers.add_change(caller, deadline);
+    }
+
+    /// Records that a message of this node has arrived.
+    pub(crate) fn heard(&mut self, from: NodeId, incarnation: Incarnation) {
+        if let Some((lookup, ..)) = &mut self.lookup {
+            lookup.heard(from, incarnation);
+        }
+    }
+
+    pub(crate) fn heard_version(&mut self, from: NodeId, version: u32, now: Duration) {
+        if let Some(new_voters) = &mut self.new_voters {
+            new_voters.heard(from, version, now);
+        }
+    }
+
+    /// Returns the members of which the transport must accept any incarnation.
+    pub(super) fn looked_up(&self) -> &[Member] {
+        self.lookup.as_ref().map_or(&[], |(lookup, ..)| &lookup.asked)
+    }
+
+    pub(super) fn run(
+        &mut self,
+        state: &mut State,
+        callers: &mut Callers,
+        versions: &Versions,
+    ) -> Duration {
+        if let Some((lookup, caller, deadline)) = self.lookup.take_if(|(it, ..)| it.is_over(state))
+        {
+            self.begin(lookup.result(state), caller, deadline, state, callers);
+        }
+        let lookup_until = self.lookup.as_ref().map_or(NEVER, |(lookup, ..)| lookup.until);
+        match self.new_voters.as_mut().map_or(Ok(NEVER), |voters| voters.run(state, versions)) {
+            Ok(ask_at) => lookup_until.min(ask_at),
+            Err(problem) => {
+                self.ended(Err(MembershipError::Invalid { problem }), state, callers);
+                lookup_until
+            }
+        }
+    }
+
+    /// Takes the result of the core's change.
+    pub(crate) fn ended(
+        &mut self,
+        result: Result<Configuration, MembershipError>,
+        state: &State,
+        callers: &mut Callers,
+    ) {
+        let node = state.node.id();
+        match &result {
+            Ok(members) => tracing::info!(%node, ?members, "the membership has changed"),
+            Err(error) => tracing::warn!(%node, %error, "the membership has not changed"),
+        }
+        self.new_voters = None;
+        callers.change_ended(result);
+    }
+
+    pub(super) fn stop(&mut self) {
+        if let Some((_, caller, _)) = self.lookup.take() {
+            caller.answer(Err(MembershipError::Stopped));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn change_for_a_silent_member_fails_after_the_lookup() {
+        let (mut membership, mut callers) = (Membership::default(), Callers::default());
+        let ((mut state, mut others), versions) = (leader_with_followers(), Versions::default());
+        let named = |id| Member::of_incarnation(NodeId(id), Incarnation(id), "");
+        // The first configuration names no incarnations, so a learner gets one here.
+        let target = Configuration::of_members(
+            [1, 2, 3].map(|id| Member::new(NodeId(id), "")),
+            [],
+            [named(4)],
+        );
+        state.node.change_membership(&target).unwrap();
+        exchange(&mut state, &mut others);
+
+        let change = || MembershipChange::AddLearner(Member::new(NodeId(4), ""));
+        let ((first, mut first_receipt), (second, mut second_receipt)) = (caller(), caller());
+        membership.change(change(), first, &mut state, &mut callers);
+        assert_eq!(membership.looked_up(), [Member::new(NodeId(4), "")]);
+        membership.change(change(), second, &mut state, &mut callers);
+        assert!(matches!(second_receipt.error(), Some(MembershipError::InProgress { .. })));
+        state.now = membership.run(&mut state, &mut callers, &versions);
+        assert_eq!(membership.run(&mut state, &mut callers, &versions), NEVER);
+        assert!(matches!(
+            first_receipt.error(),
+            Some(MembershipError::NotHeard { id: NodeId(4), .. })
+        ));
+    }
+}

@@ -1,0 +1,140 @@
+//! Refuses a new voter whose program is too old for the active version.
+//!
+//! Such a node stores and acknowledges entries, but stops when it has to apply them. As a voter, it
+//! could cost the cluster its majority. So the leader asks each new voter for its version while the
+//! node catches up as a learner, and holds the change until all have answered.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_core::{LogIndex, NodeId};
+
+use crate::replica::driver::duties::NEVER;
+use crate::replica::driver::duties::versions::Versions;
+use crate::replica::driver::peer_message::PeerMessage;
+use crate::replica::driver::state::State;
+use crate::versions;
+
+/// The leader repeats its question after this time.
+const ASK_AGAIN: Duration = Duration::from_millis(250);
+
+/// An answer counts for this long, because the node may restart with another program.
+const ANSWER_LASTS: Duration = Duration::from_secs(2);
+
+/// A node that has acknowledged entries must tell its version within this time. Release 0.1.0 never
+/// tells one, and other old programs may stop before they can answer.
+const TOLD_WITHIN: Duration = Duration::from_secs(2);
+
+/// The leader's knowledge of the programs of the voters that a change adds.
+#[derive(Debug, Default)]
+pub(super) struct NewVoters {
+    programs: BTreeMap<NodeId, Program>,
+    /// When the leader asks next. `None` while no node is catching up.
+    ask_at: Option<Duration>,
+}
+
+#[derive(Copy, Clone, Debug)]
+enum Program {
+    /// The node has acknowledged no entry. Perhaps it has not been started yet.
+    Unheard,
+    /// The node had acknowledged an entry at this time, but has told no version.
+    Silent(Duration),
+    /// The node has told this version at this time.
+    Told(u32, Duration),
+}
+
+impl NewVoters {
+    /// Asks the new voters for their versions, and holds the core's change until all have answered.
+    /// Returns when to ask next, or why the change was cancelled.
+    pub(super) fn run(
+        &mut self,
+        state: &mut State,
+        versions: &Versions,
+    ) -> Result<Duration, String> {
+        let joining: Vec<NodeId> = state.node.joining_voters().collect();
+        if joining.is_empty() {
+            self.ask_at = None;
+        } else if self.ask_at.is_none_or(|at| at <= state.now) {
+            self.ask_at = Some(state.after(ASK_AGAIN));
+            for peer in state.node.status().peers.iter().filter(|peer| joining.contains(&peer.id)) {
+                let program = self.programs.entry(peer.id).or_insert(Program::Unheard);
+                if matches!(program, Program::Unheard) && peer.matched > LogIndex::ZERO {
+                    *program = Program::Silent(state.now);
+                }
+                state.send(peer.id, PeerMessage::VersionQuestion(state.own_version));
+            }
+        }
+        match self.judge(state.active_version, state.now) {
+            Err(problem) if state.node.cancel_change() => return Err(problem),
+            verdict => {
+                let may_go_on =
+                    !joining.is_empty() && versions.is_settled(state) && verdict == Ok(true);
+                state.node.hold_change(!may_go_on);
+            }
+        }
+        Ok(self.ask_at.unwrap_or(NEVER))
+    }
+
+    /// Records the version that a node has told, if the leader has asked it as a new voter.
+    pub(super) fn heard(&mut self, from: NodeId, version: u32, now: Duration) {
+        if let Some(program) = self.programs.get_mut(&from) {
+            *program = Program::Told(version.max(versions::FIRST), now);
+        }
+    }
+
+    /// Returns whether all new voters have recently told at least the version `active`, or why one
+    /// of them is refused.
+    fn judge(&self, active: u32, now: Duration) -> Result<bool, String> {
+        let mut all = true;
+        for (id, program) in self.programs.iter().filter(|_| active > versions::UNKNOWN) {
+            let finding = match *program {
+                Program::Told(version, _) if version < active => {
+                    format!("offers only version {version}")
+                }
+                Program::Silent(since) if now.saturating_sub(since) >= TOLD_WITHIN => {
+                    "does not tell its version: it has stopped, or its program is too old".into()
+                }
+                Program::Told(_, at) => {
+                    all &= now.saturating_sub(at) < ANSWER_LASTS;
+                    continue;
+                }
+                Program::Unheard | Program::Silent(_) => {
+                    all = false;
+                    continue;
+                }
+            };
+            return Err(format!(
+                "version {active} of the state machine is in force, but node {id} {finding}; \
+                 start node {id} with a newer program or a higher `version_max`, and add it again"
+            ));
+        }
+        Ok(all)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn judge(program: Program, active: u32, seconds: u32) -> Result<bool, String> {
+        let voters = NewVoters { programs: [(NodeId(4), program)].into(), ask_at: None };
+        voters.judge(active, seconds * SECOND)
+    }
+
+    #[test]
+    fn silent_program_joins_only_while_no_version_is_active() {
+        let silent = Program::Silent(SECOND);
+        assert_eq!(judge(silent, 0, 9), Ok(true));
+        assert_eq!(judge(silent, 1, 2), Ok(false));
+        assert!(judge(silent, 1, 3).unwrap_err().contains("node 4 does not tell its version"));
+    }
+
+    #[test]
+    fn leader_waits_for_a_node_that_is_down() {
+        assert_eq!(judge(Program::Unheard, 2, 59), Ok(false));
+        assert_eq!(judge(Program::Told(2, SECOND), 2, 2), Ok(true));
+        assert_eq!(judge(Program::Told(2, SECOND), 2, 59), Ok(false));
+    }
+}

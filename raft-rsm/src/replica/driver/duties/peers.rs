@@ -1,0 +1,247 @@
+//! Asks other nodes for their status, so that this node takes part in no other history than its own.
+//!
+//! | file | content |
+//! |---|---|
+//! | `start_check.rs` | what a starting node waits for, and which candidates may get its vote |
+//! | `history.rs` | tells the nodes of this cluster from those of another one with the same id |
+//! | `sole_voter.rs` | notices that a sole voter has led on an old copy |
+//! | `call_schedule.rs` | when a node is asked again |
+
+mod call_schedule;
+#[cfg(test)]
+mod fixtures;
+mod history;
+mod sole_voter;
+mod start_check;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_core::{NodeId, Restored};
+
+use self::call_schedule::CallSchedule;
+use self::history::{Admission, History, Relation};
+use self::sole_voter::{DIALED_WITHIN, SoleVoter, votes_alone};
+use self::start_check::StartCheck;
+use crate::replica::driver::state::{Action, State};
+use crate::status::Status;
+use crate::transport::Packet;
+
+/// The longest wait for a status, unless the election timeout is longer.
+const ANSWER_WAIT: Duration = Duration::from_secs(1);
+
+/// The beginnings of the driver's texts for [`Status::waits_for`].
+const FORKED: &str = "an operator: this node has led on an old copy of its data";
+const VERIFIES: &str = "other nodes to verify its start";
+
+/// The knowledge of a node with a connector about the other nodes.
+pub(crate) struct Peers {
+    history: History,
+    sole_voter: SoleVoter,
+    /// Whether the node has led beside its cluster, and takes no part in Raft any more.
+    has_forked: bool,
+    check: StartCheck,
+    calls: CallSchedule,
+    /// The reason to wait that the status shows.
+    waits_for: Option<String>,
+}
+
+/// Returns whether a configuration in `restored` names the incarnation of the node `id`.
+pub(crate) fn was_member(id: NodeId, restored: &Restored) -> bool {
+    let later = restored.configurations.iter().map(|(_, configuration)| configuration);
+    let mut all = later.chain([&restored.start.configuration]);
+    all.any(|configuration| history::names(configuration, (id, restored.incarnation)))
+}
+
+/// Whether the driver has given this reason to wait. Only the driver may replace it.
+pub(crate) fn is_wait_of_driver(text: &str) -> bool {
+    text.starts_with(FORKED) || text.starts_with(VERIFIES)
+}
+
+impl Peers {
+    /// `listed` are the nodes of the connector.
+    pub(super) fn new(listed: Vec<NodeId>, was_member: bool, state: &mut State) -> Peers {
+        let (node, timeout, verifies) =
+            (&state.node, state.election_timeout(), state.options.verify_start);
+        let own = (node.id(), node.incarnation());
+        let mut history = History::new(own, was_member);
+        history.has_lost_entries = node.lost().is_some();
+        let wait_until = (!verifies).then(|| state.after(ANSWER_WAIT.max(timeout)));
+        let log = (node.last(), node.configuration().clone());
+        let mut check = StartCheck::new(node.id(), log, listed, wait_until, timeout);
+        if verifies && votes_alone(node.configuration(), node.id()) {
+            check.hold_until(state.after(DIALED_WITHIN.max(2 * timeout)));
+        }
+        let (last, index) = check.vote_limit();
+        state.node.set_vote_limit(last, index);
+        let (sole_voter, calls) = (SoleVoter::new(own), CallSchedule::new(timeout / 2));
+        let mut peers =
+            Peers { history, sole_voter, has_forked: false, check, calls, waits_for: None };
+        peers.observe(state);
+        peers
+    }
+
+    /// Takes the result of a call, and passes its consequences to the core.
+    pub(crate) fn take_status(&mut self, peer: NodeId, status: Option<Status>, state: &mut State) {
+        self.calls.ended(peer, state.now);
+        let Some(status) = status.filter(|status| status.id == peer) else {
+            return self.check.failed(peer);
+        };
+        let node = &mut state.node;
+        if self.sole_voter.is_refuted_by(&status) && !std::mem::replace(&mut self.has_forked, true)
+        {
+            self.check.hold_until(Duration::MAX);
+            node.skip_term(node.term().next());
+        }
+        let relation = self.history.judge(&status);
+        if relation == Relation::NewStranger {
+            tracing::error!(
+                node = %node.id(), %peer, incarnation = %status.incarnation,
+                "a peer belongs to another cluster with the same id, and this node does not follow it; \
+                 probably nodes have lost their data and were started as a new cluster; keep the data of \
+                 both sides until you have decided which cluster continues"
+            );
+        }
+        if let Some(term) = self.check.answered(status, relation.is_witness(), state.now) {
+            node.skip_term(term);
+        }
+    }
+
+    /// Returns whether the node may handle `packet`.
+    pub(crate) fn admits(&mut self, packet: &Packet, state: &mut State) -> bool {
+        if self.check.is_waiting() {
+            self.check.heard(packet.from(), state.now);
+            return false;
+        }
+        self.observe(state);
+        let mut admission = self.history.admit(packet, state.node.leader());
+        if admission == Admission::Admitted && self.sole_voter.refuses(packet) {
+            admission = Admission::Unknown;
+        }
+        if admission != Admission::Admitted {
+            self.calls.want(packet.from());
+        }
+        state.refused.packets_senseless += u64::from(admission == Admission::Stranger);
+        admission == Admission::Admitted
+    }
+
+    pub(super) fn run(&mut self, state: &mut State) -> Duration {
+        self.limit_votes(state);
+        self.observe(state);
+        self.ask(state);
+        self.check.next_deadline().min(self.calls.next_deadline())
+    }
+
+    /// Advances the check of the start. The driver also calls this between the statuses and the
+    /// packets of a round, so that a request for a vote meets the current limit.
+    pub(crate) fn limit_votes(&mut self, state: &mut State) {
+        let node = &mut state.node;
+        if self.check.advance(node.last(), node.leader().is_some(), state.now) {
+            let (last, index) = self.check.vote_limit();
+            node.set_vote_limit(last, index);
+            if self.check.is_verified() {
+                node.trust_vote_limit();
+            }
+            self.report_wait(state);
+        }
+    }
+
+    fn observe(&mut self, state: &mut State) {
+        let node = &state.node;
+        self.history.observe(node.configuration(), node.committed_configuration());
+        self.sole_voter.observe(node.configuration(), node.last().index, state.leads());
+        state.is_founded = self.history.is_founded();
+    }
+
+    /// Asks the nodes whose turn it is.
+    fn ask(&mut self, state: &mut State) {
+        let due = self.calls.begin(self.check.unanswered(), state.now);
+        if due.is_empty() {
+            return;
+        }
+        let configuration = state.node.configuration();
+        let members = self.check.members().chain(configuration.members());
+        let addresses: BTreeMap<NodeId, String> =
+            members.map(|member| (member.id, member.address.clone())).collect();
+        let mut dialers: Vec<NodeId> = self.history.suspects().collect();
+        if votes_alone(configuration, state.node.id()) {
+            dialers.extend(due.iter().filter(|id| !addresses.contains_key(id)));
+        }
+        let timeout = ANSWER_WAIT.max(state.election_timeout());
+        state.actions.push(Action::LearnAddresses { addresses, dialers });
+        state.actions.extend(due.into_iter().map(|peer| Action::AskStatus { peer, timeout }));
+    }
+
+    /// Logs and publishes why the node takes no part in Raft, if an operator must know this.
+    fn report_wait(&mut self, state: &mut State) {
+        let nodes: Vec<u64> = self.check.overdue().iter().map(|id| id.0).collect();
+        let text = if self.has_forked {
+            Some(format!(
+                "{FORKED}, from the time when it was the only voter; its writes since its start are \
+                 not in the cluster; empty its directory, and start it with a list of all members"
+            ))
+        } else if !nodes.is_empty() {
+            Some(format!(
+                "{VERIFIES}: {nodes:?}; start them, or start this node without verification if its \
+                 data is no old copy"
+            ))
+        } else if self.check.is_waiting() {
+            return;
+        } else {
+            None
+        };
+        if text == self.waits_for {
+            return;
+        }
+        let node = state.node.id();
+        match &text {
+            Some(text) => tracing::warn!(%node, "waits for {text}"),
+            None => tracing::info!(%node, "all members have answered; the start is verified"),
+        }
+        self.waits_for.clone_from(&text);
+        state.actions.push(Action::SetWaitsFor(text));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Envelope, Incarnation, Message, Term};
+
+    use super::*;
+    use crate::replica::driver::fixtures::follower;
+
+    fn packet_of_node_2() -> Packet {
+        let (from, to, incarnation, term) = (NodeId(2), NodeId(1), Incarnation(0), Term(1));
+        let message = Message::TimeoutNow;
+        Packet::Raft(Envelope { from, incarnation, is_meant: true, to, term, message })
+    }
+
+    /// Returns a node that has asked its two peers, and whose calls have failed.
+    fn unanswered(verify_start: bool) -> (Peers, State) {
+        let mut state = follower();
+        state.options.verify_start = verify_start;
+        let mut peers = Peers::new(Vec::new(), false, &mut state);
+        assert!(!state.is_founded, "the first configuration names no incarnations");
+        peers.run(&mut state);
+        let asks = state.actions.drain(..).filter(|it| matches!(it, Action::AskStatus { .. }));
+        assert_eq!(asks.count(), 2);
+        assert!(!peers.admits(&packet_of_node_2(), &mut state));
+        [2, 3].into_iter().for_each(|peer| peers.take_status(NodeId(peer), None, &mut state));
+        peers.limit_votes(&mut state);
+        (peers, state)
+    }
+
+    #[test]
+    fn node_takes_part_once_its_calls_have_failed() {
+        let (mut peers, mut state) = unanswered(false);
+        assert!(peers.admits(&packet_of_node_2(), &mut state) && state.actions.is_empty());
+    }
+
+    #[test]
+    fn verifying_node_stays_out_and_says_why() {
+        let (mut peers, mut state) = unanswered(true);
+        assert!(!peers.admits(&packet_of_node_2(), &mut state));
+        let [Action::SetWaitsFor(Some(text))] = &state.actions[..] else { panic!("no reason") };
+        assert!(is_wait_of_driver(text) && text.contains("[2, 3]"), "{text}");
+    }
+}

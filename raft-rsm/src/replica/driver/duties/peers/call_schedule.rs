@@ -1,0 +1,81 @@
+//! Decides when a node is asked for its status: one call at a time, with a pause after each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raft_core::{Configuration, NodeId};
+
+/// The most nodes with a call or a pause. Further nodes are asked later.
+const NODES_MAX: usize = 4 * Configuration::MEMBERS_MAX;
+
+pub(super) struct CallSchedule {
+    pause: Duration,
+    /// The end of the pause of each node. `Duration::MAX` while its call is in progress.
+    busy_until: BTreeMap<NodeId, Duration>,
+    /// The nodes of [`CallSchedule::want`] since the last [`CallSchedule::begin`].
+    wanted: BTreeSet<NodeId>,
+    next_deadline: Duration,
+}
+
+impl CallSchedule {
+    pub(super) fn new(pause: Duration) -> CallSchedule {
+        let (busy_until, wanted) = (BTreeMap::new(), BTreeSet::new());
+        CallSchedule { pause, busy_until, wanted, next_deadline: Duration::MAX }
+    }
+
+    /// Returns when a node of the last [`CallSchedule::begin`] may be asked again.
+    pub(super) fn next_deadline(&self) -> Duration {
+        self.next_deadline
+    }
+
+    /// Asks `node` in this round, unless it has a call or a pause.
+    pub(super) fn want(&mut self, node: NodeId) {
+        self.wanted.insert(node);
+    }
+
+    pub(super) fn ended(&mut self, node: NodeId, now: Duration) {
+        self.busy_until.insert(node, now.saturating_add(self.pause));
+    }
+
+    /// Returns the nodes to call now. The `unanswered` nodes are asked again after each pause.
+    pub(super) fn begin(&mut self, unanswered: &[NodeId], now: Duration) -> Vec<NodeId> {
+        self.next_deadline = Duration::MAX;
+        if unanswered.is_empty() && self.wanted.is_empty() {
+            return Vec::new();
+        }
+        self.busy_until.retain(|_, until| *until > now);
+        let pauses = unanswered.iter().filter_map(|node| self.busy_until.get(node));
+        self.next_deadline = pauses.copied().min().unwrap_or(Duration::MAX);
+        let mut due = std::mem::take(&mut self.wanted);
+        due.extend(unanswered);
+        due.retain(|node| !self.busy_until.contains_key(node));
+        let room = NODES_MAX.saturating_sub(self.busy_until.len());
+        let due: Vec<NodeId> = due.into_iter().take(room).collect();
+        self.busy_until.extend(due.iter().map(|node| (*node, Duration::MAX)));
+        due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_is_asked_again_only_after_its_answer_and_a_pause() {
+        let (at, node) = (Duration::from_secs, [NodeId(2)]);
+        let mut calls = CallSchedule::new(at(2));
+        assert_eq!(calls.begin(&node, at(0)), node);
+        calls.want(node[0]);
+        assert_eq!(calls.begin(&node, at(9)), []);
+        calls.ended(node[0], at(10));
+        assert_eq!((calls.begin(&node, at(11)), calls.next_deadline()), (vec![], at(12)));
+        assert_eq!(calls.begin(&node, at(12)), node);
+    }
+
+    #[test]
+    fn number_of_calls_is_limited() {
+        let mut calls = CallSchedule::new(Duration::ZERO);
+        (0..9999).for_each(|id| calls.want(NodeId(id)));
+        assert_eq!(calls.begin(&[], Duration::ZERO).len(), NODES_MAX);
+    }
+}

@@ -1,0 +1,129 @@
+use bytes::Bytes;
+use raft_core::{LogIndex, SnapshotMeta, Term};
+
+use super::super::fixtures::{entry, members, status};
+use super::*;
+use crate::transport::{Checksum, SnapshotChunk};
+
+const OWN: Named = (NodeId(3), Incarnation(30));
+
+fn history(configuration: &Configuration) -> History {
+    let mut history = History::new(OWN, false);
+    history.observe(configuration, configuration);
+    history
+}
+
+fn survivor() -> History {
+    history(&members(&[10, 20, 30], &[]))
+}
+
+fn from(number: u64, message: Message) -> Packet {
+    let (from, incarnation) = (NodeId(number / 10), Incarnation(number));
+    Packet::Raft(Envelope { from, incarnation, is_meant: true, to: OWN.0, term: Term(9), message })
+}
+
+fn heartbeat(number: u64) -> Packet {
+    from(number, Message::Heartbeat { commit: LogIndex::ZERO, round: None })
+}
+
+#[test]
+fn survivor_refuses_leader_of_second_founding() {
+    let mut history = survivor();
+    assert_eq!(history.admit(&heartbeat(11), None), Admission::Unknown);
+    let second = status(11, &members(&[11, 21, 3], &[]));
+    assert_eq!(history.judge(&second), Relation::NewStranger);
+    assert_eq!(history.judge(&second), Relation::Unrelated);
+    let request = Message::RequestVote { last: entry(9, 99), transfer: true };
+    for packet in [heartbeat(11), from(11, request), from(11, Message::TimeoutNow)] {
+        assert_eq!(history.admit(&packet, None), Admission::Stranger);
+    }
+    assert_eq!(history.admit(&heartbeat(10), None), Admission::Admitted);
+}
+
+#[test]
+fn survivor_refuses_snapshot_and_checksum_of_stranger() {
+    let (mut history, second) = (survivor(), members(&[11, 21, 3], &[]));
+    let (from, to) = (NodeId(1), OWN.0);
+    let chunk = |configuration: &Configuration| {
+        let (meta, data) = (SnapshotMeta::new(entry(1, 9), configuration.clone()), Bytes::new());
+        let (transfer, image_bytes, offset, checksum) = (0, 0, 0, 0);
+        let chunk = SnapshotChunk { from, to, transfer, meta, image_bytes, offset, checksum, data };
+        Packet::SnapshotChunk(chunk)
+    };
+    assert_eq!(history.admit(&chunk(&second), None), Admission::Unknown);
+    assert_eq!(history.admit(&chunk(&members(&[11, 20, 3], &[])), None), Admission::Admitted);
+    let checksum = Packet::Checksum(Checksum { from, to, index: LogIndex(8), checksum: 0 });
+    assert_eq!(history.admit(&checksum, None), Admission::Admitted);
+    history.judge(&status(11, &second));
+    assert_eq!(history.admit(&checksum, None), Admission::Stranger);
+}
+
+#[test]
+fn survivor_refuses_stranger_that_adds_it_as_learner() {
+    let adding = status(11, &members(&[11, 21], &[30]));
+    assert_eq!(survivor().judge(&adding), Relation::NewStranger);
+    assert_eq!(history(&members(&[10, 20], &[30])).judge(&adding), Relation::Witness);
+}
+
+#[test]
+fn follower_that_missed_replacements_accepts_new_leader() {
+    for theirs in [members(&[11, 21, 30], &[]), members(&[11, 20], &[3])] {
+        let mut history = survivor();
+        assert_eq!(history.admit(&heartbeat(11), None), Admission::Unknown);
+        assert_eq!(history.judge(&status(11, &theirs)), Relation::Witness);
+        assert_eq!(history.admit(&heartbeat(11), None), Admission::Admitted);
+    }
+}
+
+#[test]
+fn former_voter_accepts_its_cluster_as_a_learner() {
+    let with_known_learner = members(&[40], &[20, 30]);
+    assert_eq!(survivor().judge(&status(40, &with_known_learner)), Relation::Witness);
+    // The leader learns the incarnation of a learner only from its answer.
+    for learner in [30, 3] {
+        let leader = status(40, &members(&[40], &[learner]));
+        assert_eq!(history(&members(&[30], &[])).judge(&leader), Relation::Witness);
+    }
+}
+
+#[test]
+fn repaired_node_accepts_its_cluster_as_a_learner() {
+    let mut history = survivor();
+    history.has_lost_entries = true;
+    assert_eq!(history.judge(&status(11, &members(&[11, 21], &[30]))), Relation::Witness);
+}
+
+#[test]
+fn removed_voter_vouches_for_its_successors() {
+    let (mut history, now) = (survivor(), members(&[40, 50], &[3]));
+    assert_eq!(history.judge(&status(20, &now)), Relation::Witness);
+    assert_eq!(history.admit(&heartbeat(50), None), Admission::Admitted);
+}
+
+#[test]
+fn node_follows_any_leader_until_the_founding_is_committed() {
+    let mut history = History::new(OWN, false);
+    let (first, named) = (members(&[1, 2, 30], &[]), members(&[10, 2, 30], &[]));
+    history.observe(&named, &first);
+    assert_eq!(history.admit(&heartbeat(20), None), Admission::Admitted);
+    assert_eq!(history.admit(&heartbeat(50), None), Admission::Admitted);
+    history.observe(&named, &named);
+    assert_eq!(history.admit(&heartbeat(50), None), Admission::Admitted, "it sends the log");
+    assert_eq!(history.admit(&heartbeat(21), None), Admission::Unknown);
+}
+
+#[test]
+fn joining_node_follows_any_leader() {
+    for old in [members(&[], &[]), members(&[10, 20, 31], &[]), members(&[10, 20, 3], &[])] {
+        assert_eq!(history(&old).admit(&heartbeat(50), None), Admission::Admitted);
+    }
+}
+
+#[test]
+fn leader_hears_member_without_incarnation() {
+    let mut history = history(&members(&[10, 2, 30], &[]));
+    let response = Message::HeartbeatResponse { round: 1, received: LogIndex::ZERO };
+    assert_eq!(history.admit(&from(20, response), None), Admission::Admitted);
+    assert_eq!(history.judge(&status(20, &members(&[1, 20, 3], &[]))), Relation::Witness);
+    assert_eq!(history.admit(&heartbeat(20), None), Admission::Unknown);
+}

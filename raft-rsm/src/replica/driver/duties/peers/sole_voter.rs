@@ -1,0 +1,95 @@
+//! Notices that a sole voter has led on an old copy of its data.
+//!
+//! The copy is from the time before the other voters were added. If the node's list does not have
+//! them either, it leads before any of them has dialed it. Its new entries can then have the same ids
+//! as other entries of the cluster, so it must never follow that cluster again.
+
+use std::time::Duration;
+
+use raft_core::{Configuration, Incarnation, LogIndex, Message, NodeId};
+
+use super::history::names;
+use crate::status::Status;
+use crate::transport::Packet;
+
+/// How long a sole voter that verifies its start waits for nodes that it does not know. They dial it
+/// at least once a second, but without a leader only at an election.
+pub(super) const DIALED_WITHIN: Duration = Duration::from_secs(3);
+
+pub(super) struct SoleVoter {
+    own: (NodeId, Incarnation),
+    /// The last index at the start, or when the node became the only voter. `None` while there are
+    /// other voters.
+    since: Option<LogIndex>,
+    has_led: bool,
+}
+
+/// Whether the node `id` is the only voter.
+pub(super) fn votes_alone(configuration: &Configuration, id: NodeId) -> bool {
+    !configuration.is_joint() && matches!(configuration.voters(), [sole] if sole.id == id)
+}
+
+impl SoleVoter {
+    pub(super) fn new(own: (NodeId, Incarnation)) -> SoleVoter {
+        SoleVoter { own, since: None, has_led: false }
+    }
+
+    pub(super) fn observe(&mut self, configuration: &Configuration, last: LogIndex, leads: bool) {
+        let is_alone = votes_alone(configuration, self.own.0);
+        self.since = self.since.or(Some(last)).filter(|_| is_alone);
+        self.has_led = is_alone && (self.has_led || leads);
+    }
+
+    /// Whether the packet must be dropped, because it comes from another leader.
+    pub(super) fn refuses(&self, packet: &Packet) -> bool {
+        self.has_led
+            && match packet {
+                Packet::Raft(envelope) => matches!(
+                    envelope.message,
+                    Message::AppendEntries { .. } | Message::Heartbeat { .. }
+                ),
+                Packet::SnapshotChunk(_) => true,
+                Packet::SnapshotResponse(_) | Packet::Checksum(_) => false,
+            }
+    }
+
+    /// Whether the status of a peer proves that this node has led beside its cluster. A removed node
+    /// can know other voters too, but only in the log before `since`.
+    pub(super) fn is_refuted_by(&self, peer: &Status) -> bool {
+        let (theirs, (id, incarnation)) = (&peer.configuration, self.own);
+        let has_this_node = names(theirs, self.own)
+            || theirs.learners().iter().any(|learner| learner.is(id, incarnation));
+        self.has_led
+            && self.since.is_some_and(|since| peer.commit > since)
+            && has_this_node
+            && !votes_alone(theirs, id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::fixtures::{members, status};
+    use super::*;
+
+    #[test]
+    fn only_later_commits_with_other_voters_refute_a_sole_leader() {
+        let peer = |commit, voters: &[u64], learners: &[u64]| Status {
+            commit: LogIndex(commit),
+            ..status(20, &members(voters, learners))
+        };
+        let (mut alone, own) = (SoleVoter::new((NodeId(1), Incarnation(10))), members(&[10], &[]));
+        alone.observe(&own, LogIndex(5), false);
+        assert!(!alone.is_refuted_by(&peer(6, &[10, 20], &[])), "the node can still follow");
+        alone.observe(&own, LogIndex(9), true);
+        assert!(alone.is_refuted_by(&peer(6, &[10, 20], &[])));
+        assert!(alone.is_refuted_by(&peer(6, &[20], &[1])));
+        assert!(!alone.is_refuted_by(&peer(4, &[10, 20], &[])), "a removed node");
+        assert!(!alone.is_refuted_by(&peer(9, &[10], &[20])), "a learner");
+        assert!(!alone.is_refuted_by(&peer(9, &[1, 21, 31], &[])), "a second founding");
+        alone.observe(&members(&[10, 20], &[]), LogIndex(10), true);
+        assert!(
+            !alone.is_refuted_by(&peer(10, &[10, 20], &[])),
+            "a voter that this node has added"
+        );
+    }
+}

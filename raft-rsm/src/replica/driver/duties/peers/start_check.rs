@@ -1,0 +1,305 @@
+//! The check of a starting node, whose data directory may be an old copy.
+//!
+//! Such a node has forgotten votes and acknowledgements, and only the other nodes can know this. So
+//! the node takes no part in Raft until they have answered or failed. Their answers then limit its
+//! votes:
+//!
+//! | limit | until |
+//! |---|---|
+//! | the greatest commit index | the node stops: each future leader has this entry |
+//! | the last entry of each voter, which may be committed although the voter does not know it | a few election timeouts have passed: the voter may fail, and must not block a majority |
+//! | with [`crate::Options::verify_start`], that last entry in any case | the node's own log has reached it |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member, NodeId, Term};
+
+use super::sole_voter::{DIALED_WITHIN, votes_alone};
+use crate::status::Status;
+
+/// For this many election timeouts after its answer, a voter's last entry limits the votes. The voter
+/// may have to wait for silent nodes first, and then for its election timer.
+const PREFERRED_TIMEOUTS: u32 = 4;
+
+pub(super) struct StartCheck {
+    own: NodeId,
+    /// The last entry and the configuration of this node at its start.
+    log: (EntryId, Configuration),
+    listed: Vec<NodeId>,
+    /// The nodes of [`StartCheck::heard`], each with the time of its last packet.
+    dialers: BTreeMap<NodeId, Duration>,
+    /// When the node stops waiting for silent nodes. `None` if it verifies its start.
+    wait_until: Option<Duration>,
+    /// The node waits at least until this time, even if no answer is missing.
+    not_before: Duration,
+    preferred_for: Duration,
+    phase: Phase,
+    /// The latest status of each node that counts, and until when its last entry is a limit.
+    witnesses: BTreeMap<NodeId, (Box<Status>, Duration)>,
+    /// The witnesses of a sole voter that may belong to another cluster. They are asked again, because
+    /// the true node may return to their address.
+    strangers: BTreeSet<NodeId>,
+    /// The nodes whose first call has ended, and the incarnation that has answered since.
+    asked: BTreeMap<NodeId, Option<Incarnation>>,
+    /// Whether a call has ended since the last [`StartCheck::advance`].
+    has_news: bool,
+    /// The results of the last [`StartCheck::advance`].
+    unanswered: Vec<NodeId>,
+    vote_limit: (EntryId, LogIndex),
+    next_deadline: Duration,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Phase {
+    /// The node takes no part in Raft.
+    Waiting,
+    /// The node takes part, and asks again. A late answer may come before the next election.
+    Asking,
+    /// Only the answers to calls in progress still count.
+    Done,
+}
+
+impl StartCheck {
+    pub(super) fn new(
+        own: NodeId,
+        log: (EntryId, Configuration),
+        listed: Vec<NodeId>,
+        wait_until: Option<Duration>,
+        election_timeout: Duration,
+    ) -> StartCheck {
+        let last = log.0;
+        let mut check = StartCheck {
+            own,
+            log,
+            listed,
+            dialers: BTreeMap::new(),
+            wait_until,
+            not_before: Duration::ZERO,
+            preferred_for: election_timeout.saturating_mul(PREFERRED_TIMEOUTS),
+            phase: Phase::Waiting,
+            witnesses: BTreeMap::new(),
+            strangers: BTreeSet::new(),
+            asked: BTreeMap::new(),
+            has_news: true,
+            unanswered: Vec::new(),
+            vote_limit: (EntryId::ZERO, LogIndex::ZERO),
+            next_deadline: Duration::MAX,
+        };
+        check.advance(last, false, Duration::ZERO);
+        check
+    }
+
+    /// Keeps the node out of Raft until the time `until` at least.
+    pub(super) fn hold_until(&mut self, until: Duration) {
+        (self.phase, self.not_before, self.has_news) = (Phase::Waiting, until, true);
+        self.vote_limit = self.limit_at(Duration::ZERO);
+        self.next_deadline = self.next_deadline.min(until);
+    }
+
+    /// Records a packet of `peer`. A sole voter must ask this node too, because its list may be as old
+    /// as its data.
+    pub(super) fn heard(&mut self, peer: NodeId, now: Duration) {
+        if votes_alone(&self.log.1, self.own) && self.dialers.len() < Configuration::MEMBERS_MAX {
+            self.has_news |= self.dialers.insert(peer, now).is_none();
+        }
+    }
+
+    /// Whether all other voters have answered, and will be asked until the limit is reached.
+    pub(super) fn is_verified(&self) -> bool {
+        self.wait_until.is_none() && !self.is_waiting()
+    }
+
+    /// Whether the node must ignore all packets.
+    pub(super) fn is_waiting(&self) -> bool {
+        self.phase == Phase::Waiting
+    }
+
+    /// Returns the nodes to ask.
+    pub(super) fn unanswered(&self) -> &[NodeId] {
+        &self.unanswered
+    }
+
+    /// Returns the arguments for [`raft_core::Node::set_vote_limit`].
+    pub(super) fn vote_limit(&self) -> (EntryId, LogIndex) {
+        self.vote_limit
+    }
+
+    pub(super) fn next_deadline(&self) -> Duration {
+        self.next_deadline
+    }
+
+    /// Returns the members according to the most up-to-date log that is known.
+    pub(super) fn members(&self) -> impl Iterator<Item = &Member> {
+        self.newest().members().into_iter()
+    }
+
+    /// Returns the nodes that have been asked in vain, and without which the wait does not end.
+    pub(super) fn overdue(&self) -> Vec<NodeId> {
+        if !self.is_waiting() || self.wait_until.is_some() {
+            return Vec::new();
+        }
+        self.missing().into_iter().filter(|id| self.asked.contains_key(id)).collect()
+    }
+
+    pub(super) fn failed(&mut self, peer: NodeId) {
+        if self.phase != Phase::Done {
+            self.asked.entry(peer).or_insert(None);
+            self.has_news = true;
+        }
+    }
+
+    /// Takes the status of a peer. Returns a term in which this node may have voted.
+    pub(super) fn answered(
+        &mut self,
+        status: Status,
+        is_witness: bool,
+        now: Duration,
+    ) -> Option<Term> {
+        let (peer, term) = (status.id, status.term);
+        let is_first = self.is_unanswered(peer);
+        if !self.targets().contains(&peer) || !(is_first || self.is_verifying()) {
+            return None;
+        }
+        self.asked.insert(peer, Some(status.incarnation));
+        self.has_news = true;
+        // A sole voter needs no other node to lead. If its data is old, all voters may have been
+        // replaced since, so that the cluster looks like another one.
+        let leads_alone = votes_alone(&self.log.1, self.own) && self.is_waiting();
+        if !is_witness && !leads_alone {
+            return None;
+        }
+        if !is_witness {
+            self.strangers.insert(peer);
+        } else if self.strangers.remove(&peer) {
+            self.witnesses.remove(&peer);
+        }
+        // After the wait, later terms and entries of a known witness are no forgotten ones.
+        let before = self.witnesses.get(&peer).filter(|_| !self.is_waiting());
+        let before = before.map(|(before, _)| reached(before));
+        if before.is_none_or(|last| reached(&status) < last) {
+            self.witnesses.insert(peer, (Box::new(status), now.saturating_add(self.preferred_for)));
+        }
+        before.is_none().then_some(term)
+    }
+
+    /// Takes the time and the state of this node. Returns whether the results may have changed.
+    pub(super) fn advance(&mut self, last: EntryId, has_leader: bool, now: Duration) -> bool {
+        let is_done = match self.wait_until {
+            Some(_) => has_leader,
+            None => last >= self.vote_limit.0,
+        };
+        if self.phase == Phase::Asking && is_done && !self.has_news {
+            self.phase = Phase::Done;
+        } else if !std::mem::take(&mut self.has_news) && now < self.next_deadline {
+            return false;
+        }
+        // A removed node may have stopped before it has answered.
+        self.dialers.retain(|_, heard_at| now < heard_at.saturating_add(DIALED_WITHIN));
+        let targets = self.targets();
+        let has_waited = match self.wait_until {
+            Some(until) => until <= now || targets.iter().all(|id| self.asked.contains_key(id)),
+            None => self.missing().is_empty(),
+        };
+        if self.is_waiting() && has_waited && now >= self.not_before {
+            self.phase = Phase::Asking;
+        }
+        let is_open = |id: &NodeId| {
+            self.phase != Phase::Done && (self.is_verifying() || self.is_unanswered(*id))
+        };
+        self.unanswered = targets.into_iter().filter(is_open).collect();
+        self.vote_limit = self.limit_at(now);
+        let preferred = self.witnesses.values().map(|(_, until)| *until).filter(|at| *at > now);
+        let waits = self.wait_until.into_iter().chain([self.not_before]);
+        let waits = waits.filter(|at| self.is_waiting() && *at > now);
+        self.next_deadline = preferred.chain(waits).min().unwrap_or(Duration::MAX);
+        true
+    }
+
+    fn is_unanswered(&self, peer: NodeId) -> bool {
+        self.answered_by(peer).is_none() || self.strangers.contains(&peer)
+    }
+
+    fn answered_by(&self, peer: NodeId) -> Option<Incarnation> {
+        self.asked.get(&peer).copied().flatten()
+    }
+
+    /// While the node verifies its start, it asks all nodes again and again. A dead member may
+    /// have been removed meanwhile, and a crash may have taken an entry that was not durable.
+    fn is_verifying(&self) -> bool {
+        self.wait_until.is_none() && self.phase != Phase::Done
+    }
+
+    fn limit_at(&self, now: Duration) -> (EntryId, LogIndex) {
+        if self.is_waiting() {
+            return (EntryId::ZERO, LogIndex(u64::MAX));
+        }
+        let (mut last, mut index) = (EntryId::ZERO, LogIndex::ZERO);
+        for (status, preferred_until) in self.witnesses.values() {
+            index = index.max(status.commit);
+            let is_committed = status.commit == status.last.index;
+            let committed = if is_committed { Some(status.last) } else { status.snapshot };
+            last = last.max(committed.unwrap_or_default());
+            let votes = |known: &Configuration| known.is_voter_as(status.id, status.incarnation);
+            if (self.is_verifying() || now < *preferred_until)
+                && (votes(self.newest()) || votes(&status.configuration))
+            {
+                last = last.max(reached(status));
+            }
+        }
+        (last, index)
+    }
+
+    fn newest(&self) -> &Configuration {
+        let theirs =
+            self.witnesses.values().map(|(status, _)| (status.last, &status.configuration));
+        let all = theirs.chain([(self.log.0, &self.log.1)]);
+        let known = all.filter(|(_, configuration)| !configuration.voters().is_empty());
+        known.max_by_key(|(last, _)| *last).map_or(&self.log.1, |(_, configuration)| configuration)
+    }
+
+    fn targets(&self) -> BTreeSet<NodeId> {
+        let members = self.members().chain(self.log.1.members()).map(|member| member.id);
+        members
+            .chain(self.listed.iter().chain(self.dialers.keys()).copied())
+            .filter(|id| *id != self.own)
+            .collect()
+    }
+
+    /// Returns the nodes without which the start is not verified. A majority of the other voters is
+    /// too few: it can miss the candidate that has got the forgotten vote. This candidate can also
+    /// be a learner that alone knows of its promotion.
+    fn missing(&self) -> Vec<NodeId> {
+        let newest = self.newest();
+        if newest.voters().is_empty() || votes_alone(newest, self.own) {
+            return self
+                .targets()
+                .into_iter()
+                .filter(|id| !self.witnesses.contains_key(id))
+                .collect();
+        }
+        let is_missing = |member: &&Member| {
+            let witness = self.witnesses.get(&member.id).map(|(status, _)| status.incarnation);
+            let has_answered = match newest.is_voter(member.id) {
+                true => witness.is_some_and(|witness| member.is(member.id, witness)),
+                // A learner gets its name before its promotion. While it catches up, its log may be
+                // so old that it looks like a node of another cluster.
+                false => {
+                    member.incarnation.is_none_or(|it| self.answered_by(member.id) == Some(it))
+                }
+            };
+            member.id != self.own
+                && member.incarnation != Some(Incarnation::NOBODY)
+                && !has_answered
+        };
+        self.members().filter(is_missing).map(|member| member.id).collect()
+    }
+}
+
+/// Returns the last entry that a node has, or had before its log was damaged.
+fn reached(status: &Status) -> EntryId {
+    status.last.max(status.lost.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests;

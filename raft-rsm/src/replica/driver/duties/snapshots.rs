@@ -1,0 +1,303 @@
+//! Decides when this node takes a snapshot. The applier then takes it (`applier/snapshot.rs`).
+//!
+//! A snapshot begins when a caller has asked for one, or when the log has grown enough
+//! (`snapshots/compaction.rs`). For a machine with a database of its own, `snapshots/database.rs`
+//! chooses between a whole snapshot, a stub and a mere save. One snapshot is built at a time.
+
+mod compaction;
+mod database;
+
+use std::time::Duration;
+
+use raft_core::{Entries, EntryId, Input, LogIndex, SnapshotMeta};
+
+use self::compaction::{Compaction, LogExtent};
+use self::database::{Database, Situation};
+use super::NEVER;
+use super::disk_space::DiskSpace;
+use super::transfers::Transfers;
+use crate::codec::image::STUB_BYTES;
+use crate::error::SnapshotError;
+use crate::replica::applier::Work;
+use crate::replica::driver::Stored;
+use crate::replica::driver::callers::Callers;
+use crate::replica::driver::state::{Action, State};
+use crate::status::Status;
+
+/// The pause after a snapshot that did not fit on the disk.
+const FULL_PAUSE: Duration = Duration::from_secs(2);
+/// The shortest time between two attempts of a snapshot that seems too large for the disk.
+const TRY_EACH: Duration = Duration::from_secs(30);
+/// The pause after a machine with a database had nothing to store.
+const SKIP_PAUSE: Duration = Duration::from_secs(1);
+
+/// All times are on the runtime's clock.
+pub(crate) struct Snapshots {
+    pub(crate) compaction: Compaction,
+    /// The last entry of the newest snapshot in storage.
+    newest: Option<EntryId>,
+    /// The size of the newest snapshot's image, which is the serialized state, in bytes. 0 if the
+    /// size is not known yet.
+    image_bytes: u64,
+    building_since: Duration,
+    /// Whether the snapshot in progress is a stub.
+    builds_stub: bool,
+    /// The node begins no whole snapshot by itself before this time, because the last attempt has
+    /// stored nothing.
+    paused_until: Duration,
+    /// Set if the machine has a database of its own. The newest snapshot is then usually a stub.
+    database: Option<Database>,
+    /// The size at which the last snapshot has filled the disk, in bytes. 0 if it has fitted.
+    unfit_bytes: u64,
+    /// From this time on, the node tries a snapshot that seems too large: the state may have shrunk.
+    try_at: Duration,
+    /// The last entry of the snapshot that the applier must restore, and since when.
+    restoring: Option<(EntryId, Duration)>,
+}
+
+impl Snapshots {
+    pub(super) fn new(stored: &Stored, program_version: u32, state: &State) -> Snapshots {
+        let is_new = state.node.last().index == LogIndex::ZERO && state.node.lost().is_none();
+        let database = |_| Database::new(&state.options, program_version, is_new);
+        Snapshots {
+            compaction: Compaction::new(state.options.snapshot_log_bytes),
+            newest: stored.snapshot,
+            image_bytes: 0,
+            building_since: Duration::ZERO,
+            builds_stub: false,
+            paused_until: Duration::ZERO,
+            database: stored.bookmark.as_ref().map(database),
+            unfit_bytes: 0,
+            try_at: Duration::ZERO,
+            restoring: None,
+        }
+    }
+
+    /// Begins a snapshot if one is due. A machine with a database also saves its state meanwhile.
+    pub(super) fn run(
+        &mut self,
+        state: &mut State,
+        callers: &mut Callers,
+        disk: &DiskSpace,
+        transfers: &Transfers,
+    ) -> Duration {
+        let mut work = self.begin(state, callers, disk, transfers);
+        if let Some(database) = &mut self.database {
+            work = work.or_else(|| database.wants_save().then_some(Work::Save));
+            if work.is_some() {
+                database.saving();
+            }
+            if transfers.are_running() {
+                database.keep(state.now, false);
+            }
+        }
+        state.actions.extend(work.map(|work| Action::Queue(Box::new(work))));
+        // The pauses last seconds, so the rounds of the storage check are frequent enough.
+        NEVER
+    }
+
+    /// Returns the work for the snapshot or the stub that begins now, if one does.
+    fn begin(
+        &mut self,
+        state: &State,
+        callers: &mut Callers,
+        disk: &DiskSpace,
+        transfers: &Transfers,
+    ) -> Option<Work> {
+        if self.compaction.is_building() {
+            return None;
+        }
+        let now = state.now;
+        let log = LogExtent {
+            bytes: state.log_bytes,
+            snapshot: self.last().index,
+            applied: state.applied,
+            last: state.node.last().index,
+        };
+        let is_applied = self.newest.is_some() && log.applied >= log.snapshot;
+        let node = Situation {
+            now,
+            active_version: state.active_version,
+            image_bytes: is_applied.then_some(self.image_bytes),
+            has_grown: self.compaction.is_due(&log),
+            is_awaited: transfers.live_follower_waits(now),
+            free_bytes: if disk.is_full() { 0 } else { disk.free_bytes() },
+        };
+        let (wants_whole, after) = match &self.database {
+            Some(database) => (database.wants_whole(&node), LogIndex::ZERO),
+            None => (node.has_grown, log.snapshot),
+        };
+        let mut is_due = wants_whole && now >= self.paused_until;
+        let is_requested = callers.wait_for_next_snapshot();
+        let may_fit = disk.free_bytes() >= self.image_bytes.max(self.unfit_bytes);
+        if is_due && !is_requested && !may_fit && now < self.try_at {
+            // The snapshot probably does not fit, and an attempt would leave no space for the log.
+            warn_of_full_disk(state);
+            (is_due, self.paused_until) = (false, state.after(FULL_PAUSE));
+        }
+        self.builds_stub = !is_due && !is_requested;
+        let work = if self.builds_stub {
+            self.database.as_mut().filter(|database| database.wants_stub(&node))?.replacing(now);
+            Work::Stub
+        } else {
+            self.try_at = state.after(TRY_EACH);
+            callers.snapshot_begun();
+            Work::Snapshot { after }
+        };
+        self.compaction.building(&log);
+        self.building_since = now;
+        Some(work)
+    }
+
+    /// Records that the snapshot in progress is durable.
+    pub(crate) fn taken(
+        &mut self,
+        meta: SnapshotMeta,
+        image_bytes: u64,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        let took = state.now.saturating_sub(self.building_since);
+        let (node, last) = (state.node.id(), meta.last);
+        let was_requested = callers.snapshot_ended(&Ok(last));
+        if image_bytes == STUB_BYTES {
+            tracing::debug!(%node, %last, ?took, "saved the state");
+        } else {
+            tracing::info!(%node, %last, image_bytes, ?took, "took a snapshot");
+            self.unfit_bytes = 0;
+            if let Some(database) = &mut self.database {
+                database.keep(state.after(took), was_requested);
+            }
+        }
+        state.node.step(Input::SnapshotTaken(meta));
+        self.compaction.taken(image_bytes);
+        self.stored(last, image_bytes);
+    }
+
+    /// Records that no snapshot was taken, because there was nothing new to store.
+    pub(crate) fn skipped(&mut self, state: &State, callers: &mut Callers) {
+        self.compaction.skipped();
+        if let Some(database) = &mut self.database {
+            // The database may be ahead of the entries that are known to be committed.
+            self.paused_until = state.after(SKIP_PAUSE);
+            database.pause(self.paused_until);
+        }
+        let whole = self.newest.filter(|_| !self.lacks_state());
+        callers.snapshot_ended(&whole.ok_or(SnapshotError::NothingApplied));
+    }
+
+    /// Records that the snapshot in progress has filled the disk after `unfit_bytes`.
+    pub(crate) fn does_not_fit(&mut self, unfit_bytes: u64, state: &State, callers: &mut Callers) {
+        warn_of_full_disk(state);
+        let took = state.now.saturating_sub(self.building_since);
+        let paused_until = state.after(FULL_PAUSE.saturating_add(took));
+        self.compaction.skipped();
+        if let (Some(database), true) = (&mut self.database, self.builds_stub) {
+            return database.pause(paused_until);
+        }
+        (self.paused_until, self.unfit_bytes) = (paused_until, unfit_bytes);
+        // The node spends at most a tenth of its time on attempts that fail.
+        self.try_at = self.try_at.saturating_add(took.saturating_mul(10));
+        callers.snapshot_ended(&Err(SnapshotError::DiskFull));
+    }
+
+    /// Records that the snapshot up to `last` is durable. `image_bytes` is 0 if it is not known.
+    pub(crate) fn stored(&mut self, last: EntryId, image_bytes: u64) {
+        if last.index >= self.last().index {
+            self.newest = Some(last);
+            if image_bytes > 0 {
+                self.image_bytes = image_bytes;
+            }
+        }
+    }
+
+    /// Records that the applier gets these entries.
+    pub(crate) fn handed_out(&mut self, entries: &Entries) {
+        if let Some(database) = &mut self.database {
+            database.handed_out(entries);
+        }
+    }
+
+    /// Records that the applier must restore the snapshot up to `last`.
+    pub(crate) fn restoring(&mut self, last: EntryId, now: Duration) {
+        self.restoring = Some((last, self.restoring.map_or(now, |(_, since)| since)));
+        if let Some(database) = &mut self.database {
+            database.saving();
+        }
+    }
+
+    /// Records that the applier has restored the snapshot up to `last`. If the state contained the
+    /// snapshot already, `image_bytes` is 0 or the size of a stub.
+    pub(crate) fn restored(&mut self, last: EntryId, image_bytes: u64, state: &State) {
+        self.stored(last, image_bytes);
+        self.compaction.restored(image_bytes, state.log_bytes);
+        let Some((wanted, since)) = self.restoring.take() else { return };
+        if let (Some(database), STUB_BYTES) = (&mut self.database, image_bytes) {
+            database.found_stub();
+        } else if image_bytes > 0 {
+            let (node, took) = (state.node.id(), state.now.saturating_sub(since));
+            tracing::info!(%node, %last, image_bytes, ?took, "restored the state from a snapshot");
+        }
+        // The applier may still have to restore a newer snapshot.
+        self.restoring = (wanted > last).then_some((wanted, state.now));
+    }
+
+    pub(super) fn is_restoring(&self) -> bool {
+        self.restoring.is_some()
+    }
+
+    pub(crate) fn has_database(&self) -> bool {
+        self.database.is_some()
+    }
+
+    /// Whether the newest snapshot is a stub, or may be one because its size is not known.
+    pub(super) fn lacks_state(&self) -> bool {
+        self.has_database() && self.image_bytes <= STUB_BYTES
+    }
+
+    /// Returns the last entry in the newest snapshot.
+    pub(super) fn last(&self) -> EntryId {
+        self.newest.unwrap_or(EntryId::ZERO)
+    }
+
+    /// Returns the size of the newest snapshot's image, if it is known.
+    pub(super) fn image_bytes(&self) -> Option<u64> {
+        Some(self.image_bytes).filter(|bytes| *bytes > 0)
+    }
+
+    pub(super) fn publish(&self, status: &mut Status) {
+        (status.snapshot, status.snapshot_bytes) = (self.newest, self.image_bytes);
+    }
+}
+
+fn warn_of_full_disk(state: &State) {
+    tracing::warn!(node = %state.node.id(), "the disk has no room for a snapshot; free some space");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn caller_during_a_snapshot_waits_for_the_next_one() {
+        let (mut state, mut callers) = (leader(), Callers::default());
+        let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
+        let (disk, transfers) = (DiskSpace::new(None), Transfers::new(0));
+        let ((first, mut first_receipt), (second, mut second_receipt)) = (caller(), caller());
+        for caller in [first, second] {
+            callers.add_snapshot(caller, &state);
+            snapshots.run(&mut state, &mut callers, &disk, &transfers);
+            assert_eq!(state.actions.len(), 1);
+        }
+        snapshots.does_not_fit(9, &state, &mut callers);
+        assert_eq!(
+            (first_receipt.error(), second_receipt.result()),
+            (Some(SnapshotError::DiskFull), None)
+        );
+        snapshots.run(&mut state, &mut callers, &disk, &transfers);
+        assert_eq!(state.actions.len(), 2);
+        snapshots.skipped(&state, &mut callers);
+        assert_eq!(second_receipt.error(), Some(SnapshotError::NothingApplied));
+    }
+}

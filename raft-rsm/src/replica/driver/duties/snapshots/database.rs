@@ -1,0 +1,189 @@
+//! Decides when a machine with a database of its own saves its state, and what it then stores as
+//! its snapshot.
+//!
+//! The node usually stores a stub after a save, and compacts its log. It writes a whole snapshot for
+//! a caller, for a follower that answers, and for an older program to which the node may return. A
+//! stub replaces this snapshot a little later, because the node would have to verify it at each
+//! start. Until then the log grows, but the saves go on.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use raft_core::{Entries, Entry};
+
+use crate::codec::image::STUB_BYTES;
+use crate::options::Options;
+use crate::versions;
+
+/// How long a whole snapshot stays after it was written or sent. In this time, a follower gets the
+/// entries after the snapshot, or a backup begins.
+const KEPT: Duration = Duration::from_secs(60);
+/// The shortest time between two attempts to replace a whole snapshot by a stub.
+const REPLACE_AGAIN: Duration = Duration::from_secs(1);
+/// A stub replaces a whole snapshot at once if the free space is less than this part of its size.
+const FREE_MIN_PART: u64 = 16;
+
+/// The state of a node on which the decisions depend.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Situation {
+    pub(super) now: Duration,
+    /// The active version of the state machine.
+    pub(super) active_version: u32,
+    /// The size of the newest snapshot's image, in bytes, or 0 if it is not known. `None` if the
+    /// node has no snapshot, or has not applied its entries yet.
+    pub(super) image_bytes: Option<u64>,
+    /// Whether the log has grown enough for a compaction.
+    pub(super) has_grown: bool,
+    /// Whether a follower that answers waits for a snapshot.
+    pub(super) is_awaited: bool,
+    /// The free space on the disk, in bytes.
+    pub(super) free_bytes: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Database {
+    /// The value of [`Options::snapshot_log_bytes`].
+    unsaved_bytes_max: u64,
+    /// The size of the payloads that the applier has received since its last save, in bytes.
+    unsaved_bytes: u64,
+    /// While one of these versions is active, the node may return to an older program. That
+    /// program may have no database, so the node stores no stub.
+    rollback_versions: Range<u32>,
+    /// When a stub may replace the newest snapshot although the log has not grown.
+    kept_until: Duration,
+    /// A snapshot that a caller has requested stays until this time, however long the log grows.
+    promised_until: Duration,
+    /// The node stores no stub before this time, because the last attempt has stored nothing.
+    paused_until: Duration,
+}
+
+impl Database {
+    /// `version` is the version of the program's state machine. `is_new` tells whether the node has
+    /// started without any entry.
+    pub(super) fn new(options: &Options, version: u32, is_new: bool) -> Database {
+        // A new cluster has no active version until all members have started. A member that never
+        // starts must not cause whole snapshots.
+        let has_no_old_program = is_new && options.version_max >= version;
+        let oldest = if has_no_old_program { versions::FIRST } else { versions::UNKNOWN };
+        Database {
+            unsaved_bytes_max: options.snapshot_log_bytes,
+            unsaved_bytes: 0,
+            rollback_versions: oldest..version,
+            kept_until: Duration::ZERO,
+            promised_until: Duration::ZERO,
+            paused_until: Duration::ZERO,
+        }
+    }
+
+    /// Records that the node has started with a stub. So its previous program had a database too.
+    pub(super) fn found_stub(&mut self) {
+        self.rollback_versions = 0..0;
+    }
+
+    pub(super) fn wants_whole(&self, node: &Situation) -> bool {
+        let lacks_state = node.image_bytes.is_none_or(|bytes| bytes <= STUB_BYTES);
+        let is_outdated = node.has_grown || node.image_bytes == Some(STUB_BYTES);
+        (node.is_awaited && lacks_state)
+            || (self.rollback_versions.contains(&node.active_version) && is_outdated)
+    }
+
+    pub(super) fn wants_stub(&self, node: &Situation) -> bool {
+        if node.now < self.paused_until || self.rollback_versions.contains(&node.active_version) {
+            return false;
+        }
+        let whole_bytes = node.image_bytes.filter(|bytes| *bytes != STUB_BYTES);
+        let is_unused = whole_bytes.is_some() && node.now >= self.kept_until && !node.is_awaited;
+        let fills_disk = whole_bytes.is_some_and(|bytes| node.free_bytes <= bytes / FREE_MIN_PART);
+        fills_disk || (node.now >= self.promised_until && (node.has_grown || is_unused))
+    }
+
+    /// Whether the machine must save its state, although the node begins no snapshot and no stub.
+    pub(super) fn wants_save(&self) -> bool {
+        self.unsaved_bytes > self.unsaved_bytes_max
+    }
+
+    /// Counts entries for the applier. Their payloads are smaller than their records in the log, so
+    /// a stub is usually due before [`Database::wants_save`].
+    pub(super) fn handed_out(&mut self, entries: &Entries) {
+        let bytes = entries.cost_bytes().saturating_sub(entries.len() * Entry::OVERHEAD_BYTES);
+        self.unsaved_bytes = self.unsaved_bytes.saturating_add(bytes as u64);
+    }
+
+    /// Records that the applier's queue has got work that includes a save.
+    pub(super) fn saving(&mut self) {
+        self.unsaved_bytes = 0;
+    }
+
+    /// Records that the node begins to store a stub. A promise ends with its snapshot.
+    pub(super) fn replacing(&mut self, now: Duration) {
+        self.kept_until = now.saturating_add(REPLACE_AGAIN);
+        self.promised_until = Duration::ZERO;
+    }
+
+    /// Keeps the newest snapshot for a while after the time `used_at`.
+    pub(super) fn keep(&mut self, used_at: Duration, is_promised: bool) {
+        self.kept_until = used_at.saturating_add(KEPT);
+        if is_promised {
+            self.promised_until = self.kept_until;
+        }
+    }
+
+    pub(super) fn pause(&mut self, until: Duration) {
+        self.paused_until = until;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::NodeId;
+
+    use super::*;
+
+    const GROWN: Situation = Situation {
+        now: Duration::ZERO,
+        active_version: 2,
+        image_bytes: Some(1600),
+        has_grown: true,
+        is_awaited: false,
+        free_bytes: u64::MAX,
+    };
+
+    fn database(version_max: u32, is_new: bool) -> Database {
+        Database::new(&Options { version_max, ..Options::new(NodeId(1)) }, 2, is_new)
+    }
+
+    /// Returns the active versions for which a long log leads to a whole snapshot.
+    fn whole_in(database: &Database) -> Vec<u32> {
+        let is_whole = |active_version: &u32| {
+            let node = Situation { active_version: *active_version, ..GROWN };
+            assert_ne!(database.wants_whole(&node), database.wants_stub(&node));
+            database.wants_whole(&node)
+        };
+        (0..=2).filter(is_whole).collect()
+    }
+
+    #[test]
+    fn snapshots_are_whole_while_an_old_program_may_return() {
+        assert_eq!(whole_in(&database(u32::MAX, false)), [0, 1]);
+        assert_eq!(whole_in(&database(1, true)), [0, 1]);
+        assert_eq!(whole_in(&database(u32::MAX, true)), [1]);
+    }
+
+    #[test]
+    fn upgrade_from_a_database_needs_no_whole_snapshot() {
+        let mut database = database(1, false);
+        database.found_stub();
+        assert!(whole_in(&database).is_empty());
+    }
+
+    #[test]
+    fn promised_snapshot_goes_early_only_from_a_full_disk() {
+        let mut database = database(u32::MAX, false);
+        database.keep(Duration::ZERO, true);
+        assert!(!database.wants_stub(&Situation { free_bytes: 101, ..GROWN }));
+        assert!(database.wants_stub(&Situation { free_bytes: 100, ..GROWN }));
+        assert!(database.wants_stub(&Situation { now: KEPT, ..GROWN }));
+        database.replacing(Duration::ZERO);
+        assert!(database.wants_stub(&Situation { image_bytes: Some(STUB_BYTES), ..GROWN }));
+    }
+}

@@ -1,0 +1,187 @@
+//! Decides which followers get the newest snapshot, and when. `snapshot_transfer/sending.rs` sends it.
+
+mod refusals;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::{Input, NodeId, SnapshotOutcome};
+
+use self::refusals::{Offer, Refusals};
+use super::NEVER;
+use super::snapshots::Snapshots;
+use crate::replica::driver::state::{Action, State};
+use crate::replica::snapshot_transfer::sending::{Answers, TransferResult};
+use crate::transport::SnapshotResponse;
+
+#[derive(Default)]
+pub(crate) struct Transfers {
+    /// The transfer in progress to each follower: its id, and the way to its task.
+    running: BTreeMap<NodeId, (u64, Arc<Answers>)>,
+    /// The followers that wait for their turn, each at most once.
+    waiting: VecDeque<Waiting>,
+    refusals: Refusals,
+    last_id: u64,
+}
+
+struct Waiting {
+    to: NodeId,
+    /// Until this time, the follower counts as alive. Only answers after its request count: the core
+    /// also requests a snapshot for a follower whose connection has just failed.
+    alive_until: Duration,
+}
+
+impl Transfers {
+    /// The ids begin at a random number, so that a follower does not mistake a transfer for one from
+    /// before a restart of this node.
+    pub(super) fn new(random: u64) -> Transfers {
+        Transfers { last_id: random, ..Transfers::default() }
+    }
+
+    /// Queues a transfer, which replaces an earlier transfer to the same follower.
+    pub(crate) fn queue(&mut self, to: NodeId) {
+        if let Some((_, answers)) = self.running.remove(&to) {
+            answers.cancel();
+        }
+        self.waiting.retain(|waiting| waiting.to != to);
+        self.waiting.push_back(Waiting { to, alive_until: Duration::ZERO });
+    }
+
+    pub(crate) fn alive_until(&mut self, follower: NodeId, until: Duration) {
+        if let Some(waiting) = self.waiting.iter_mut().find(|waiting| waiting.to == follower) {
+            waiting.alive_until = until;
+        }
+    }
+
+    /// The peer may restart with a higher limit for snapshots, so its refusals are forgotten.
+    pub(crate) fn disconnected(&mut self, peer: NodeId) {
+        self.refusals.forget(peer);
+        self.alive_until(peer, Duration::ZERO);
+    }
+
+    /// Passes the answer of a follower to the task of its transfer, unless that one has ended.
+    pub(crate) fn take_response(&self, response: SnapshotResponse) {
+        if let Some((_, answers)) =
+            self.running.get(&response.from).filter(|(id, _)| *id == response.transfer)
+        {
+            answers.put(response.status);
+        }
+    }
+
+    /// Tells the core how a transfer has ended, unless a later one has replaced it.
+    pub(crate) fn ended(
+        &mut self,
+        to: NodeId,
+        transfer: u64,
+        result: TransferResult,
+        state: &mut State,
+    ) {
+        if self.running.get(&to).is_none_or(|(id, _)| *id != transfer) {
+            return;
+        }
+        self.running.remove(&to);
+        let mut outcome = SnapshotOutcome::Failed;
+        match result {
+            TransferResult::Delivered(last) => {
+                self.refusals.forget(to);
+                outcome = SnapshotOutcome::Delivered(last);
+            }
+            // Without a pause, the core would start the transfer again with the next heartbeat.
+            TransferResult::TooLong { last, image_bytes, image_bytes_max } => {
+                let pause = self.refusals.refused(to, last, image_bytes_max, state.now);
+                state.refused.snapshots_by_peers += 1;
+                tracing::warn!(
+                    node = %state.node.id(), %to, %last, image_bytes, image_bytes_max, ?pause,
+                    "a snapshot is too long for a peer, which cannot follow without it"
+                );
+            }
+            TransferResult::Failed => {}
+        }
+        state.node.step(Input::SnapshotSent { to, outcome });
+    }
+
+    /// Starts queued transfers, at most `Options::snapshots_sending_max` at a time.
+    pub(super) fn run(&mut self, state: &mut State, snapshots: &Snapshots) -> Duration {
+        if !state.leads() {
+            // The core has forgotten all transfers.
+            self.clear();
+        }
+        let offer = Offer { last: snapshots.last(), image_bytes: snapshots.image_bytes() };
+        let mut deadline = NEVER;
+        self.waiting.retain(|&Waiting { to, alive_until }| {
+            // Transfers to a dead follower would keep a stub from replacing the snapshot.
+            let is_silent = snapshots.has_database() && state.now >= alive_until;
+            if self.running.len() >= state.options.snapshots_sending_max {
+                return true;
+            }
+            if !state.is_member(to) {
+                // The core needs the result in case the follower is added again.
+                state.node.step(Input::SnapshotSent { to, outcome: SnapshotOutcome::Failed });
+                self.refusals.forget(to);
+                return false;
+            }
+            if is_silent || snapshots.lacks_state() {
+                return true;
+            }
+            if let Some(until) = self.refusals.holds_back(to, offer, state.now) {
+                deadline = deadline.min(until);
+                return true;
+            }
+            self.last_id = self.last_id.wrapping_add(1);
+            let (transfer, answers) = (self.last_id, Arc::<Answers>::default());
+            self.running.insert(to, (transfer, Arc::clone(&answers)));
+            state.actions.push(Action::SendSnapshot { to, transfer, answers });
+            false
+        });
+        deadline
+    }
+
+    pub(super) fn are_running(&self) -> bool {
+        !self.running.is_empty()
+    }
+
+    pub(super) fn live_follower_waits(&self, now: Duration) -> bool {
+        self.waiting.iter().any(|waiting| now < waiting.alive_until)
+    }
+
+    /// Ends all transfers.
+    pub(super) fn clear(&mut self) {
+        self.running.values().for_each(|(_, answers)| answers.cancel());
+        self.running.clear();
+        self.waiting.clear();
+        self.refusals.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn transfers_take_turns_and_pause_after_a_refusal() {
+        let (mut transfers, mut state) = (Transfers::new(10), leader());
+        let snapshots = Snapshots::new(&crate::replica::driver::Stored::default(), 1, &state);
+        state.options.snapshots_sending_max = 1;
+        let run = |transfers: &mut Transfers, state: &mut State| {
+            let deadline = transfers.run(state, &snapshots);
+            (
+                transfers.running.iter().map(|(to, (id, _))| (to.0, *id)).collect::<Vec<_>>(),
+                deadline,
+            )
+        };
+        [2, 3].into_iter().for_each(|to| transfers.queue(NodeId(to)));
+        assert_eq!(run(&mut transfers, &mut state), (vec![(2, 11)], NEVER));
+        let too_long =
+            TransferResult::TooLong { last: snapshots.last(), image_bytes: 9, image_bytes_max: 8 };
+        transfers.ended(NodeId(2), 11, too_long, &mut state);
+        transfers.queue(NodeId(2));
+        assert_eq!(run(&mut transfers, &mut state), (vec![(3, 12)], NEVER));
+        transfers.ended(NodeId(3), 12, TransferResult::Failed, &mut state);
+        assert_eq!(run(&mut transfers, &mut state), (vec![], state.after(SECOND)));
+        state.now += SECOND;
+        assert_eq!(run(&mut transfers, &mut state), (vec![(2, 13)], NEVER));
+        assert_eq!(run(&mut transfers, &mut follower()), (vec![], NEVER));
+    }
+}

@@ -1,0 +1,195 @@
+//! Activates a new version of the state machine once all members have it.
+//!
+//! The leader asks the members for their versions. When it knows them all, it proposes an entry
+//! that activates the lowest of them. The active version never goes back: the log and the snapshots
+//! then contain values that earlier programs cannot read.
+//!
+//! Programs that know no versions never answer the question. So as long as one of them is a member,
+//! no version is activated.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_core::{EntryId, NodeId, Term};
+
+use super::NEVER;
+use crate::codec::payload::Draft;
+use crate::error::ProposeError;
+use crate::replica::driver::peer_message::PeerMessage;
+use crate::replica::driver::state::State;
+use crate::versions::FIRST;
+
+/// The leader repeats its question after this time, for example to a member that was down.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// The versions of the members, as far as this leader knows them.
+#[derive(Debug, Default)]
+pub(crate) struct Versions {
+    /// The term in which this node has asked the other members.
+    term: Term,
+    /// The versions that the members have told, and whether they did so after the latest question.
+    /// Only such an answer counts, because a member may restart with another program.
+    told: BTreeMap<NodeId, (u32, bool)>,
+    /// When the leader asks next.
+    ask_at: Duration,
+    /// Until this time, members that have just started may not have answered yet.
+    young_until: Duration,
+    /// The entry that activates the next version, until it is applied or lost.
+    proposed: Option<EntryId>,
+}
+
+impl Versions {
+    /// Records the answer of a member.
+    pub(crate) fn heard(&mut self, member: NodeId, version: u32) {
+        self.told.insert(member, (version, true));
+    }
+
+    /// Proposes the next version if all members have it. Asks them again each second until then.
+    pub(super) fn run(&mut self, state: &mut State) -> Duration {
+        if state.own_version <= state.active_version
+            || !state.leads_up_to_date()
+            || state.is_founding()
+        {
+            return NEVER;
+        }
+        self.enter_term(state.node.term(), state.now);
+        self.proposed.take_if(|entry| entry.index <= state.applied);
+        let lowest = self.lowest(state.own_version, &state.other_members());
+        if let (Some(version), None) =
+            (lowest.filter(|it| *it > state.active_version), self.proposed)
+        {
+            // If the core refuses the entry, a later round proposes it again.
+            self.proposed = state.propose(Draft::put_in_force(version)).ok();
+        }
+        if state.now >= self.ask_at {
+            self.ask_at = state.after(ASK_AGAIN);
+            // A member that has not answered the previous question may be down.
+            self.told.retain(|_, (_, is_latest)| std::mem::take(is_latest));
+            state.broadcast(PeerMessage::VersionQuestion(state.own_version));
+        }
+        self.ask_at
+    }
+
+    /// Forgets what this node has learned as the leader of an earlier term. Since then, the members
+    /// may have returned to older programs.
+    fn enter_term(&mut self, term: Term, now: Duration) {
+        if self.term != term {
+            *self = Versions {
+                term,
+                young_until: now.saturating_add(ASK_AGAIN),
+                ..Versions::default()
+            };
+        }
+    }
+
+    /// Returns whether this leader knows the active version, and expects no other one in a moment.
+    pub(super) fn is_settled(&self, state: &State) -> bool {
+        let may_change = self.proposed.is_some() || state.now < self.young_until;
+        state.leads_up_to_date() && (state.own_version <= state.active_version || !may_change)
+    }
+
+    /// Refuses a command of a leader if it needs a version that is not active yet: some member may
+    /// be unable to read the command.
+    pub(super) fn admit(&mut self, needs: u32, state: &State) -> Result<(), ProposeError> {
+        let (own, active) = (state.own_version, state.active_version.max(FIRST));
+        if needs <= active {
+            return Ok(());
+        }
+        if state.leads_up_to_date() {
+            self.enter_term(state.node.term(), state.now);
+        }
+        let missing = self.members_without(needs, state);
+        if !self.is_settled(state) || (own >= needs && missing.is_empty()) {
+            // The version may be active in a moment.
+            return Err(ProposeError::Busy);
+        }
+        let reason = if own < needs {
+            format!("node {}, the leader, offers only version {own}", state.node.id())
+        } else {
+            let missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
+            format!("these nodes do not have it or do not answer: {}", missing.join(", "))
+        };
+        let problem = format!(
+            "the command needs version {needs} of the state machine, but version {active} is in force: {reason}"
+        );
+        Err(ProposeError::NotAdmitted { problem })
+    }
+
+    /// Returns the members that keep `version` from being activated. Only a leader that has this
+    /// version itself knows them.
+    pub(super) fn members_without(&self, version: u32, state: &State) -> Vec<NodeId> {
+        if version <= state.active_version || version > state.own_version || !state.leads() {
+            return Vec::new();
+        }
+        state.other_members().into_iter().filter(|id| self.lacks(*id, version)).collect()
+    }
+
+    /// Returns whether a member has not told that it has `version`.
+    fn lacks(&self, member: NodeId, version: u32) -> bool {
+        self.told.get(&member).is_none_or(|(told, _)| *told < version)
+    }
+
+    /// Returns the lowest of `own` and the versions of `members`, if all of them have answered.
+    fn lowest(&self, own: u32, members: &[NodeId]) -> Option<u32> {
+        members.iter().try_fold(own, |lowest, id| match self.told.get(id) {
+            Some((version, true)) => Some(lowest.min(*version)),
+            Some((_, false)) | None => None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    /// In term 1, all members have version 2, but the entry that activates it is lost. Then the
+    /// operator returns to the old program on the other members.
+    #[test]
+    fn new_leader_forgets_versions_told_in_earlier_term() {
+        let mut versions = Versions::default();
+        let members = [NodeId(2), NodeId(3)];
+        versions.enter_term(Term(1), Duration::ZERO);
+        versions.told.extend(members.map(|id| (id, (2, true))));
+        assert_eq!(versions.lowest(2, &members), Some(2));
+        versions.enter_term(Term(3), ASK_AGAIN);
+        assert_eq!(versions.lowest(2, &members), None);
+    }
+
+    #[test]
+    fn member_lacks_only_versions_above_its_own() {
+        let mut versions = Versions::default();
+        versions.told.insert(NodeId(2), (2, true));
+        assert_eq!(
+            [1, 2, 3].map(|version| versions.lacks(NodeId(2), version)),
+            [false, false, true]
+        );
+        assert!(versions.lacks(NodeId(3), 1), "it has not answered");
+    }
+
+    #[test]
+    fn lowest_version_is_proposed_once_all_members_have_answered() {
+        let (mut versions, mut state) = (Versions::default(), leader());
+        state.own_version = 3;
+        assert_eq!(versions.run(&mut state), state.after(ASK_AGAIN));
+        assert_eq!(sent(&mut state), [2, 3].map(|to| (to, PeerMessage::VersionQuestion(3))));
+        versions.heard(NodeId(2), 2);
+        versions.run(&mut state);
+        assert_eq!(versions.proposed, None);
+        versions.heard(NodeId(3), 3);
+        versions.run(&mut state);
+        assert_eq!(versions.proposed, Some(state.node.last()));
+        assert_eq!(versions.members_without(3, &state), [NodeId(2)]);
+    }
+
+    #[test]
+    fn new_command_is_refused_for_good_only_after_the_questions() {
+        let (mut versions, mut state) = (Versions::default(), leader());
+        state.own_version = 2;
+        assert_eq!(versions.admit(1, &state), Ok(()));
+        assert_eq!(versions.admit(2, &state), Err(ProposeError::Busy));
+        state.now += ASK_AGAIN;
+        let problem = versions.admit(2, &state).unwrap_err().to_string();
+        assert!(problem.contains("do not answer: 2, 3"), "{problem}");
+    }
+}

@@ -1,0 +1,73 @@
+//! Logs two events that an operator must know: the cluster has removed this node, or a member has
+//! started from an old copy of its disk.
+
+use std::mem;
+use std::time::Duration;
+
+use raft_core::NodeId;
+
+use super::NEVER;
+use crate::replica::driver::state::State;
+use crate::status::has_member;
+
+#[derive(Default)]
+pub(super) struct Warnings {
+    /// Whether a configuration in this node's log has contained the node, and the node has not been
+    /// reported as removed since.
+    was_member: bool,
+    /// The nodes that the core has named as forgetful in the latest round.
+    forgetful: Vec<NodeId>,
+    /// The value of [`crate::Status::forgetful`].
+    pub(super) ever_forgetful: Vec<NodeId>,
+}
+
+impl Warnings {
+    pub(super) fn run(&mut self, state: &State) -> Duration {
+        let (node, id) = (&state.node, state.node.id());
+        let is_member = has_member(node.configuration(), id, node.incarnation());
+        if self.was_member && !is_member && node.configuration_is_committed() {
+            tracing::warn!(node = %id, "the cluster has removed this node; stop it");
+            self.was_member = false;
+        }
+        self.was_member |= is_member;
+
+        if node.forgetful().eq(self.forgetful.iter().copied()) {
+            return NEVER;
+        }
+        let before = mem::replace(&mut self.forgetful, node.forgetful().collect());
+        for member in self.forgetful.iter().filter(|member| !before.contains(member)) {
+            tracing::error!(
+                node = %id, %member,
+                "a member has forgotten entries that it had acknowledged, probably because it runs \
+                 on an old copy of its disk; it does not count or vote until the other voters have \
+                 readmitted it"
+            );
+            self.ever_forgetful.retain(|id| id != member && state.is_member(*id));
+            self.ever_forgetful.push(*member);
+        }
+        if before == [id] {
+            tracing::info!(node = %id, "readmitted: the node has its entries again");
+        }
+        NEVER
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn removal_is_reported_once_it_is_committed() {
+        let ((mut state, mut others), mut warnings) =
+            (leader_with_followers(), Warnings::default());
+        warnings.run(&state);
+        let target = raft_core::Configuration::new([NodeId(2), NodeId(3)], []);
+        state.node.change_membership(&target).unwrap();
+        warnings.run(&state);
+        assert!(warnings.was_member);
+        exchange(&mut state, &mut others);
+        warnings.run(&state);
+        assert!(!warnings.was_member);
+    }
+}

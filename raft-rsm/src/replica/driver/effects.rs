@@ -1,0 +1,142 @@
+//! Phase 4 of a round: starts the actions of the duties and the effects of the core, publishes the
+//! status, and starts the applier.
+
+use std::task::Context;
+
+use raft_core::{Effects, SendSnapshot};
+
+use super::Driver;
+use super::state::Action;
+use crate::error::StopReason;
+use crate::replica::applier::Work;
+use crate::transport::Packet;
+
+impl Driver {
+    pub(super) fn start_effects(&mut self, cx: &mut Context<'_>) -> Result<(), StopReason> {
+        let queued_before = self.state.queued;
+        self.drain_core(cx);
+        if self.io.has_written() {
+            // The storage has finished the write at once, so its result needs no round of its own.
+            self.take_time_and_write()?;
+            self.drain_core(cx);
+        } else if queued_before < self.state.queued && self.state.is_behind() {
+            // This starts the read of the next old entries.
+            self.drain_core(cx);
+        }
+        if let Some((applier, until)) = self.applier.take_due(&self.state) {
+            self.io.run_applier(applier, until);
+        }
+        Ok(())
+    }
+
+    pub(super) fn start_actions(&mut self) {
+        let (io, id) = (&mut self.io, self.state.node.id());
+        for action in self.state.actions.drain(..) {
+            match action {
+                Action::Send(to, message) => io.send(message.encode(id, to)),
+                Action::SetPeers(peers) => io.parts.transport.set_peers(&peers),
+                Action::CheckStorage => io.check_storage(),
+                Action::MeasureFreeSpace => io.measure_free_space(),
+                Action::LearnAddresses { addresses, dialers } => io.learn(addresses, dialers),
+                Action::AskStatus { peer, timeout } => io.ask_status(peer, timeout),
+                Action::SetWaitsFor(text) => io.handle().published.change(|status| {
+                    status.waits_for = text;
+                    true
+                }),
+                Action::SendSnapshot { to, transfer, answers } => {
+                    let has_database = self.duties.snapshots.has_database();
+                    io.send_snapshot(to, transfer, answers, has_database, &self.state.options);
+                }
+                Action::Queue(work) => self.applier.push(*work),
+            }
+        }
+    }
+
+    fn drain_core(&mut self, cx: &mut Context<'_>) {
+        let had_role = self.state.node.role();
+        self.state.node.drain(&mut self.effects);
+        self.duties.follow_configuration(&mut self.state);
+        self.start_actions();
+        let (state, duties, callers) = (&mut self.state, &mut self.duties, &mut self.callers);
+        let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } =
+            &mut self.effects;
+
+        self.notices.pass(messages, state, |envelope| self.io.send(Packet::Raft(envelope)));
+        let new_write = write.as_ref().map(|write| write.id);
+        if let Some(write) = write.take() {
+            state.writing_since = Some(state.now);
+            self.io.write(write);
+        }
+        let is_writing = state.writing_since.is_some();
+        duties.snapshots.compaction.drained(new_write, is_writing, state.log_bytes);
+
+        // The applier gets a snapshot before the entries that follow it, and entries before the
+        // queries that must reflect them.
+        if let Some(meta) = restore.take() {
+            state.queued = meta.last.index;
+            callers.passed_by_snapshot(meta.last);
+            duties.snapshots.restoring(meta.last, state.now);
+            self.applier.push(Work::Restore(meta));
+        }
+        if let Some(applies) = applies.take() {
+            state.queued = applies.entries.last().map_or(state.queued, |last| last.id.index);
+            duties.snapshots.handed_out(&applies.entries);
+            let with_callers = callers.committed(&applies.entries);
+            self.applier.push(Work::Apply(applies, with_callers));
+        }
+        reads.drain(..).for_each(|read| callers.queries.take_read(read));
+        // `Node::handed_out` cannot replace `queued` here: it includes a received snapshot before
+        // the applier is told to restore that snapshot.
+        let ready = callers.queries.ready(state.queued);
+        self.meter.confirmed(&ready, state.now);
+        self.applier.push_queries(ready);
+
+        if let Some(outcome) = change.take() {
+            duties.membership.ended(outcome.map_err(Into::into), state, callers);
+        }
+        self.fetches.start(fetches, state, |fetch| self.io.fetch(fetch));
+        if !snapshots.is_empty() || had_role != state.node.role() {
+            duties.run_again_at_once();
+        }
+        snapshots.drain(..).for_each(|SendSnapshot { to }| duties.transfers.queue(to));
+        if !state.leads() {
+            self.meter.forget_proposals();
+        }
+        // The status shows a new role before the node writes in that role.
+        self.publish();
+        if new_write.is_some() {
+            // The first poll starts the write, so that it overlaps with the rest of the round.
+            self.io.poll_write(cx);
+        }
+    }
+
+    /// Updates the status that the handles of this node read.
+    fn publish(&self) {
+        let (state, node) = (&self.state, &self.state.node);
+        self.io.handle().published.change(|status| {
+            let (before, diverged) = ((status.role, status.term, status.leader), status.diverged);
+            (status.role, status.term, status.leader) = (node.role(), node.term(), node.leader());
+            (status.commit, status.applied) = (node.commit(), state.applied);
+            (status.last, status.durable, status.lost) = (node.last(), node.durable(), node.lost());
+            (status.log_bytes, status.tail_bytes) = (state.log_bytes, node.tail_bytes() as u64);
+            status.remembered.update(&state.usage, state.clock.time(node.term(), state.now));
+            status.refused = state.refused;
+            status.version = state.active_version;
+            status.transferring = node.transferring();
+            status.counters = *node.counters();
+            if status.configuration != *node.configuration() {
+                status.configuration = node.configuration().clone();
+            }
+            self.io.publish(status);
+            self.duties.publish(status, state);
+            let changed = before != (status.role, status.term, status.leader);
+            if changed {
+                tracing::info!(
+                    node = %status.id, term = %status.term, role = ?status.role,
+                    leader = ?status.leader.map(|leader| leader.0), "changed"
+                );
+            }
+            changed || diverged != status.diverged
+        });
+    }
+}

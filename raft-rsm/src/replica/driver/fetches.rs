@@ -1,0 +1,69 @@
+//! Limits the reads of log entries that the core no longer keeps in memory.
+
+use std::collections::VecDeque;
+
+use raft_core::{Fetch, LogIndex};
+
+use super::state::State;
+
+/// Old entries are read in runs of this size. The applier works on one run while the next is read.
+/// A short run stays in the processor's cache until it is applied.
+const BYTES_MAX: usize = 1024 * 1024;
+const ENTRIES_MAX: u64 = 2048;
+
+#[derive(Default)]
+pub(super) struct Fetches {
+    running: usize,
+    waiting: VecDeque<Fetch>,
+}
+
+impl Fetches {
+    /// Queues the `new` fetches, and starts as many as `Options::reads_at_once_max` allows.
+    pub(super) fn start(
+        &mut self,
+        new: &mut Vec<Fetch>,
+        state: &State,
+        mut start: impl FnMut(Fetch),
+    ) {
+        self.waiting.extend(new.drain(..));
+        // Without this, fetches would pile up when leaders change while a disk hangs.
+        self.waiting.retain(|fetch| state.node.awaits_fetch(fetch.id));
+        while self.running < state.options.reads_at_once_max
+            && let Some(fetch) = self.waiting.pop_front()
+        {
+            self.running += 1;
+            let last = fetch.last.min(LogIndex(fetch.first.0.saturating_add(ENTRIES_MAX - 1)));
+            start(Fetch { last, bytes_max: fetch.bytes_max.min(BYTES_MAX), ..fetch });
+        }
+    }
+
+    pub(super) fn ended(&mut self) {
+        self.running = self.running.saturating_sub(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_core::{Effects, Node, Restored, Term};
+
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn fetches_are_limited_in_number_and_length() {
+        let (mut fetches, mut state, mut effects) =
+            (Fetches::default(), follower(), Effects::default());
+        let mut restored = Restored::first_start(state.node.configuration().clone());
+        assert!(restored.terms.extend(Term(1), 9000));
+        (restored.hard_state.term, restored.hard_state.commit) = (Term(1), LogIndex(9000));
+        state.node = Node::new(state.options.core.clone(), restored).unwrap();
+        state.node.drain(&mut effects);
+        let mut started = Vec::new();
+        fetches.running = state.options.reads_at_once_max;
+        fetches.start(&mut effects.fetches, &state, |fetch| started.push(fetch.last));
+        assert_eq!(started, []);
+        fetches.ended();
+        fetches.start(&mut effects.fetches, &state, |fetch| started.push(fetch.last));
+        assert_eq!(started, [LogIndex(ENTRIES_MAX)]);
+    }
+}

@@ -1,0 +1,273 @@
+//! Performs the I/O of the driver: calls of the storage and the transport, tasks, and the timer. This
+//! file makes no decisions.
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, MaybeDone, select};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use raft_core::{Fetch, Fetched, NodeId, Write, WriteId};
+
+use crate::error::StopReason;
+use crate::options::Options;
+use crate::replica::applier::Applier;
+use crate::replica::handle::{Handle, StopGuard};
+use crate::replica::intake::Completion;
+use crate::replica::snapshot_transfer::receiving::{Chunks, Receiving};
+use crate::replica::snapshot_transfer::sending::{Answers, Pace, Sending};
+use crate::replica::tasks::Tasks;
+use crate::status::Status;
+use crate::storage::StorageError;
+use crate::transport::request::status_of;
+use crate::transport::{Connector, Packet, SnapshotChunk};
+use crate::{Runtime, Storage, Transport};
+
+/// The objects through which a driver reaches the world.
+pub(crate) struct Parts {
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) transport: Arc<dyn Transport>,
+    /// Without a connector, the node does not ask other nodes for their status.
+    pub(crate) connector: Option<Arc<dyn Connector>>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+}
+
+/// A write that has become durable.
+pub(super) struct Written {
+    pub(super) id: WriteId,
+    pub(super) entry_bytes: u64,
+}
+
+pub(crate) struct Io {
+    pub(super) parts: Parts,
+    pub(super) tasks: Tasks,
+    /// The write in progress, or its result. The driver polls it, which saves a switch of tasks.
+    write: MaybeDone<BoxFuture<'static, Result<Written, StorageError>>>,
+    /// The check of the storage. It keeps the data directory locked, so a shutdown waits for it.
+    check: Option<BoxFuture<'static, Completion>>,
+    /// Calls that a shutdown drops.
+    calls: FuturesUnordered<BoxFuture<'static, Completion>>,
+    /// The timer, with the time at which it fires.
+    timer: Option<(Duration, BoxFuture<'static, ()>)>,
+    /// The queue to the task that receives snapshots. The first chunk starts this task.
+    chunks: Option<Arc<Chunks>>,
+    pace: Arc<Pace>,
+    /// This field is the last one, so the storage is released before the node publishes that it has
+    /// stopped. A caller that sees the reason may open the storage again.
+    stop: StopGuard,
+}
+
+impl Io {
+    pub(crate) fn new(parts: Parts, stop: StopGuard, options: &Options) -> Io {
+        Io {
+            tasks: Tasks::new(Arc::clone(&stop.handle.intake), Arc::clone(&parts.runtime)),
+            parts,
+            write: MaybeDone::Gone,
+            check: None,
+            calls: FuturesUnordered::new(),
+            timer: None,
+            chunks: None,
+            pace: Arc::new(Pace::new(options.snapshot_bytes_per_second_max)),
+            stop,
+        }
+    }
+
+    pub(super) fn handle(&self) -> &Handle {
+        &self.stop.handle
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.parts.runtime.now()
+    }
+
+    /// Adds the results of calls to `completions`. Is ready if there are any, or a write has ended.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        completions: &mut Vec<Completion>,
+    ) -> Poll<()> {
+        if let Some(Poll::Ready(checked)) = self.check.as_mut().map(|check| check.poll_unpin(cx)) {
+            completions.push(checked);
+            self.check = None;
+        }
+        while !self.calls.is_empty()
+            && let Poll::Ready(Some(completion)) = self.calls.poll_next_unpin(cx)
+        {
+            completions.push(completion);
+        }
+        self.poll_write(cx);
+        if self.has_written() || !completions.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Is ready at the time `at`, or earlier. A timer that fires before `at` is kept: a follower's
+    /// election deadline moves with each heartbeat, and a new timer for each heartbeat would cost
+    /// more than an occasional round without work.
+    pub(super) fn poll_timer(&mut self, cx: &mut Context<'_>, at: Duration) -> Poll<()> {
+        if at < self.timer.as_ref().map_or(Duration::MAX, |(fires_at, _)| *fires_at) {
+            self.timer = Some((at, self.parts.runtime.sleep(at.saturating_sub(self.now()))));
+        }
+        let Some((_, timer)) = &mut self.timer else { return Poll::Pending };
+        ready!(timer.poll_unpin(cx));
+        self.timer = None;
+        Poll::Ready(())
+    }
+
+    /// Prepares a write. [`Io::poll_write`] starts it. The storage syncs before the write ends.
+    pub(super) fn write(&mut self, write: Write) {
+        let written = Written { id: write.id, entry_bytes: write.entries.cost_bytes() as u64 };
+        let storage = Arc::clone(&self.parts.storage);
+        let writing = async move { storage.write(write).await.map(|()| written) };
+        self.write = MaybeDone::Future(Box::pin(writing));
+    }
+
+    pub(super) fn poll_write(&mut self, cx: &mut Context<'_>) {
+        if let MaybeDone::Future(_) = self.write {
+            let _ = self.write.poll_unpin(cx);
+        }
+    }
+
+    pub(super) fn has_written(&self) -> bool {
+        matches!(self.write, MaybeDone::Done(_))
+    }
+
+    pub(super) fn take_written(&mut self) -> Option<Result<Written, StorageError>> {
+        std::pin::Pin::new(&mut self.write).take_output()
+    }
+
+    pub(super) fn fetch(&self, Fetch { id, first, last, bytes_max }: Fetch) {
+        let storage = Arc::clone(&self.parts.storage);
+        self.spawn("fetch", async move {
+            let read = storage.read(first, last, bytes_max).await;
+            let result = read.map(|entries| entries.map_or(Fetched::Compacted, Fetched::Entries));
+            Completion::Fetched { id, result }
+        });
+    }
+
+    pub(super) fn check_storage(&mut self) {
+        let storage = Arc::clone(&self.parts.storage);
+        self.check = Some(async move { Completion::StorageChecked(storage.check().await) }.boxed());
+    }
+
+    pub(super) fn measure_free_space(&self) {
+        let storage = Arc::clone(&self.parts.storage);
+        self.calls.push(async move { Completion::FreeSpace(storage.room_bytes().await) }.boxed());
+    }
+
+    pub(super) fn send(&self, packet: Packet) {
+        self.parts.transport.send(packet);
+    }
+
+    pub(super) fn learn(&self, mut addresses: BTreeMap<NodeId, String>, dialers: Vec<NodeId>) {
+        let Parts { connector: Some(connector), transport, .. } = &self.parts else { return };
+        addresses
+            .extend(dialers.into_iter().filter_map(|id| Some((id, transport.address_of(id)?))));
+        connector.learn(&addresses.into_iter().collect::<Vec<_>>());
+    }
+
+    pub(super) fn ask_status(&self, peer: NodeId, timeout: Duration) {
+        let Some(connector) = self.parts.connector.clone() else { return };
+        self.calls.push(Box::pin(async move {
+            Completion::PeerStatus(peer, status_of(&*connector, peer, timeout).await.map(Box::new))
+        }));
+    }
+
+    pub(super) fn send_snapshot(
+        &self,
+        to: NodeId,
+        transfer: u64,
+        answers: Arc<Answers>,
+        has_database: bool,
+        options: &Options,
+    ) {
+        let sending = Sending {
+            from: options.core.id,
+            to,
+            transfer,
+            chunk_bytes: options.snapshot_chunk_bytes,
+            has_database,
+            answers,
+            pace: Arc::clone(&self.pace),
+            storage: Arc::clone(&self.parts.storage),
+            transport: Arc::clone(&self.parts.transport),
+            runtime: Arc::clone(&self.parts.runtime),
+        };
+        let ended = move |result| Completion::SnapshotSent { to, transfer, result };
+        self.spawn("snapshot sender", sending.run().map(ended));
+    }
+
+    pub(super) fn receive_chunk(&mut self, chunk: SnapshotChunk, options: &Options) {
+        let Io { parts, tasks, chunks, stop, .. } = self;
+        let chunks = chunks.get_or_insert_with(|| {
+            let chunks = Arc::<Chunks>::default();
+            let receiving = Receiving {
+                id: options.core.id,
+                image_bytes_max: options.snapshot_bytes_max,
+                chunks: Arc::clone(&chunks),
+                intake: Arc::clone(&stop.handle.intake),
+                storage: Arc::clone(&parts.storage),
+                transport: Arc::clone(&parts.transport),
+                runtime: Arc::clone(&parts.runtime),
+            };
+            tasks.spawn("snapshot receiver", receiving.run());
+            chunks
+        });
+        chunks.push(chunk);
+    }
+
+    /// Runs the applier in this task until the time `until`, if there is one, and then on another
+    /// thread if work is left.
+    pub(super) fn run_applier(&self, mut applier: Box<Applier>, until: Option<Duration>) {
+        if until.is_some() {
+            applier = match catch_unwind(AssertUnwindSafe(|| applier.run(until))) {
+                Ok(Some(late)) => late,
+                Ok(None) => return,
+                // The next round stops the node. The runtime gets the panic outside of this task.
+                Err(panic) => return self.tasks.spawn_blocking("panic", || resume_unwind(panic)),
+            };
+        }
+        self.tasks.spawn_blocking("apply", || drop(applier.run(None)));
+    }
+
+    fn spawn(&self, name: &str, task: impl Future<Output = Completion> + Send + 'static) {
+        let intake = Arc::clone(&self.handle().intake);
+        self.tasks.spawn(name, task.map(move |done| intake.complete(done)));
+    }
+
+    pub(super) fn publish(&self, status: &mut Status) {
+        if let Some(chunks) = &self.chunks {
+            status.refused.chunks_damaged = chunks.damaged();
+            status.refused.snapshots_too_long = chunks.too_long();
+        }
+    }
+
+    /// Drops the calls, and ends the task that receives snapshots.
+    pub(super) fn stop(&mut self) {
+        self.calls.clear();
+        self.chunks.iter().for_each(|chunks| chunks.close());
+    }
+
+    /// Waits at most `timeout` for the transport, the storage and all tasks. The node publishes
+    /// `reason` when this value is dropped.
+    pub(super) async fn end(&mut self, reason: StopReason, skips_write: bool, timeout: Duration) {
+        let timeout = self.parts.runtime.sleep(timeout);
+        if skips_write {
+            self.write = MaybeDone::Gone;
+        }
+        let ended = async {
+            self.parts.transport.shutdown().await;
+            // No caller waits for these results.
+            if let MaybeDone::Future(write) = &mut self.write {
+                let _ = write.await;
+            }
+            if let Some(check) = &mut self.check {
+                check.await;
+            }
+            self.tasks.ended().await;
+        };
+        select(Box::pin(ended), timeout).await;
+        self.stop.reason = reason;
+    }
+}

@@ -1,0 +1,203 @@
+//! The proposals that the core has not got yet. They wait for three reasons:
+//!
+//! - During a write, proposals wait for up to `Options::batch_delay_max`. The entries of a batch then
+//!   share syncs, messages and switches of threads.
+//! - Large commands let short ones overtake them (`proposals/large.rs`).
+//! - A new cluster accepts no command until it is founded (`State::is_founding`).
+
+mod large;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use self::large::LargeCommands;
+use super::state::State;
+use crate::codec::payload::{Draft, UnusedBytes};
+use crate::error::ProposeError;
+use crate::replica::intake::KEPT_ITEMS;
+use crate::replica::responder::Proposer;
+
+/// A larger batch of proposals would be no cheaper for each byte.
+const BATCH_BYTES_MAX: usize = 256 * 1024;
+
+/// A proposal with its caller.
+pub(super) struct Proposal {
+    pub(super) draft: Draft,
+    pub(super) respond: Proposer,
+    /// When the driver took the proposal, on the runtime's clock.
+    pub(super) arrived_at: Duration,
+}
+
+/// After a `release_*` method has returned `true`, the driver must [pop](Proposals::pop) the whole
+/// batch.
+#[derive(Default)]
+pub(super) struct Proposals {
+    batch: VecDeque<Proposal>,
+    batch_bytes: usize,
+    /// When the batch stops waiting for the write in progress.
+    release_at: Duration,
+    large: LargeCommands<Proposal>,
+    unused: UnusedBytes,
+    /// The length that the last popped proposal has taken in a shared buffer.
+    shared_bytes: usize,
+}
+
+impl Proposals {
+    pub(super) fn len(&self) -> usize {
+        self.batch.len() + self.large.len()
+    }
+
+    pub(super) fn push(&mut self, draft: Draft, respond: Proposer, state: &mut State) {
+        let proposal = Proposal { draft, respond, arrived_at: state.now };
+        let bytes = proposal.draft.encoded().len();
+        if state.is_founding() {
+            // The core limits the bytes of proposals, but it does not see these.
+            let bytes_max = state.options.requests_pending_bytes_max;
+            if !self.batch.is_empty() && self.batch_bytes + bytes > bytes_max {
+                return self.refuse(proposal, state);
+            }
+        } else if let Some(large_bytes) = state.options.large_command_bytes {
+            if bytes >= large_bytes {
+                return self.large.push(proposal, bytes, state.now);
+            }
+            self.large.short_arrived(state.now);
+        }
+        self.add_to_batch(proposal);
+    }
+
+    fn add_to_batch(&mut self, proposal: Proposal) {
+        self.batch_bytes += proposal.draft.overhead() + proposal.draft.encoded().len();
+        self.batch.push_back(proposal);
+    }
+
+    fn refuse(&mut self, mut proposal: Proposal, state: &mut State) {
+        self.unused.count(self.unused.prepare(&mut proposal.draft), false);
+        state.refused.requests += 1;
+        proposal.respond.fail(ProposeError::Busy);
+    }
+
+    /// Returns whether the batch is due. Refuses the proposals that a founding has kept for too long.
+    pub(super) fn release_short(&mut self, state: &mut State) -> bool {
+        while state.is_founding()
+            && self.batch_deadline(state) <= state.now
+            && let Some(late) = self.batch.pop_front()
+        {
+            self.batch_bytes -= late.draft.overhead() + late.draft.encoded().len();
+            self.refuse(late, state);
+        }
+        self.batch_deadline(state) <= state.now
+    }
+
+    /// Adds the large commands whose turn has come to the batch. Returns whether it is due for them.
+    pub(super) fn release_large(&mut self, state: &State) -> bool {
+        let due = self.large.take_due(state.applied, state.node.last().index, state.now);
+        let is_due = !due.is_empty();
+        due.into_iter().for_each(|proposal| self.add_to_batch(proposal));
+        is_due && !state.is_founding()
+    }
+
+    /// Adds all large commands to the batch. Returns whether the core may get the batch.
+    pub(super) fn release_all(&mut self, state: &State) -> bool {
+        self.large.take_all().into_iter().for_each(|proposal| self.add_to_batch(proposal));
+        !state.is_founding()
+    }
+
+    /// Returns the next proposal of the batch. [`Proposals::count`] must follow.
+    pub(super) fn pop(&mut self, state: &State) -> Option<Proposal> {
+        let Some(mut proposal) = self.batch.pop_front() else {
+            (self.batch_bytes, self.release_at) = (0, state.after(state.options.batch_delay_max));
+            if self.batch.capacity() > 4 * KEPT_ITEMS {
+                self.batch.shrink_to(KEPT_ITEMS);
+            }
+            return None;
+        };
+        self.shared_bytes = self.unused.prepare(&mut proposal.draft);
+        Some(proposal)
+    }
+
+    /// Records whether the last popped proposal has become an entry.
+    pub(super) fn count(&mut self, is_accepted: bool) {
+        self.unused.count(self.shared_bytes, is_accepted);
+    }
+
+    fn batch_deadline(&self, state: &State) -> Duration {
+        let Some(first) = self.batch.front() else { return Duration::MAX };
+        if state.is_founding() {
+            first.arrived_at.saturating_add(state.options.request_timeout)
+        } else if state.writing_since.is_some() && self.batch_bytes < BATCH_BYTES_MAX {
+            self.release_at
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    pub(super) fn next_deadline(&self, state: &State) -> Duration {
+        self.batch_deadline(state).min(self.large.next_deadline())
+    }
+
+    pub(super) fn stop(&mut self) {
+        for Proposal { respond, .. } in self.batch.drain(..).chain(self.large.take_all()) {
+            respond.fail(ProposeError::Stopped);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+    use crate::replica::machine::Value;
+
+    fn push(
+        proposals: &mut Proposals,
+        bytes: usize,
+        state: &mut State,
+    ) -> Receipt<Value, ProposeError> {
+        let (caller, receipt) = caller();
+        proposals.push(command(bytes), Proposer::Command(caller), state);
+        receipt
+    }
+
+    fn pop_all(proposals: &mut Proposals, state: &State) -> Vec<usize> {
+        std::iter::from_fn(|| proposals.pop(state)).map(|it| it.draft.encoded().len()).collect()
+    }
+
+    #[test]
+    fn batch_waits_during_a_write_until_it_is_late_or_large() {
+        let (mut proposals, mut state) = (Proposals::default(), leader());
+        push(&mut proposals, 1, &mut state);
+        assert!(proposals.release_short(&mut state));
+        assert_eq!(pop_all(&mut proposals, &state), [1]);
+        state.writing_since = Some(state.now);
+        push(&mut proposals, 2, &mut state);
+        assert!(!proposals.release_short(&mut state));
+        assert_eq!(proposals.next_deadline(&state), state.after(state.options.batch_delay_max));
+        push(&mut proposals, BATCH_BYTES_MAX, &mut state);
+        assert!(proposals.release_short(&mut state));
+    }
+
+    #[test]
+    fn proposals_during_a_founding_are_limited_in_bytes_and_time() {
+        let (mut proposals, mut state) = (Proposals::default(), leader());
+        (state.is_founded, state.options.requests_pending_bytes_max) = (false, 1000);
+        let mut late = push(&mut proposals, 600, &mut state);
+        let late_at = state.after(state.options.request_timeout);
+        state.now += SECOND;
+        let _kept = push(&mut proposals, 300, &mut state);
+        assert_eq!(push(&mut proposals, 200, &mut state).error(), Some(ProposeError::Busy));
+        assert!(!proposals.release_short(&mut state) && !proposals.release_all(&state));
+        assert_eq!(proposals.next_deadline(&state), late_at);
+        state.now = late_at;
+        assert!(!proposals.release_short(&mut state));
+        assert_eq!((late.error(), state.refused.requests), (Some(ProposeError::Busy), 2));
+        let _fits_now = push(&mut proposals, 500, &mut state);
+        state.is_founded = true;
+        assert!(proposals.release_short(&mut state));
+        assert_eq!(pop_all(&mut proposals, &state), [300, 500]);
+        state.is_founded = false;
+        assert!(
+            push(&mut proposals, 9999, &mut state).error().is_none(),
+            "the first may be larger"
+        );
+    }
+}

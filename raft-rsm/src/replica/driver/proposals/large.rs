@@ -1,0 +1,129 @@
+//! Lets short commands overtake large ones (`Options::large_command_bytes`).
+//!
+//! An entry waits for all entries before it, on the disk and in the network. So large commands enter
+//! the log in turns. After each turn, short commands have the log to themselves for a while.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raft_core::LogIndex;
+
+/// A turn ends with the command that reaches this size.
+const TURN_BYTES: usize = 512 * 1024;
+/// Beyond this total size, large commands do not wait.
+const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
+const WAIT_MAX: Duration = Duration::from_millis(200);
+/// The time for short commands after each turn.
+const PAUSE: Duration = Duration::from_millis(5);
+/// Large commands take turns only for this time after a short command.
+const SHARED: Duration = Duration::from_millis(100);
+
+/// The large commands that wait for their turn. All times are on the runtime's clock.
+pub(super) struct LargeCommands<T> {
+    /// Each command with its length and the end of its wait.
+    waiting: VecDeque<(T, usize, Duration)>,
+    waiting_bytes: usize,
+    shared_until: Duration,
+    /// An entry of the latest turn, until it is applied.
+    running: Option<LogIndex>,
+    paused_until: Duration,
+}
+
+impl<T> Default for LargeCommands<T> {
+    fn default() -> LargeCommands<T> {
+        LargeCommands {
+            waiting: VecDeque::new(),
+            waiting_bytes: 0,
+            shared_until: Duration::ZERO,
+            running: None,
+            paused_until: Duration::ZERO,
+        }
+    }
+}
+
+impl<T> LargeCommands<T> {
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub(super) fn short_arrived(&mut self, now: Duration) {
+        self.shared_until = now.saturating_add(SHARED);
+    }
+
+    pub(super) fn push(&mut self, command: T, bytes: usize, now: Duration) {
+        self.waiting.push_back((command, bytes, now.saturating_add(WAIT_MAX)));
+        self.waiting_bytes += bytes;
+    }
+
+    /// Returns when the next turn begins at the latest.
+    pub(super) fn next_deadline(&self) -> Duration {
+        match self.waiting.front() {
+            None => Duration::MAX,
+            Some(_) if self.waiting_bytes > WAITING_BYTES_MAX => Duration::ZERO,
+            Some((_, _, until)) if self.running.is_some() => self.shared_until.min(*until),
+            Some((_, _, until)) => self.shared_until.min(*until).min(self.paused_until),
+        }
+    }
+
+    /// Returns the commands whose turn has come. The log ends with `last` before them.
+    pub(super) fn take_due(&mut self, applied: LogIndex, last: LogIndex, now: Duration) -> Vec<T> {
+        // If the log lacks the entry, the core has refused the commands.
+        if self.running.take_if(|entry| *entry <= applied || *entry > last).is_some() {
+            self.paused_until = now.saturating_add(PAUSE);
+        }
+        let (mut due, mut due_bytes) = (Vec::new(), 0);
+        while (self.next_deadline() <= now || (1..TURN_BYTES).contains(&due_bytes))
+            && let Some((command, bytes, _)) = self.waiting.pop_front()
+        {
+            due.push(command);
+            due_bytes += bytes;
+            self.waiting_bytes -= bytes;
+            self.running = Some(last.next());
+        }
+        due
+    }
+
+    pub(super) fn take_all(&mut self) -> Vec<T> {
+        self.waiting_bytes = 0;
+        self.waiting.drain(..).map(|(command, ..)| command).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const START: Duration = Duration::ZERO;
+
+    fn with(count: u8, has_short: bool) -> LargeCommands<u8> {
+        let mut large = LargeCommands::default();
+        (0..count).for_each(|command| large.push(command, 1 << 20, START));
+        if has_short {
+            large.short_arrived(START);
+        }
+        large
+    }
+
+    #[test]
+    fn large_commands_alone_do_not_wait() {
+        assert_eq!(with(3, false).take_due(LogIndex(1), LogIndex(1), START), [0, 1, 2]);
+    }
+
+    #[test]
+    fn next_turn_follows_the_apply_and_a_pause() {
+        let mut large = with(3, true);
+        assert_eq!(large.take_due(LogIndex(1), LogIndex(1), START), [0]);
+        assert!(large.take_due(LogIndex(1), LogIndex(2), PAUSE).is_empty());
+        assert!(large.take_due(LogIndex(2), LogIndex(2), 2 * PAUSE).is_empty());
+        assert_eq!(large.next_deadline(), 3 * PAUSE);
+        assert_eq!(large.take_due(LogIndex(2), LogIndex(2), 3 * PAUSE), [1]);
+    }
+
+    #[test]
+    fn wait_is_limited_in_size_and_time() {
+        let mut large = with(20, true);
+        assert_eq!(large.take_due(LogIndex(1), LogIndex(1), START), [0, 1, 2, 3]);
+        large.short_arrived(WAIT_MAX);
+        assert_eq!(large.take_due(LogIndex(1), LogIndex(5), WAIT_MAX).len(), 16);
+    }
+}

@@ -1,0 +1,168 @@
+//! Phase 2 of a round: passes the requests of callers to the core. Once the core has accepted a
+//! request, its caller waits in `callers.rs`. `effects.rs` continues the request from there.
+
+use std::mem;
+
+use super::Driver;
+use super::callers::Swept;
+use super::proposals::Proposal;
+use super::state::State;
+use crate::consistency::Consistency;
+use crate::error::{ProposeError, QueryError};
+use crate::replica::applier::{Query, Work};
+use crate::replica::request::Request;
+use crate::replica::responder::Form;
+
+impl Driver {
+    pub(super) fn take_requests(&mut self) {
+        self.state.refused.requests += mem::take(&mut self.batch.refused.requests);
+        let mut requests = mem::take(&mut self.batch.requests);
+        let (mut linearizable, mut by_lease, mut stale) = (Vec::new(), Vec::new(), Vec::new());
+        let mut proposals = 0;
+        for request in requests.drain(..) {
+            if !matches!(request, Request::Propose { .. } | Request::Query { .. }) {
+                self.propose_all();
+            }
+            let (state, duties, callers) = (&mut self.state, &mut self.duties, &mut self.callers);
+            match request {
+                Request::Propose { draft, respond } => {
+                    proposals += 1;
+                    self.proposals.push(draft, respond, state);
+                }
+                Request::Query { query, consistency, wait, len_bytes, respond } => {
+                    let query = callers.add_query(query, wait, len_bytes, respond, state);
+                    match consistency {
+                        Consistency::Linearizable => linearizable.push(query),
+                        Consistency::Lease => by_lease.push(query),
+                        Consistency::Stale => stale.push(query),
+                    }
+                }
+                Request::Change { change, respond } => {
+                    duties.membership.change(change, respond, state, callers);
+                }
+                Request::Rejoin { member, respond } => {
+                    duties.membership.rejoin(member, respond, state, callers);
+                }
+                Request::Transfer { to, respond } => {
+                    duties.leadership.transfer(to, respond, state, callers);
+                }
+                Request::Snapshot(respond) => callers.add_snapshot(respond, state),
+            }
+        }
+        self.batch.requests = requests;
+        self.meter.arrived(proposals, linearizable.len() + by_lease.len() + stale.len());
+        self.propose_due();
+        self.applier.push_queries(stale);
+        linearizable.append(&mut self.read_by_lease(by_lease));
+        self.read_by_index(linearizable);
+        self.expire_callers();
+    }
+
+    fn expire_callers(&mut self) {
+        let Some(Swept { has_ended_waits }) = self.callers.expire(&self.state) else { return };
+        self.applier.queue.expire_queries(self.state.now);
+        if has_ended_waits {
+            self.applier.push(Work::EndWaits);
+        }
+    }
+
+    fn propose_due(&mut self) {
+        if self.proposals.release_short(&mut self.state) {
+            self.propose_released();
+        }
+        if self.proposals.release_large(&self.state) {
+            self.propose_released();
+        }
+    }
+
+    /// Passes all delayed proposals to the core, so that they precede the next operation.
+    pub(super) fn propose_all(&mut self) {
+        if self.proposals.release_all(&self.state) {
+            self.propose_released();
+        }
+    }
+
+    fn propose_released(&mut self) {
+        while let Some(Proposal { draft, respond, arrived_at }) = self.proposals.pop(&self.state) {
+            let (state, duties) = (&mut self.state, &mut self.duties);
+            let (overhead, bytes) = (draft.overhead(), draft.overhead() + draft.encoded().len());
+            let result = duties.admit(&draft, state).and_then(|()| {
+                state.propose(draft).map_err(|error| convert(error, overhead, state))
+            });
+            self.proposals.count(result.is_ok());
+            match result {
+                Ok(id) => {
+                    duties.disk_space.accepted(bytes);
+                    self.meter.proposed(id.index, arrived_at);
+                    self.callers.add_proposal(id, respond, state);
+                }
+                Err(error) => respond.fail(error),
+            }
+        }
+    }
+
+    /// Serves the queries from the lease if this node has one. Otherwise, if another node leads,
+    /// remote clients are sent there, because only a leader can have a lease. Returns the remaining
+    /// queries, which need a read index.
+    fn read_by_lease(&mut self, mut queries: Vec<Query>) -> Vec<Query> {
+        let (node, waiting) = (&self.state.node, &mut self.callers.queries);
+        if queries.is_empty() {
+            return queries;
+        }
+        if let Some(index) = node.read_by_lease() {
+            waiting.wait_for_index(index, mem::take(&mut queries));
+        } else if let leader @ Some(_) = node.leader().filter(|id| *id != node.id()) {
+            let remote = queries.extract_if(.., |query| query.form != Form::Value);
+            waiting.fail(remote, &QueryError::NotLeader { leader });
+        }
+        queries
+    }
+
+    /// Requests one read index for all queries that arrived together (diss. §6.4).
+    fn read_by_index(&mut self, queries: Vec<Query>) {
+        let state = &mut self.state;
+        if queries.is_empty() {
+            return;
+        }
+        let is_blocked = self.duties.disk_space.blocks_write(state);
+        let node = &mut state.node;
+        let error = match node.read_index() {
+            // This node could not apply the entries up to the read index.
+            _ if is_blocked && node.durable() < node.commit() => {
+                QueryError::NotLeader { leader: node.leader().filter(|id| *id != node.id()) }
+            }
+            Ok(read) => return self.callers.queries.wait_for_read(read, queries),
+            Err(raft_core::ReadError::NoLeader) => QueryError::NotLeader { leader: None },
+            // Later versions of the core may have other reasons to refuse a read index.
+            Err(raft_core::ReadError::Busy | _) => {
+                state.refused.requests += queries.len() as u64;
+                QueryError::Busy
+            }
+        };
+        self.callers.queries.fail(queries, &error);
+    }
+}
+
+/// Converts an error of the core. The core counts the header of a command as part of its length,
+/// but the caller knows only the command. The length of the header, `overhead`, is therefore
+/// subtracted.
+fn convert(error: raft_core::ProposeError, overhead: usize, state: &mut State) -> ProposeError {
+    match error {
+        raft_core::ProposeError::NotLeader { leader } => ProposeError::NotLeader { leader },
+        // The client is sent to the target of the transfer, which will lead in a moment. If the
+        // transfer fails, this node accepts proposals again.
+        raft_core::ProposeError::Transferring { to } => {
+            ProposeError::NotLeader { leader: Some(to) }
+        }
+        raft_core::ProposeError::TooLarge { len, max } => ProposeError::TooLarge {
+            len: len.saturating_sub(overhead),
+            max: max.saturating_sub(overhead),
+        },
+        // Later versions of the core may have other reasons to refuse a proposal. A refused
+        // proposal has no effect in any case.
+        raft_core::ProposeError::Busy | _ => {
+            state.refused.requests += 1;
+            ProposeError::Busy
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The state that all parts of the driver see, and the actions that they can request.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raft_core::{EntryId, LogIndex, Member, Node, NodeId, Role};
+
+use super::log_clock::LogClock;
+use super::peer_message::PeerMessage;
+use crate::codec::payload::Draft;
+use crate::options::Options;
+use crate::replica::applier::Work;
+use crate::replica::sessions::TableUsage;
+use crate::replica::snapshot_transfer::sending::Answers;
+use crate::status::Refused;
+use crate::versions;
+
+/// The core, and the facts around it. It is plain data, so a test can give it to any part of the
+/// driver. All times are on the runtime's clock.
+pub(super) struct State {
+    pub(super) node: Node,
+    pub(super) options: Options,
+    /// The time at which the current round began.
+    pub(super) now: Duration,
+    /// The result of [`crate::Storage::log_bytes`] when the current round began.
+    pub(super) log_bytes: u64,
+    /// When the write in progress began.
+    pub(super) writing_since: Option<Duration>,
+    /// The last entry that the state will contain once the applier has finished its queue.
+    pub(super) queued: LogIndex,
+    /// The last entry that the applier has reported as applied.
+    pub(super) applied: LogIndex,
+    /// How full the tables of sessions and names are at `applied`.
+    pub(super) usage: TableUsage,
+    /// The active version of the state machine at `applied`.
+    pub(super) active_version: u32,
+    /// The version of this node: that of its machine, unless the options hold it back.
+    pub(super) own_version: u32,
+    pub(super) clock: LogClock,
+    /// Whether the cluster can be told from another one with the same id: see `duties/peers.rs`.
+    pub(super) is_founded: bool,
+    pub(super) refused: Refused,
+    /// The actions that the effects phase of this round starts.
+    pub(super) actions: Vec<Action>,
+}
+
+/// Something that a part of the driver wants to happen, apart from the effects of the core.
+#[derive(Debug)]
+pub(super) enum Action {
+    Send(NodeId, PeerMessage),
+    /// Call [`crate::Transport::set_peers`].
+    SetPeers(Vec<Member>),
+    /// Call [`crate::Storage::check`]. The result is a `Completion::StorageChecked`.
+    CheckStorage,
+    /// Call [`crate::Storage::room_bytes`]. The result is a `Completion::FreeSpace`.
+    MeasureFreeSpace,
+    /// Tell the connector these addresses, and those that the transport knows for `dialers`.
+    LearnAddresses {
+        addresses: BTreeMap<NodeId, String>,
+        dialers: Vec<NodeId>,
+    },
+    /// Ask a node for its status. The result is a `Completion::PeerStatus`.
+    AskStatus {
+        peer: NodeId,
+        timeout: Duration,
+    },
+    /// Set [`crate::Status::waits_for`].
+    SetWaitsFor(Option<String>),
+    /// Start a task that sends the newest snapshot. The result is a `Completion::SnapshotSent`.
+    SendSnapshot {
+        to: NodeId,
+        transfer: u64,
+        answers: Arc<Answers>,
+    },
+    /// Queue work for the applier.
+    Queue(Box<Work>),
+}
+
+impl State {
+    pub(super) fn new(node: Node, options: Options, own_version: u32, now: Duration) -> State {
+        State {
+            node,
+            options,
+            now,
+            log_bytes: 0,
+            writing_since: None,
+            queued: LogIndex::ZERO,
+            applied: LogIndex::ZERO,
+            usage: TableUsage::default(),
+            active_version: versions::UNKNOWN,
+            own_version,
+            clock: LogClock::default(),
+            is_founded: true,
+            refused: Refused::default(),
+            actions: Vec::new(),
+        }
+    }
+
+    /// Returns the time at which `wait` has passed.
+    pub(super) fn after(&self, wait: Duration) -> Duration {
+        self.now.saturating_add(wait)
+    }
+
+    pub(super) fn election_timeout(&self) -> Duration {
+        self.options.core.election_timeout
+    }
+
+    pub(super) fn leads(&self) -> bool {
+        self.node.role() == Role::Leader
+    }
+
+    /// Whether this node leads, and has applied an entry of its own term. Only then does it know
+    /// the current log time, active version and usage of the tables.
+    pub(super) fn leads_up_to_date(&self) -> bool {
+        self.leads() && self.clock.runs_in(self.node.term())
+    }
+
+    /// Whether this node leads a new cluster that must not have commands yet. A node with a command
+    /// must be able to tell its cluster from another one, so the incarnations are committed first.
+    pub(super) fn is_founding(&self) -> bool {
+        !self.is_founded && self.leads()
+    }
+
+    /// Whether the core holds back entries that the applier could apply.
+    pub(super) fn is_behind(&self) -> bool {
+        self.queued < self.node.commit().min(self.node.durable())
+    }
+
+    pub(super) fn is_member(&self, id: NodeId) -> bool {
+        self.node.configuration().contains(id)
+    }
+
+    pub(super) fn other_members(&self) -> Vec<NodeId> {
+        let members = self.node.configuration().members().into_iter().map(|member| member.id);
+        members.filter(|id| *id != self.node.id()).collect()
+    }
+
+    pub(super) fn send(&mut self, to: NodeId, message: PeerMessage) {
+        self.actions.push(Action::Send(to, message));
+    }
+
+    pub(super) fn broadcast(&mut self, message: PeerMessage) {
+        self.other_members().into_iter().for_each(|to| self.send(to, message));
+    }
+
+    /// Stamps an entry with the log time, and gives it to the core.
+    pub(super) fn propose(&mut self, draft: Draft) -> Result<EntryId, raft_core::ProposeError> {
+        self.node.propose(draft.stamp(self.clock.stamp(self.node.term(), self.now)))
+    }
+}

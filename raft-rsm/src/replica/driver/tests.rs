@@ -1,0 +1,210 @@
+//! A whole driver of a sole voter. The test moves the clock, and decides when the applier runs.
+
+use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::task::{Wake, Waker};
+
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use raft_core::{Configuration, Member, NodeId, Restored};
+
+use super::fixtures::{MS, Receipt, SECOND, caller, command};
+use super::*;
+use crate::consistency::Consistency;
+use crate::error::{ProposeError, QueryError, Uncertain};
+use crate::replica::handle::{Handle, StopGuard};
+use crate::replica::machine::Value;
+use crate::replica::raft::first_status;
+use crate::replica::request::Request;
+use crate::replica::responder::Proposer;
+use crate::storage::MemoryStorage;
+use crate::sync::lock;
+use crate::testing::nothing::Nothing;
+use crate::transport::{Inbox, Service};
+use crate::{Runtime, Transport};
+
+/// A runtime that runs nothing by itself, and a transport without peers.
+#[derive(Default)]
+struct World {
+    now: Arc<Mutex<Duration>>,
+    blocking: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
+    is_woken: AtomicBool,
+}
+
+impl Wake for World {
+    fn wake(self: Arc<Self>) {
+        self.is_woken.store(true, SeqCst);
+    }
+}
+
+impl Runtime for World {
+    fn spawn(&self, name: &str, _: BoxFuture<'static, ()>) {
+        panic!("the driver has started the task {name}");
+    }
+
+    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
+        lock(&self.blocking).push(work);
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let (at, now) = (self.now() + duration, Arc::clone(&self.now));
+        Box::pin(poll_fn(move |_| if *lock(&now) >= at { Poll::Ready(()) } else { Poll::Pending }))
+    }
+
+    fn now(&self) -> Duration {
+        *lock(&self.now)
+    }
+
+    fn random(&self) -> u64 {
+        0
+    }
+}
+
+#[async_trait]
+impl Transport for World {
+    fn start(&self, _: Arc<dyn Inbox>, _: Arc<dyn Service>) {}
+
+    fn set_peers(&self, _: &[Member]) {}
+
+    fn send(&self, _: Packet) {}
+
+    async fn shutdown(&self) {}
+}
+
+struct Harness {
+    world: Arc<World>,
+    driver: Box<Driver>,
+}
+
+impl Harness {
+    /// Returns a leader that has applied its log.
+    fn new() -> Harness {
+        let (world, options) = (Arc::<World>::default(), Options::new(NodeId(1)));
+        let voters = Configuration::new([NodeId(1)], []);
+        let node = Node::new(options.core.clone(), Restored::first_start(voters.clone())).unwrap();
+        let parts = Parts {
+            storage: Arc::new(MemoryStorage::new(voters)),
+            transport: Arc::clone(&world) as _,
+            connector: None,
+            runtime: Arc::clone(&world) as _,
+        };
+        let handle = Handle::new(&options, first_status(&node, None, 0, &options));
+        let io = Io::new(parts, StopGuard { handle, reason: StopReason::Dropped }, &options);
+        let driver = Driver::new(node, options, Box::new(Nothing), 1, Stored::default(), io);
+        let mut harness = Harness { world, driver };
+        for _ in 0..3 {
+            harness.pass(SECOND);
+            harness.run_applier();
+        }
+        assert!(harness.driver.state.leads_up_to_date());
+        harness
+    }
+
+    /// Moves the clock, and polls the driver until it waits.
+    fn pass(&mut self, time: Duration) {
+        *lock(&self.world.now) += time;
+        let waker = Waker::from(Arc::clone(&self.world));
+        loop {
+            self.world.is_woken.store(false, SeqCst);
+            assert!(self.driver.poll(&mut Context::from_waker(&waker)).is_pending());
+            if !self.world.is_woken.load(SeqCst) {
+                return;
+            }
+        }
+    }
+
+    fn run_blocking_work(&self) {
+        let work = mem::take(&mut *lock(&self.world.blocking));
+        work.into_iter().for_each(|work| work());
+    }
+
+    fn run_applier(&mut self) {
+        self.run_blocking_work();
+        self.pass(Duration::ZERO);
+    }
+
+    fn propose(&mut self) -> Receipt<Value, ProposeError> {
+        let (caller, receipt) = caller();
+        let request = Request::Propose { draft: command(0), respond: Proposer::Command(caller) };
+        self.driver.io.handle().intake.request(request);
+        self.pass(Duration::ZERO);
+        receipt
+    }
+
+    fn query(&mut self) -> Receipt<Value, QueryError> {
+        let ((respond, receipt), query) = (caller(), Value::new(()));
+        let (consistency, wait) = (Consistency::Linearizable, Duration::ZERO);
+        let request = Request::Query { query, consistency, wait, len_bytes: 1, respond };
+        self.driver.io.handle().intake.request(request);
+        self.pass(Duration::ZERO);
+        receipt
+    }
+}
+
+#[test]
+fn callers_get_the_results_of_the_applier() {
+    let mut harness = Harness::new();
+    let (mut proposal, mut query) = (harness.propose(), harness.query());
+    assert!(proposal.result().is_none() && query.result().is_none());
+    harness.run_applier();
+    assert!(matches!((proposal.result(), query.result()), (Some(Ok(_)), Some(Ok(_)))));
+    assert_eq!(harness.driver.callers.pending(), Pending::default());
+}
+
+#[test]
+fn callers_time_out_while_the_machine_hangs() {
+    let mut harness = Harness::new();
+    let (mut proposal, mut query) = (harness.propose(), harness.query());
+    harness.pass(harness.driver.state.options.request_timeout);
+    assert_eq!(proposal.error(), Some(ProposeError::Maybe(Uncertain::TimedOut)));
+    assert_eq!(query.error(), Some(QueryError::TimedOut));
+    harness.run_blocking_work();
+    assert_eq!(harness.driver.answer_callers(), 1, "the machine does not get the late query");
+}
+
+#[test]
+fn driver_looks_for_answers_only_while_the_applier_works() {
+    let mut harness = Harness::new();
+    let _receipt = harness.propose();
+    let soon = harness.driver.state.after(5 * MS);
+    assert_eq!(harness.driver.next_deadline(), soon);
+    harness.run_applier();
+    assert!(harness.driver.next_deadline() > soon);
+}
+
+/// The timer would hide a missing wake-up, so this test does not move the clock.
+#[test]
+fn applier_wakes_the_driver_for_answers_and_reports() {
+    let mut harness = Harness::new();
+    let _query = harness.query();
+    harness.run_blocking_work();
+    assert!(harness.world.is_woken.load(SeqCst), "an answer");
+    harness.pass(Duration::ZERO);
+    harness.driver.state.propose(command(0)).unwrap();
+    harness.driver.duties.run_again_at_once();
+    harness.pass(Duration::ZERO);
+    harness.run_blocking_work();
+    assert!(harness.world.is_woken.load(SeqCst), "a report without an answer");
+}
+
+#[test]
+fn status_shows_an_entry_before_its_caller_is_answered() {
+    let mut harness = Harness::new();
+    let mut receipts = [harness.propose(), harness.propose()];
+    harness.run_blocking_work();
+    assert!(harness.driver.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert!(receipts.iter_mut().all(|receipt| receipt.result().is_some()));
+    assert_eq!(harness.driver.io.handle().status().applied, harness.driver.state.node.last().index);
+}
+
+#[test]
+fn dropped_driver_answers_its_callers_and_reports_the_stop() {
+    let mut harness = Harness::new();
+    let (mut proposal, mut query) = (harness.propose(), harness.query());
+    let stopped = Arc::clone(&harness.driver.io.handle().stopped);
+    drop(harness.driver);
+    assert_eq!(proposal.error(), Some(ProposeError::Maybe(Uncertain::Stopped)));
+    assert_eq!(query.error(), Some(QueryError::Stopped));
+    assert_eq!(stopped.read(Clone::clone), Some(StopReason::Dropped));
+}

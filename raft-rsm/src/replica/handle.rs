@@ -1,0 +1,114 @@
+//! The part of a replica that [`crate::Raft`], the server and the driver share.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::task::{Context, Poll};
+
+use futures::Stream;
+use raft_core::Role;
+
+use crate::deduplication::TableLimits;
+use crate::error::StopReason;
+use crate::options::Options;
+use crate::replica::intake::Intake;
+use crate::replica::metrics::Metrics;
+use crate::status::Status;
+use crate::sync::{Watch, Watcher};
+use crate::{ClusterId, Transport};
+
+pub(crate) struct Handle {
+    pub(crate) intake: Arc<Intake>,
+    pub(crate) metrics: Arc<Mutex<Metrics>>,
+    /// The status as the driver has published it.
+    pub(crate) published: Arc<Watch<Status>>,
+    pub(crate) stopped: Arc<Watch<Option<StopReason>>>,
+    pub(crate) session_limits: TableLimits,
+    pub(crate) name_limits: TableLimits,
+    /// An automatic node gets its transport, its address and its cluster only when it has data.
+    pub(crate) transport: OnceLock<Weak<dyn Transport>>,
+    pub(crate) listens: OnceLock<(SocketAddr, ClusterId)>,
+}
+
+impl Handle {
+    pub(crate) fn new(options: &Options, status: Status) -> Arc<Handle> {
+        Arc::new(Handle {
+            intake: Arc::new(Intake::new(options)),
+            metrics: Arc::default(),
+            published: Arc::new(Watch::new(status)),
+            stopped: Arc::new(Watch::new(None)),
+            session_limits: options.session_limits(),
+            name_limits: options.name_limits(),
+            transport: OnceLock::new(),
+            listens: OnceLock::new(),
+        })
+    }
+
+    pub(crate) fn transport(&self) -> Option<Arc<dyn Transport>> {
+        self.transport.get()?.upgrade()
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        self.complete(self.published.read(Status::clone))
+    }
+
+    /// Adds the fields that only the transport knows.
+    fn complete(&self, status: Status) -> Status {
+        let tls = self.transport().and_then(|transport| transport.tls_status());
+        Status { tls: tls.or(status.tls), ..status }
+    }
+
+    /// Refuses all further requests, and publishes that the node neither leads nor follows.
+    pub(crate) fn close(&self) {
+        self.published.change(|status| {
+            (status.role, status.leader, status.transferring) = (Role::Follower, None, None);
+            std::mem::take(&mut status.running)
+        });
+        self.published.close();
+        self.intake.close().refuse();
+    }
+}
+
+impl fmt::Debug for Handle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.published.read(|status| f.debug_tuple("Raft").field(status).finish())
+    }
+}
+
+/// Publishes why the replica has stopped, when this value is dropped.
+pub(crate) struct StopGuard {
+    pub(crate) handle: Arc<Handle>,
+    pub(crate) reason: StopReason,
+}
+
+impl Drop for StopGuard {
+    fn drop(&mut self) {
+        self.handle.close();
+        self.handle.stopped.set(Some(self.reason.clone()));
+    }
+}
+
+/// A stream of the node's status after each change of its role, leader, term or divergence: see
+/// [`crate::Raft::status_changes`].
+#[derive(Debug)]
+pub struct StatusChanges {
+    watcher: Watcher<Status>,
+    /// The stream only reads from the transport, so it stays `UnwindSafe`.
+    handle: AssertUnwindSafe<Arc<Handle>>,
+}
+
+impl StatusChanges {
+    pub(crate) fn new(handle: Arc<Handle>) -> StatusChanges {
+        StatusChanges { watcher: Watcher::new(&handle.published), handle: AssertUnwindSafe(handle) }
+    }
+}
+
+impl Stream for StatusChanges {
+    type Item = Status;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Status>> {
+        self.watcher.poll_next(cx).map(|status| Some(self.handle.complete(status?)))
+    }
+}

@@ -1,0 +1,100 @@
+//! The requests that a replica accepts from local callers and remote clients.
+
+use std::time::Duration;
+
+use raft_core::NodeId;
+
+use crate::codec::payload::Draft;
+use crate::consistency::Consistency;
+use crate::error::{MembershipError, ProposeError, QueryError, SnapshotError, TransferError};
+use crate::membership::MembershipChange;
+use crate::replica::machine::Value;
+use crate::replica::responder::{
+    ChangeCaller, Proposer, QueryCaller, SnapshotCaller, TransferCaller,
+};
+
+/// A request, with the way back to its caller.
+pub(crate) enum Request {
+    Propose {
+        draft: Draft,
+        respond: Proposer,
+    },
+    Query {
+        query: Value,
+        consistency: Consistency,
+        /// How long the query may wait until the machine is ready for it
+        /// ([`crate::StateMachine::is_ready`]).
+        wait: Duration,
+        /// The size of the query, which counts toward the limit for waiting queries, in bytes.
+        len_bytes: usize,
+        respond: QueryCaller,
+    },
+    Change {
+        change: MembershipChange,
+        respond: ChangeCaller,
+    },
+    /// Gives a member a new incarnation, if the configuration has its id and address.
+    Rejoin {
+        member: raft_core::Member,
+        respond: ChangeCaller,
+    },
+    Transfer {
+        to: Option<NodeId>,
+        respond: TransferCaller,
+    },
+    Snapshot(SnapshotCaller),
+}
+
+impl Request {
+    pub(crate) fn len_bytes(&self) -> usize {
+        match self {
+            Request::Propose { draft, .. } => draft.encoded().len(),
+            Request::Query { len_bytes, .. } => *len_bytes,
+            Request::Change { change, .. } => change.len_bytes(),
+            Request::Rejoin { member, .. } => member.address.len(),
+            Request::Transfer { .. } | Request::Snapshot(_) => 0,
+        }
+    }
+
+    /// Refuses a request that the driver has not taken. The request has no effect.
+    pub(crate) fn refuse(self, why: Refusal) {
+        match self {
+            Request::Propose { respond, .. } => respond.fail(match why {
+                Refusal::Busy => ProposeError::Busy,
+                Refusal::NoLeader => ProposeError::NotLeader { leader: None },
+                Refusal::Stopped => ProposeError::Stopped,
+            }),
+            Request::Query { respond, .. } => respond.answer(Err(match why {
+                Refusal::Busy => QueryError::Busy,
+                Refusal::NoLeader => QueryError::NotLeader { leader: None },
+                Refusal::Stopped => QueryError::Stopped,
+            })),
+            Request::Change { respond, .. } | Request::Rejoin { respond, .. } => {
+                respond.answer(Err(match why {
+                    Refusal::Busy => MembershipError::Busy,
+                    Refusal::NoLeader => MembershipError::NotLeader { leader: None },
+                    Refusal::Stopped => MembershipError::Stopped,
+                }))
+            }
+            Request::Transfer { respond, .. } => respond.answer(Err(match why {
+                Refusal::Busy => TransferError::Busy,
+                Refusal::NoLeader => TransferError::NotLeader { leader: None },
+                Refusal::Stopped => TransferError::Stopped,
+            })),
+            Request::Snapshot(caller) => caller.answer(Err(match why {
+                Refusal::Busy => SnapshotError::Busy,
+                Refusal::NoLeader => SnapshotError::NothingApplied,
+                Refusal::Stopped => SnapshotError::Stopped,
+            })),
+        }
+    }
+}
+
+/// Why a request is refused.
+#[derive(Copy, Clone, Debug)]
+pub(crate) enum Refusal {
+    Busy,
+    /// The node has no data yet.
+    NoLeader,
+    Stopped,
+}

@@ -1,0 +1,443 @@
+//! Receives a snapshot from a leader, chunk by chunk. There is one transfer at a time, and its
+//! chunks are written as they arrive. If a chunk is missing, the later chunks are held in memory
+//! until the missing one arrives.
+
+mod held;
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io::Write;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use raft_core::{NodeId, SnapshotMeta};
+
+use self::held::Held;
+use crate::error::is_full;
+use crate::error::{StopReason, with_causes};
+use crate::replica::intake::{Completion, Intake};
+use crate::runtime::{WorkLost, blocking};
+use crate::storage::{SnapshotWriter, StorageError};
+use crate::sync::lock;
+use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
+use crate::{Runtime, Storage, Transport};
+
+/// The maximum number of chunks in the queue to the receiver. The same limit applies separately to
+/// the chunks that the receiver holds until a missing one arrives.
+pub(super) const CHUNKS_MAX: usize = 8;
+
+/// The maximum total size of the chunks in the queue, in bytes. The same limit applies separately
+/// to the held chunks. Chunks beyond a limit are dropped. A sender has no more chunks in flight
+/// than this, and sends a dropped chunk again.
+pub(super) const CHUNK_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+/// While the receiver writes to the disk, it tells the sender at this interval that it is alive.
+const ALIVE_EACH: Duration = Duration::from_secs(1);
+
+/// A transfer is given up if no chunk has arrived for this long.
+const STALE_AFTER: Duration = Duration::from_secs(10);
+
+/// After a snapshot did not fit on the disk, the receiver refuses all snapshots for this long.
+const FULL_PAUSE: Duration = Duration::from_secs(2);
+
+/// The queue of chunks from the driver to the receiver.
+#[derive(Debug, Default)]
+pub(crate) struct Chunks {
+    inner: Mutex<Inner>,
+    /// The number of chunks that were dropped because of a wrong checksum.
+    damaged: AtomicU64,
+    /// The number of transfers that were refused because the image is too long.
+    too_long: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    queue: VecDeque<SnapshotChunk>,
+    bytes: usize,
+    closed: bool,
+    waker: Option<Waker>,
+}
+
+enum Event {
+    Chunk(SnapshotChunk),
+    Timeout,
+    Closed,
+}
+
+impl Chunks {
+    /// Queues a chunk, or drops it if the queue is full.
+    pub(crate) fn push(&self, chunk: SnapshotChunk) {
+        let mut inner = lock(&self.inner);
+        let bytes = inner.bytes.saturating_add(chunk.data.len());
+        // One chunk is always accepted. Otherwise a chunk larger than the limit would never arrive.
+        let full = inner.queue.len() >= CHUNKS_MAX || bytes > CHUNK_BYTES_MAX;
+        // An empty chunk only asks for the status of the transfer. If the queue contains other
+        // chunks, the answers to those report the status anyway, so the empty chunk is dropped.
+        let asks = chunk.data.is_empty();
+        if inner.closed || ((full || asks) && !inner.queue.is_empty()) {
+            return;
+        }
+        inner.bytes = bytes;
+        inner.queue.push_back(chunk);
+        if let Some(waker) = inner.waker.take() {
+            waker.wake();
+        }
+    }
+
+    /// Returns how many chunks have arrived damaged.
+    pub(crate) fn damaged(&self) -> u64 {
+        self.damaged.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many transfers had an image longer than this node accepts.
+    pub(crate) fn too_long(&self) -> u64 {
+        self.too_long.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn close(&self) {
+        let mut inner = lock(&self.inner);
+        inner.closed = true;
+        inner.queue.clear();
+        if let Some(waker) = inner.waker.take() {
+            waker.wake();
+        }
+    }
+
+    async fn next(&self, mut timeout: Option<BoxFuture<'static, ()>>) -> Event {
+        poll_fn(|cx| {
+            {
+                let mut inner = lock(&self.inner);
+                if inner.closed {
+                    return Poll::Ready(Event::Closed);
+                }
+                if let Some(chunk) = inner.queue.pop_front() {
+                    inner.bytes = inner.bytes.saturating_sub(chunk.data.len());
+                    return Poll::Ready(Event::Chunk(chunk));
+                }
+                inner.waker = Some(cx.waker().clone());
+            }
+            match &mut timeout {
+                Some(timeout) => timeout.poll_unpin(cx).map(|()| Event::Timeout),
+                None => Poll::Pending,
+            }
+        })
+        .await
+    }
+}
+
+/// The task that receives snapshots for a node.
+pub(crate) struct Receiving {
+    pub(crate) id: NodeId,
+    pub(crate) image_bytes_max: u64,
+    pub(crate) chunks: Arc<Chunks>,
+    pub(crate) intake: Arc<Intake>,
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+}
+
+/// The transfer in progress.
+struct Incoming {
+    name: Name,
+    meta: SnapshotMeta,
+    image_bytes: u64,
+    /// A random id for the part of the image that has arrived so far. This part is lost when the
+    /// node stops or another transfer begins. The next reception has a new id, by which the sender
+    /// notices the loss.
+    reception: u64,
+    written: u64,
+    writer: Box<dyn SnapshotWriter>,
+    held: Held,
+    began_at: Duration,
+    heard_at: Duration,
+}
+
+/// The latest finished transfer, the latest one that was given up, and the latest one that was
+/// refused as too long. If a late chunk of one of them arrives, it does not begin a new transfer.
+#[derive(Debug, Default)]
+struct Over {
+    finished: Option<Name>,
+    given_up: Option<Name>,
+    too_long: Option<Name>,
+    /// No transfer begins before this time, because the disk was full.
+    full_until: Duration,
+}
+
+/// Identifies a transfer.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+struct Name {
+    from: NodeId,
+    transfer: u64,
+}
+
+/// Why a transfer has ended early.
+enum Ended {
+    /// The disk has failed, so the receiver ends too.
+    Failed,
+    /// The snapshot does not fit on the disk.
+    Full,
+}
+
+impl Receiving {
+    /// Runs until the queue is closed or the disk fails.
+    pub(crate) async fn run(self) {
+        let mut incoming: Option<Incoming> = None;
+        let mut over = Over::default();
+        loop {
+            let timeout = incoming.as_ref().map(|_| self.runtime.sleep(STALE_AFTER));
+            match self.chunks.next(timeout).await {
+                // A damaged chunk is handled like a lost one: the sender repeats it.
+                Event::Chunk(chunk) if !chunk.is_sound() => self.count_damaged(&chunk),
+                Event::Chunk(chunk) => {
+                    let (name, image_bytes) =
+                        (Name { from: chunk.from, transfer: chunk.transfer }, chunk.image_bytes);
+                    // The box keeps the task small while no snapshot arrives.
+                    match Box::pin(self.take(chunk, incoming.take(), &mut over)).await {
+                        Ok(still) => incoming = still,
+                        Err(Ended::Failed) => return,
+                        Err(Ended::Full) => {
+                            tracing::warn!(node = %self.id, image_bytes, "the disk has no room for the leader's snapshot; free some space");
+                            over.full_until = self.runtime.now().saturating_add(FULL_PAUSE);
+                            self.respond(name, SnapshotStatus::Refused);
+                        }
+                    }
+                }
+                Event::Timeout => {
+                    over.given_up = incoming.take().map(|stale| stale.name).or(over.given_up);
+                }
+                Event::Closed => return,
+            }
+        }
+    }
+
+    fn count_damaged(&self, chunk: &SnapshotChunk) {
+        self.chunks.damaged.fetch_add(1, Ordering::Relaxed);
+        tracing::warn!(
+            from = %chunk.from, offset = chunk.offset,
+            "dropped a part of a snapshot whose checksum is wrong"
+        );
+    }
+
+    async fn take(
+        &self,
+        chunk: SnapshotChunk,
+        incoming: Option<Incoming>,
+        over: &mut Over,
+    ) -> Result<Option<Incoming>, Ended> {
+        let name = Name { from: chunk.from, transfer: chunk.transfer };
+        if over.finished == Some(name) {
+            self.respond(name, SnapshotStatus::Done);
+            return Ok(incoming);
+        }
+        let now = self.runtime.now();
+        let mut current = match incoming {
+            Some(current) if current.name == name => current,
+            other => {
+                if chunk.image_bytes > self.image_bytes_max {
+                    self.refuse_too_long(name, &chunk, over);
+                    return Ok(other);
+                }
+                if !may_begin(name, &chunk, other.as_ref(), over, now) {
+                    self.respond(name, SnapshotStatus::Refused);
+                    return Ok(other);
+                }
+                over.given_up = other.map(|other| other.name).or(over.given_up);
+                self.begin(name, &chunk, now).await?
+            }
+        };
+        current.heard_at = now;
+        if !current.fits(&chunk) {
+            self.respond(name, SnapshotStatus::Refused);
+            over.given_up = Some(name);
+            return Ok(None);
+        }
+        if chunk.offset > current.written && !chunk.data.is_empty() {
+            current.held.insert(chunk.offset, chunk.data);
+        } else if chunk.offset == current.written {
+            let mut next = Some(chunk.data);
+            while let Some(data) = next {
+                current = self.write(current, data).await?;
+                next = current.held.take(current.written);
+            }
+        }
+        if current.written < current.image_bytes {
+            self.respond(name, current.status(None));
+            return Ok(Some(current));
+        }
+        self.finish(current).await?;
+        over.finished = Some(name);
+        self.respond(name, SnapshotStatus::Done);
+        Ok(None)
+    }
+
+    /// Refuses a chunk of an image that is too long. The counter `too_long` and the log contain
+    /// each transfer only once, at its first refused chunk.
+    fn refuse_too_long(&self, name: Name, chunk: &SnapshotChunk, over: &mut Over) {
+        let image_bytes_max = self.image_bytes_max;
+        self.respond(name, SnapshotStatus::TooLong { image_bytes_max });
+        if over.too_long.replace(name) != Some(name) {
+            self.chunks.too_long.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(
+                from = %chunk.from, bytes = chunk.image_bytes, image_bytes_max,
+                "refused a snapshot that is longer than snapshot_bytes_max"
+            );
+        }
+    }
+
+    async fn begin(
+        &self,
+        name: Name,
+        chunk: &SnapshotChunk,
+        now: Duration,
+    ) -> Result<Incoming, Ended> {
+        if self.storage.room_bytes().await.is_some_and(|room| room < chunk.image_bytes) {
+            return Err(Ended::Full);
+        }
+        let storage = Arc::clone(&self.storage);
+        let meta = chunk.meta.clone();
+        let work = move || storage.create_snapshot(meta);
+        let created = blocking(&*self.runtime, "receive snapshot", work).await;
+        let writer = self.check(created, StorageError::is_full)?;
+        Ok(Incoming {
+            name,
+            meta: chunk.meta.clone(),
+            image_bytes: chunk.image_bytes,
+            reception: self.runtime.random(),
+            written: 0,
+            writer,
+            held: Held::default(),
+            began_at: now,
+            heard_at: now,
+        })
+    }
+
+    async fn write(&self, mut current: Incoming, data: Bytes) -> Result<Incoming, Ended> {
+        if data.is_empty() {
+            return Ok(current);
+        }
+        let (name, status) = (current.name, current.status(Some(current.written)));
+        let work = move || {
+            let result = current.writer.write_all(&data);
+            current.written += data.len() as u64;
+            result.map(|()| current)
+        };
+        let written = blocking(&*self.runtime, "receive snapshot", work);
+        let written = self.alive_during(written, name, &status).await;
+        self.check(written, is_full)
+    }
+
+    async fn finish(&self, current: Incoming) -> Result<(), Ended> {
+        let status = current.status(None);
+        let Incoming { name, meta, image_bytes, writer, began_at, .. } = current;
+        let finished = blocking(&*self.runtime, "receive snapshot", move || writer.finish());
+        let finished = self.alive_during(finished, name, &status).await;
+        self.check(finished, StorageError::is_full)?;
+        let took = self.runtime.now().saturating_sub(began_at);
+        tracing::info!(
+            node = %self.id, from = %name.from, last = %meta.last, image_bytes, ?took,
+            "received a snapshot"
+        );
+        // Inform this node's driver before the leader. Once the leader knows that the snapshot has
+        // arrived, it sends the entries that follow the snapshot. The core can append these entries
+        // only if it already knows about the snapshot.
+        self.intake.complete(Completion::SnapshotReceived { meta, image_bytes });
+        Ok(())
+    }
+
+    /// Waits for `work`, and regularly tells the sender that this node is alive.
+    async fn alive_during<T>(
+        &self,
+        work: impl Future<Output = T>,
+        name: Name,
+        status: &SnapshotStatus,
+    ) -> T {
+        let mut work = pin!(work);
+        let mut timer = self.runtime.sleep(ALIVE_EACH);
+        poll_fn(|cx| {
+            if let Poll::Ready(result) = work.as_mut().poll(cx) {
+                return Poll::Ready(result);
+            }
+            while timer.poll_unpin(cx).is_ready() {
+                self.respond(name, status.clone());
+                timer = self.runtime.sleep(ALIVE_EACH);
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// Returns the value, or stops the node if the disk has failed.
+    fn check<T, E: std::error::Error>(
+        &self,
+        result: Result<Result<T, E>, WorkLost>,
+        is_full: fn(&E) -> bool,
+    ) -> Result<T, Ended> {
+        let problem = match result {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(error)) if is_full(&error) => return Err(Ended::Full),
+            Ok(Err(error)) => with_causes(&error),
+            Err(lost) => lost.to_string(),
+        };
+        let problem = format!("cannot write a snapshot from the leader: {problem}");
+        self.intake.complete(Completion::Stop(StopReason::Storage { problem }));
+        Err(Ended::Failed)
+    }
+
+    fn respond(&self, name: Name, status: SnapshotStatus) {
+        self.transport.send(Packet::SnapshotResponse(SnapshotResponse {
+            from: self.id,
+            to: name.from,
+            transfer: name.transfer,
+            status,
+        }));
+    }
+}
+
+/// Returns whether a new transfer may begin and replace the one in progress.
+fn may_begin(
+    name: Name,
+    chunk: &SnapshotChunk,
+    other: Option<&Incoming>,
+    over: &Over,
+    now: Duration,
+) -> bool {
+    now >= over.full_until
+        && over.given_up != Some(name)
+        && other.is_none_or(|other| other.yields_to(chunk, now))
+}
+
+impl Incoming {
+    /// Returns whether the transfer of `chunk` may replace this one.
+    fn yields_to(&self, chunk: &SnapshotChunk, now: Duration) -> bool {
+        self.name.from == chunk.from
+            || chunk.meta.last >= self.meta.last
+            || now.saturating_sub(self.heard_at) > STALE_AFTER
+    }
+
+    /// Returns which part of the image has arrived. If a chunk is being written, `writing` is its
+    /// offset, and the chunk counts as arrived.
+    fn status(&self, writing: Option<u64>) -> SnapshotStatus {
+        SnapshotStatus::Continue {
+            reception: self.reception,
+            offset: self.written,
+            held: writing.into_iter().chain(self.held.offsets()).collect(),
+        }
+    }
+
+    /// Returns whether `chunk` describes the same snapshot as the first chunk did.
+    fn fits(&self, chunk: &SnapshotChunk) -> bool {
+        let end = chunk.offset.checked_add(chunk.data.len() as u64);
+        chunk.meta == self.meta
+            && chunk.image_bytes == self.image_bytes
+            && end.is_some_and(|end| end <= self.image_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests;

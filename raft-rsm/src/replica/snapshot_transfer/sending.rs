@@ -1,0 +1,216 @@
+//! Sends the newest stored snapshot to a follower, in chunks.
+//!
+//! Several chunks are in flight at once, and only lost chunks are sent again. The sender keeps only
+//! one chunk in memory: it reads a lost chunk from disk again before it sends the chunk again. The
+//! transport's queue holds at most the chunks in flight.
+
+mod pace;
+mod window;
+
+use std::future::poll_fn;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::sync::Arc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use futures::FutureExt;
+use raft_core::{EntryId, NodeId, SnapshotMeta};
+
+pub(crate) use self::pace::Pace;
+use self::window::{Lost, Window};
+use crate::codec::image::STUB_BYTES;
+use crate::error::{StopReason, with_causes};
+use crate::runtime::blocking;
+use crate::storage::SnapshotReader;
+use crate::sync::{Watch, Watcher};
+use crate::transport::{Packet, SnapshotChunk, SnapshotStatus};
+use crate::{Runtime, Storage, Transport};
+
+/// The result of a snapshot transfer to a follower.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum TransferResult {
+    /// The receiver has all entries up to this one, from this snapshot or because it had them
+    /// already.
+    Delivered(EntryId),
+    Failed,
+    /// The image of the snapshot (the serialized state) is longer than the receiver accepts.
+    TooLong {
+        last: EntryId,
+        image_bytes: u64,
+        image_bytes_max: u64,
+    },
+}
+
+/// Holds the latest answer of the receiver. The driver puts the answer here, and the task that
+/// sends the snapshot takes it.
+#[derive(Debug)]
+pub(crate) struct Answers(Arc<Watch<Option<SnapshotStatus>>>);
+
+impl Default for Answers {
+    fn default() -> Answers {
+        Answers(Arc::new(Watch::new(None)))
+    }
+}
+
+impl Answers {
+    pub(crate) fn put(&self, status: SnapshotStatus) {
+        self.0.set(Some(status));
+    }
+
+    /// Ends the transfer as if the receiver had refused it. No further answer may follow.
+    pub(crate) fn cancel(&self) {
+        self.put(SnapshotStatus::Refused);
+    }
+}
+
+/// One transfer of a snapshot to a follower.
+pub(crate) struct Sending {
+    pub(crate) from: NodeId,
+    pub(crate) to: NodeId,
+    pub(crate) transfer: u64,
+    pub(crate) chunk_bytes: usize,
+    /// Whether the newest snapshot can be a stub.
+    pub(crate) has_database: bool,
+    pub(crate) answers: Arc<Answers>,
+    pub(crate) pace: Arc<Pace>,
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) transport: Arc<dyn Transport>,
+    pub(crate) runtime: Arc<dyn Runtime>,
+}
+
+impl Sending {
+    /// Sends the whole snapshot.
+    ///
+    /// # Errors
+    /// The disk has failed, and the node must stop.
+    pub(crate) async fn run(self) -> Result<TransferResult, StopReason> {
+        let storage = Arc::clone(&self.storage);
+        let opened = blocking(&*self.runtime, "open snapshot", move || storage.open_snapshot());
+        let Ok(opened) = opened.await else { return Ok(TransferResult::Failed) };
+        // A stub may have replaced the snapshot since the driver began this transfer.
+        let reader =
+            opened?.filter(|reader| !self.has_database || reader.len_bytes() != STUB_BYTES);
+        let Some(reader) = reader else { return Ok(TransferResult::Failed) };
+        let meta = reader.meta().clone();
+        self.send_all(reader, &meta).await.map_err(|error| StopReason::Storage {
+            problem: format!(
+                "cannot read the snapshot up to {}: {}",
+                meta.last,
+                with_causes(&error)
+            ),
+        })
+    }
+
+    async fn send_all(
+        &self,
+        mut reader: Box<dyn SnapshotReader>,
+        meta: &SnapshotMeta,
+    ) -> io::Result<TransferResult> {
+        let image_bytes = reader.len_bytes();
+        let began_at = self.runtime.now();
+        let mut window = Window::new(image_bytes, self.chunk_bytes, began_at);
+        // When the rate limit allows the next chunk. `None` until the sender has asked `pace` for
+        // that time.
+        let mut turn = None;
+        let mut answers = Watcher::new(&self.answers.0);
+        loop {
+            // The inner loop uses one value of `now` for all chunks. With a new value for each
+            // chunk, a slow disk could let chunks time out while other chunks are read from disk.
+            // The loop would then send chunks again without end, and never read an answer.
+            let now = self.runtime.now();
+            while let Some(offset) = window.due(now) {
+                if *turn.get_or_insert_with(|| self.pace.turn(self.chunk_bytes, now)) > now {
+                    break;
+                }
+                turn = None;
+                let mut chunk = self.chunk(meta, image_bytes, offset);
+                (reader, chunk) = self.read(reader, chunk).await?;
+                window.sent(offset, self.runtime.now());
+                self.transport.send(Packet::SnapshotChunk(chunk));
+            }
+            if window.ask_at() <= now {
+                let chunk = self.chunk(meta, image_bytes, window.asked(now));
+                self.transport.send(Packet::SnapshotChunk(chunk.sealed()));
+            }
+            let due_at = if window.due(now).is_some() { turn } else { window.resend_at() };
+            let until = due_at.map_or(window.ask_at(), |at| at.min(window.ask_at()));
+            let mut timeout = self.runtime.sleep(until.saturating_sub(self.runtime.now()));
+            let answer = poll_fn(|cx| match answers.poll_next(cx) {
+                Poll::Ready(answer) => Poll::Ready(answer.flatten()),
+                Poll::Pending => timeout.poll_unpin(cx).map(|()| None),
+            });
+            match answer.await {
+                Some(SnapshotStatus::Done) => {
+                    // A follower that has the entries already answers before it has the image.
+                    if window.is_all_sent() {
+                        let took = self.runtime.now().saturating_sub(began_at);
+                        tracing::info!(
+                            node = %self.from, to = %self.to, last = %meta.last, image_bytes, ?took,
+                            "sent a snapshot"
+                        );
+                    }
+                    return Ok(TransferResult::Delivered(meta.last));
+                }
+                Some(SnapshotStatus::Refused) => {
+                    return Ok(TransferResult::Failed);
+                }
+                Some(SnapshotStatus::TooLong { image_bytes_max }) => {
+                    let last = meta.last;
+                    return Ok(TransferResult::TooLong { last, image_bytes, image_bytes_max });
+                }
+                Some(SnapshotStatus::Continue { reception, offset, held }) => {
+                    let now = self.runtime.now();
+                    if let Err(Lost) = window.answered(reception, offset, &held, now) {
+                        // The receiver has lost the part of the image that it had received. After
+                        // this failure, the core begins another transfer with the snapshot that is
+                        // the newest one then.
+                        return Ok(TransferResult::Failed);
+                    }
+                }
+                None => {}
+            }
+            if window.is_given_up(self.runtime.now()) {
+                return Ok(TransferResult::Failed);
+            }
+        }
+    }
+
+    /// Returns a chunk without data.
+    fn chunk(&self, meta: &SnapshotMeta, image_bytes: u64, offset: u64) -> SnapshotChunk {
+        SnapshotChunk {
+            from: self.from,
+            to: self.to,
+            transfer: self.transfer,
+            meta: meta.clone(),
+            image_bytes,
+            offset,
+            checksum: 0,
+            data: Bytes::new(),
+        }
+    }
+
+    /// Reads the data of `chunk`, and adds the checksum as soon as the data is in memory.
+    async fn read(
+        &self,
+        mut reader: Box<dyn SnapshotReader>,
+        chunk: SnapshotChunk,
+    ) -> io::Result<(Box<dyn SnapshotReader>, SnapshotChunk)> {
+        let left = chunk.image_bytes.saturating_sub(chunk.offset);
+        let len = usize::try_from(left).unwrap_or(usize::MAX).min(self.chunk_bytes);
+        if len == 0 {
+            return Ok((reader, chunk.sealed()));
+        }
+        let work = move || -> io::Result<(Box<dyn SnapshotReader>, SnapshotChunk)> {
+            if reader.stream_position()? != chunk.offset {
+                reader.seek(SeekFrom::Start(chunk.offset))?;
+            }
+            let mut data = vec![0; len];
+            reader.read_exact(&mut data)?;
+            Ok((reader, SnapshotChunk { data: Bytes::from(data), ..chunk }.sealed()))
+        };
+        blocking(&*self.runtime, "read snapshot", work).await.map_err(io::Error::other)?
+    }
+}
+
+#[cfg(test)]
+mod tests;

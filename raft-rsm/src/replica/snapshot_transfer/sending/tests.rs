@@ -1,0 +1,230 @@
+use std::collections::BTreeSet;
+use std::io::Write as _;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::executor::block_on;
+use futures::future::BoxFuture;
+use raft_core::{Configuration, EntryId, LogIndex, Member, Term};
+
+use super::window::{SILENCE_MAX, STALL_MAX};
+use super::*;
+use crate::storage::MemoryStorage;
+use crate::sync::lock;
+use crate::transport::{Inbox, Service};
+
+const IMAGE_BYTES: u64 = 100_000;
+const CHUNK_BYTES: u64 = 1000;
+
+/// A runtime whose time advances only while a task sleeps.
+#[derive(Debug, Default)]
+struct Clock {
+    nanos: Arc<AtomicU64>,
+}
+
+impl Runtime for Clock {
+    fn spawn(&self, name: &str, _task: BoxFuture<'static, ()>) {
+        unreachable!("a transfer spawns {name}");
+    }
+
+    fn spawn_blocking(&self, _name: &str, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let (nanos, passes) = (Arc::clone(&self.nanos), duration.as_nanos());
+        futures::future::lazy(move |_| {
+            nanos.fetch_add(u64::try_from(passes).unwrap(), Ordering::SeqCst);
+        })
+        .boxed()
+    }
+
+    fn now(&self) -> Duration {
+        Duration::from_nanos(self.nanos.load(Ordering::SeqCst))
+    }
+
+    fn random(&self) -> u64 {
+        0
+    }
+}
+
+/// Returns the immediate answer of the receiver to a chunk.
+type Answer = Box<dyn FnMut(&SnapshotChunk) -> Option<SnapshotStatus> + Send>;
+
+struct Receiver {
+    answers: Arc<Answers>,
+    answer: Mutex<Answer>,
+    chunks: AtomicU64,
+}
+
+#[async_trait]
+impl Transport for Receiver {
+    fn start(&self, _inbox: Arc<dyn Inbox>, _service: Arc<dyn Service>) {}
+
+    fn set_peers(&self, _peers: &[Member]) {}
+
+    fn send(&self, packet: Packet) {
+        let Packet::SnapshotChunk(chunk) = packet else { panic!("{packet:?}") };
+        let sent = self.chunks.fetch_add(1, Ordering::SeqCst);
+        assert!(sent < 100_000, "packets are sent without end");
+        if let Some(status) = lock(&self.answer)(&chunk) {
+            self.answers.put(status);
+        }
+    }
+
+    async fn shutdown(&self) {}
+}
+
+/// Sends an image to a receiver with these answers. Returns the result, the duration, and the
+/// number of chunks that were sent.
+fn transfer(
+    answer: impl FnMut(&SnapshotChunk) -> Option<SnapshotStatus> + Send + 'static,
+) -> (TransferResult, Duration, u64) {
+    let configuration = Configuration::new([NodeId(1), NodeId(2)], []);
+    let storage = Arc::new(MemoryStorage::new(configuration.clone()));
+    let last = EntryId::new(Term(1), LogIndex(7));
+    let mut image = storage.create_snapshot(SnapshotMeta { last, configuration }).unwrap();
+    image.write_all(&vec![7; usize::try_from(IMAGE_BYTES).unwrap()]).unwrap();
+    image.finish().unwrap();
+    let (clock, answers) = (Arc::new(Clock::default()), Arc::new(Answers::default()));
+    let receiver = Arc::new(Receiver {
+        answers: Arc::clone(&answers),
+        answer: Mutex::new(Box::new(answer)),
+        chunks: AtomicU64::new(0),
+    });
+    let sending = Sending {
+        has_database: false,
+        from: NodeId(1),
+        to: NodeId(2),
+        transfer: 1,
+        chunk_bytes: usize::try_from(CHUNK_BYTES).unwrap(),
+        answers,
+        pace: Arc::new(Pace::new(None)),
+        storage,
+        transport: Arc::clone(&receiver) as _,
+        runtime: Arc::clone(&clock) as _,
+    };
+    let outcome = block_on(sending.run()).expect("the disk is sound");
+    (outcome, clock.now(), receiver.chunks.load(Ordering::SeqCst))
+}
+
+fn continue_at(offset: u64) -> SnapshotStatus {
+    SnapshotStatus::Continue { reception: 1, offset, held: Vec::new() }
+}
+
+/// A known fault of other implementations: a chunk that times out is sent again for ever.
+#[test]
+fn transfer_fails_without_answers() {
+    let (outcome, took, chunks) = transfer(|_| None);
+    assert_eq!(outcome, TransferResult::Failed);
+    assert!(took >= SILENCE_MAX && took < SILENCE_MAX * 2, "after {took:?}");
+    assert!(chunks <= 100, "{chunks} chunks without an answer");
+}
+
+/// A known fault of other implementations: a chunk is sent again for ever. Here the receiver
+/// answers, but its answers show no progress.
+#[test]
+fn transfer_fails_without_progress() {
+    let (outcome, took, chunks) = transfer(|chunk| {
+        // The receiver accepts only the first three chunks, and answers only the first four.
+        let offset = (chunk.offset + CHUNK_BYTES).min(3 * CHUNK_BYTES);
+        (chunk.offset <= 3 * CHUNK_BYTES).then(|| continue_at(offset))
+    });
+    assert_eq!(outcome, TransferResult::Failed);
+    assert!(took >= STALL_MAX && took < STALL_MAX * 2, "after {took:?}");
+    assert!(chunks <= 2000, "{chunks} chunks for nothing");
+}
+
+/// A slow transfer is not given up as long as it makes progress.
+#[test]
+fn transfer_succeeds_when_most_chunks_are_lost() {
+    let (mut written, mut held, mut arrived) = (0, BTreeSet::new(), 0_u64);
+    let (outcome, took, _) = transfer(move |chunk| {
+        arrived += 1;
+        if !arrived.is_multiple_of(7) {
+            return None;
+        }
+        if !chunk.data.is_empty() {
+            held.insert(chunk.offset);
+        }
+        while held.remove(&written) {
+            written += CHUNK_BYTES;
+        }
+        held.retain(|offset| *offset > written);
+        Some(match written == IMAGE_BYTES {
+            true => SnapshotStatus::Done,
+            false => SnapshotStatus::Continue {
+                reception: 1,
+                offset: written,
+                held: held.iter().copied().collect(),
+            },
+        })
+    });
+    let last = EntryId::new(Term(1), LogIndex(7));
+    assert_eq!(outcome, TransferResult::Delivered(last));
+    assert!(took > SILENCE_MAX, "it took {took:?}");
+}
+
+/// The receiver answers with a new reception id, because it has lost the part of the image that it
+/// had received.
+#[test]
+fn transfer_fails_when_the_receiver_lost_its_part() {
+    let (outcome, _, chunks) = transfer(|chunk| {
+        let offset = chunk.offset + CHUNK_BYTES;
+        Some(match offset {
+            50_000.. => SnapshotStatus::Continue { reception: 2, offset: 0, held: vec![] },
+            _ => continue_at(offset),
+        })
+    });
+    assert_eq!(outcome, TransferResult::Failed);
+    assert!(chunks <= 60, "{chunks} chunks");
+}
+
+/// A receiver may report a chunk as held, and drop it later because it has no room.
+#[test]
+fn chunk_dropped_by_the_receiver_is_sent_again() {
+    let mut written = 0;
+    let (outcome, _, chunks) = transfer(move |chunk| {
+        let is_next = chunk.offset == written;
+        if is_next {
+            written += chunk.data.len() as u64;
+        }
+        Some(match written == IMAGE_BYTES {
+            true => SnapshotStatus::Done,
+            // If a chunk arrives too early, this receiver reports it as held, but does not keep it.
+            false => SnapshotStatus::Continue {
+                reception: 1,
+                offset: written,
+                held: if is_next { vec![] } else { vec![chunk.offset] },
+            },
+        })
+    });
+    let last = EntryId::new(Term(1), LogIndex(7));
+    assert_eq!(outcome, TransferResult::Delivered(last));
+    assert!(chunks < 1000, "{chunks} chunks");
+}
+
+#[test]
+fn transfer_fails_with_invalid_answers() {
+    for offset in [1, 999, 1001, IMAGE_BYTES, IMAGE_BYTES + 1, u64::MAX] {
+        let held = vec![0, 1, 999, u64::MAX, offset];
+        let (outcome, took, _) = transfer(move |_| {
+            Some(SnapshotStatus::Continue { reception: 1, offset, held: held.clone() })
+        });
+        assert_eq!(outcome, TransferResult::Failed);
+        assert!(took < STALL_MAX * 2, "after {took:?}");
+    }
+}
+
+#[test]
+fn transfer_reports_that_the_image_is_too_long() {
+    let (outcome, took, _) = transfer(|_| Some(SnapshotStatus::TooLong { image_bytes_max: 9 }));
+    let last = EntryId::new(Term(1), LogIndex(7));
+    assert_eq!(
+        outcome,
+        TransferResult::TooLong { last, image_bytes: IMAGE_BYTES, image_bytes_max: 9 }
+    );
+    assert_eq!(took, Duration::ZERO);
+}
