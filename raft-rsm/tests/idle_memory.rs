@@ -150,7 +150,7 @@ async fn used_group(runtime: &Arc<OneTask>) -> Vec<Raft<Counter>> {
     for replica in &group {
         assert_eq!(replica.query(()).await, Ok(7));
     }
-    runtime.sleep(Duration::from_secs(1)).await;
+    runtime.sleep(Duration::from_secs(2)).await;
     group
 }
 

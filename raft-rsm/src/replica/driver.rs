@@ -74,6 +74,9 @@ use crate::transport::Packet;
 /// The driver lets other tasks run after this many rounds, even if it always has inputs.
 const ROUNDS_IN_A_ROW_MAX: u32 = 16;
 
+/// The time between two calls of [`Driver::shrink`].
+const SHRINK_EACH: Duration = Duration::from_secs(1);
+
 /// The data that a node has read from its disk at its start, apart from its log.
 #[derive(Default)]
 pub(crate) struct Stored {
@@ -103,6 +106,7 @@ pub(crate) struct Driver {
     batch: Batch,
     reports: Vec<Report>,
     effects: Effects,
+    shrink_at: Duration,
 }
 
 impl Driver {
@@ -145,6 +149,7 @@ impl Driver {
             batch: Batch::default(),
             reports: Vec::new(),
             effects: Effects::default(),
+            shrink_at: Duration::ZERO,
         })
     }
 
@@ -202,7 +207,23 @@ impl Driver {
         self.take_inputs()?;
         self.take_requests();
         self.duties.run(&mut self.state, &mut self.callers, self.applier.queue.applied());
-        self.start_effects(cx)
+        self.start_effects(cx)?;
+        if self.state.now >= self.shrink_at {
+            self.shrink();
+        }
+        Ok(())
+    }
+
+    /// Frees the memory of all lists that is not in use. So an idle replica stays small after a burst.
+    fn shrink(&mut self) {
+        self.shrink_at = self.state.after(SHRINK_EACH);
+        (self.batch, self.reports, self.effects) = Default::default();
+        self.io.handle().intake.shrink();
+        self.state.actions.shrink_to_fit();
+        self.proposals.shrink();
+        self.callers.shrink();
+        self.applier.shrink();
+        self.meter.shrink();
     }
 
     fn poll_inputs(&mut self, cx: &mut Context<'_>) -> Poll<()> {

@@ -129,24 +129,21 @@ impl Batch {
             && requests.is_empty()
     }
 
-    /// Frees the memory that a burst of inputs has left in an empty batch.
-    fn shrink(&mut self) {
-        let Batch { completions, disconnected: _, packets, requests, refused: _ } = self;
-        shrink_after_burst(completions);
-        shrink_after_burst(packets);
-        shrink_after_burst(requests);
+    /// Shrinks each list that has space for more than four times `items`.
+    fn shrink_to(&mut self, items: usize) {
+        fn shrink<T>(list: &mut Vec<T>, items: usize) {
+            if list.capacity() > 4 * items {
+                list.shrink_to(items);
+            }
+        }
+        shrink(&mut self.completions, items);
+        shrink(&mut self.packets, items);
+        shrink(&mut self.requests, items);
     }
 }
 
-/// The capacity to which an empty list shrinks after a burst, in items. A list shrinks only if its
-/// capacity is more than four times as large. Otherwise it would often shrink and grow again.
+/// The capacity to which an empty list shrinks right after a burst, in items.
 pub(crate) const KEPT_ITEMS: usize = 1024;
-
-pub(crate) fn shrink_after_burst<T>(list: &mut Vec<T>) {
-    if list.capacity() > 4 * KEPT_ITEMS {
-        list.shrink_to(KEPT_ITEMS);
-    }
-}
 
 impl Intake {
     pub(crate) fn new(options: &Options) -> Intake {
@@ -221,7 +218,7 @@ impl Intake {
         let refused = mem::take(&mut inner.batch.refused);
         empty.refused.packets += refused.packets;
         empty.refused.requests += refused.requests;
-        empty.shrink();
+        empty.shrink_to(KEPT_ITEMS);
         if inner.batch.is_empty() {
             inner.waker = Some(cx.waker().clone());
             return Poll::Pending;
@@ -235,6 +232,11 @@ impl Intake {
         inner.batch.refused = mem::take(&mut empty.refused);
         mem::swap(&mut inner.batch, empty);
         Poll::Ready(())
+    }
+
+    /// Frees the unused memory of the queues.
+    pub(crate) fn shrink(&self) {
+        lock(&self.inner).batch.shrink_to(0);
     }
 
     /// Closes the queues, and returns the inputs that were left in them.

@@ -13,7 +13,6 @@ use raft_core::{Applies, EntryId, LogIndex, SnapshotMeta};
 use super::Applier;
 use crate::error::{ProposeError, StopReason};
 use crate::replica::checksum::ChecksumPoint;
-use crate::replica::intake::KEPT_ITEMS;
 use crate::replica::machine::Value;
 use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::TableUsage;
@@ -182,6 +181,13 @@ impl Queue {
         Poll::Ready(())
     }
 
+    pub(crate) fn shrink(&self) {
+        let Inner { work, reports, answers, .. } = &mut *lock(&self.inner);
+        work.shrink_to_fit();
+        reports.shrink_to_fit();
+        answers.shrink_to_fit();
+    }
+
     pub(crate) fn is_idle(&self) -> bool {
         lock(&self.inner).idle.is_some()
     }
@@ -210,9 +216,6 @@ impl Queue {
         let count = inner.work.len();
         if count == 0 && !inner.closed {
             inner.idle = applier.take();
-            if inner.work.capacity() > 4 * KEPT_ITEMS {
-                inner.work.shrink_to(KEPT_ITEMS);
-            }
         }
         let wakes = !inner.answers.is_empty();
         unlock(inner, wakes);

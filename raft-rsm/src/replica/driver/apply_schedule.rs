@@ -10,7 +10,6 @@ use raft_core::Role;
 use super::callers::Callers;
 use super::state::State;
 use crate::replica::applier::{Answer, Applier, Query, Queue, Work};
-use crate::replica::intake::shrink_after_burst;
 
 /// While the applier works, the driver takes its answers at least this often. So quick commands do
 /// not wait for a slow one in the same batch.
@@ -60,9 +59,13 @@ impl ApplySchedule {
     }
 
     pub(super) fn take_answers(&mut self) -> impl Iterator<Item = Answer> {
-        shrink_after_burst(&mut self.answers);
         self.queue.take_answers(&mut self.answers);
         self.answers.drain(..)
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.answers = Vec::new();
+        self.queue.shrink();
     }
 
     pub(super) fn next_deadline(&self, state: &State, callers: &Callers) -> Duration {

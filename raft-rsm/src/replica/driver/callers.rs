@@ -229,6 +229,12 @@ impl Callers {
         self.sweep_at.into_iter().chain(gives_up_at).min().unwrap_or(Duration::MAX)
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.proposed.shrink();
+        self.committed.shrink();
+        self.queries.shrink();
+    }
+
     /// Tells all callers that the node has stopped.
     pub(super) fn stop(&mut self) {
         self.proposed.give_up(Uncertain::Stopped);

@@ -63,6 +63,10 @@ impl Meter {
         self.unapplied.clear();
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.unapplied.shrink_to_fit();
+    }
+
     pub(super) fn confirmed(&self, queries: &[Query], now: Duration) {
         for group in queries.chunk_by(|one, next| one.arrived_at == next.arrived_at) {
             let took = now.saturating_sub(group[0].arrived_at);

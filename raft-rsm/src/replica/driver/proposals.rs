@@ -14,7 +14,6 @@ use self::large::LargeCommands;
 use super::state::State;
 use crate::codec::payload::{Draft, UnusedBytes};
 use crate::error::ProposeError;
-use crate::replica::intake::KEPT_ITEMS;
 use crate::replica::responder::Proposer;
 
 /// A larger batch of proposals would be no cheaper for each byte.
@@ -106,9 +105,6 @@ impl Proposals {
     pub(super) fn pop(&mut self, state: &State) -> Option<Proposal> {
         let Some(mut proposal) = self.batch.pop_front() else {
             (self.batch_bytes, self.release_at) = (0, state.after(state.options.batch_delay_max));
-            if self.batch.capacity() > 4 * KEPT_ITEMS {
-                self.batch.shrink_to(KEPT_ITEMS);
-            }
             return None;
         };
         self.shared_bytes = self.unused.prepare(&mut proposal.draft);
@@ -133,6 +129,10 @@ impl Proposals {
 
     pub(super) fn next_deadline(&self, state: &State) -> Duration {
         self.batch_deadline(state).min(self.large.next_deadline())
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.batch.shrink_to_fit();
     }
 
     pub(super) fn stop(&mut self) {

@@ -10,7 +10,7 @@ use raft_core::{LogIndex, Read, ReadId, ReadRefused};
 
 use crate::error::QueryError;
 use crate::replica::applier::{Query, QueryId};
-use crate::replica::intake::{KEPT_ITEMS, Load};
+use crate::replica::intake::Load;
 use crate::replica::responder::{Output, QueryCaller};
 
 /// The event that a group of queries waits for.
@@ -123,9 +123,6 @@ impl Queries {
                 first => self.overtaken.insert(first.id, first),
             };
         };
-        if self.callers.is_empty() && self.callers.capacity() > 4 * KEPT_ITEMS {
-            self.callers.shrink_to(KEPT_ITEMS);
-        }
         self.load.count -= 1;
         self.load.bytes -= caller.len_bytes;
         Some(caller.respond)
@@ -156,6 +153,15 @@ impl Queries {
         let late = self.all().filter(|caller| caller.deadline <= time);
         for id in late.map(|caller| caller.id).collect::<Vec<_>>() {
             self.take(id).into_iter().for_each(|caller| caller.answer(Err(error.clone())));
+        }
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.callers.shrink_to_fit();
+        if self.load.count == 0 {
+            // A map keeps its first node until it is cleared.
+            self.groups.clear();
+            self.overtaken.clear();
         }
     }
 

@@ -124,6 +124,10 @@ impl Waiters {
         self.queue.iter().map(|waiter| waiter.deadline).min()
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.queue.shrink_to_fit();
+    }
+
     /// Ends all waits. The callers learn why this node cannot tell them the outcome.
     pub(super) fn give_up(&mut self, why: Uncertain) {
         for waiter in self.queue.drain(..) {
