@@ -97,7 +97,7 @@ pub(crate) struct Driver {
     io: Io,
     proposals: Proposals,
     callers: Callers,
-    applier: ApplySchedule,
+    applying: ApplySchedule,
     notices: CommitNotices,
     fetches: Fetches,
     duties: Duties,
@@ -142,7 +142,7 @@ impl Driver {
             io,
             proposals: Proposals::default(),
             callers: Callers::default(),
-            applier: schedule,
+            applying: schedule,
             notices: CommitNotices::default(),
             fetches: Fetches::default(),
             duties,
@@ -167,7 +167,7 @@ impl Driver {
         for notice in self.notices.take_all() {
             self.io.send(Packet::Raft(notice));
         }
-        if let Some(applier) = self.applier.queue.close() {
+        if let Some(applier) = self.applying.queue.close() {
             // Dropping a large machine takes long.
             self.io.tasks.spawn_blocking("drop machine", || drop(applier));
         }
@@ -206,7 +206,7 @@ impl Driver {
     fn round(&mut self, cx: &mut Context<'_>) -> Result<(), StopReason> {
         self.take_inputs()?;
         self.take_requests();
-        self.duties.run(&mut self.state, &mut self.callers, self.applier.queue.applied());
+        self.duties.run(&mut self.state, &mut self.callers, self.applying.queue.applied());
         self.start_effects(cx)?;
         if self.state.now >= self.shrink_at {
             self.shrink();
@@ -222,7 +222,7 @@ impl Driver {
         self.state.actions.shrink_to_fit();
         self.proposals.shrink();
         self.callers.shrink();
-        self.applier.shrink();
+        self.applying.shrink();
         self.meter.shrink();
     }
 
@@ -234,7 +234,7 @@ impl Driver {
         let polls = [
             self.io.handle().intake.poll_take(cx, &mut self.batch, pending),
             self.io.poll(cx, &mut self.batch.completions),
-            self.applier.queue.poll_reports(cx, &mut self.reports),
+            self.applying.queue.poll_reports(cx, &mut self.reports),
         ];
         if polls.iter().any(Poll::is_ready) { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -245,7 +245,7 @@ impl Driver {
             self.state.node.next_tick(),
             self.proposals.next_deadline(&self.state),
             self.callers.next_deadline(),
-            self.applier.next_deadline(&self.state, &self.callers),
+            self.applying.next_deadline(&self.state, &self.callers),
             self.notices.next_deadline(),
             self.duties.next_deadline(),
         ];
@@ -254,14 +254,14 @@ impl Driver {
 
     /// Sends the applier's answers to their callers, and returns their number.
     fn answer_callers(&mut self) -> usize {
-        self.applier.take_answers().map(|answer| self.callers.answer(answer)).count()
+        self.applying.take_answers().map(|answer| self.callers.answer(answer)).count()
     }
 
     /// Answers all callers, and refuses new requests. This does not wait for the tasks in progress.
     fn abandon(&mut self) {
         self.io.handle().close();
         mem::take(&mut self.batch).refuse();
-        self.applier.queue.close();
+        self.applying.queue.close();
         self.answer_callers();
         self.callers.stop();
         self.proposals.stop();

@@ -1,8 +1,9 @@
 //! Phase 3 of a round: everything that a node does by itself, apart from Raft.
 //!
-//! A duty is a type that owns its state and performs no I/O. Its method `run` is called in every
-//! round. It reads the [`State`], may call the core, requests actions (`State::actions`), and returns
-//! the time at which it must run again at the latest. `storage_check.rs` is the shortest example.
+//! A duty owns its state, and may log, but performs no other I/O. [`Duties::run`] calls it in every
+//! round. A duty reads the [`State`], may call the core, requests
+//! actions (`State::actions`), and returns the time at which it must run again at the latest.
+//! `tick_entries.rs` is a short example, and `storage_check.rs` one with I/O.
 //!
 //! To add a duty, write its file in `duties/`. In this file, add its module, its row in the table, its
 //! field in [`Duties`] and `Duties::new`, and its call in [`Duties::run`]. Only a new kind of I/O needs
@@ -12,7 +13,7 @@
 //! |---|---|
 //! | `storage_check.rs` | stops the node if its files are gone |
 //! | `peers.rs` | keeps the node out of other histories than its own |
-//! | `versions.rs` | raises the active version of the state machine once all members have it |
+//! | `versions.rs` | raises the version of the state machine once all members have it |
 //! | `disk_space.rs` | refuses commands, and gives up the leadership, before the disk is full |
 //! | `membership.rs` | checks and begins changes of the members |
 //! | `tick_entries.rs` | advances the log time while no commands arrive |

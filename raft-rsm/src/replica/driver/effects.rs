@@ -17,13 +17,13 @@ impl Driver {
         self.drain_core(cx);
         if self.io.has_written() {
             // The storage has finished the write at once, so its result needs no round of its own.
-            self.take_time_and_write()?;
+            self.take_time_and_write_result()?;
             self.drain_core(cx);
         } else if queued_before < self.state.queued && self.state.is_behind() {
             // This starts the read of the next old entries.
             self.drain_core(cx);
         }
-        if let Some((applier, until)) = self.applier.take_due(&self.state) {
+        if let Some((applier, until)) = self.applying.take_due(&self.state) {
             self.io.run_applier(applier, until);
         }
         Ok(())
@@ -47,7 +47,7 @@ impl Driver {
                     let has_database = self.duties.snapshots.has_database();
                     io.send_snapshot(to, transfer, answers, has_database, &self.state.options);
                 }
-                Action::Queue(work) => self.applier.push(*work),
+                Action::Queue(work) => self.applying.push(*work),
             }
         }
     }
@@ -76,20 +76,20 @@ impl Driver {
             state.queued = meta.last.index;
             callers.passed_by_snapshot(meta.last);
             duties.snapshots.restoring(meta.last, state.now);
-            self.applier.push(Work::Restore(meta));
+            self.applying.push(Work::Restore(meta));
         }
         if let Some(applies) = applies.take() {
             state.queued = applies.entries.last().map_or(state.queued, |last| last.id.index);
             duties.snapshots.handed_out(&applies.entries);
             let with_callers = callers.committed(&applies.entries);
-            self.applier.push(Work::Apply(applies, with_callers));
+            self.applying.push(Work::Apply(applies, with_callers));
         }
         reads.drain(..).for_each(|read| callers.queries.take_read(read));
         // `Node::handed_out` cannot replace `queued` here: it includes a received snapshot before
         // the applier is told to restore that snapshot.
         let ready = callers.queries.ready(state.queued);
         self.meter.confirmed(&ready, state.now);
-        self.applier.push_queries(ready);
+        self.applying.push_queries(ready);
 
         if let Some(outcome) = change.take() {
             duties.membership.ended(outcome.map_err(Into::into), state, callers);

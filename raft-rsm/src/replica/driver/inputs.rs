@@ -14,7 +14,7 @@ use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
 impl Driver {
     pub(super) fn take_inputs(&mut self) -> Result<(), StopReason> {
-        self.take_time_and_write()?;
+        self.take_time_and_write_result()?;
         let mut reports = mem::take(&mut self.reports);
         reports.drain(..).try_for_each(|report| self.take_report(report))?;
         self.reports = reports;
@@ -39,7 +39,7 @@ impl Driver {
 
     /// Tells the core the time, and that a write is durable. If the write has failed, the node
     /// stops: it does not repeat the write, and acknowledges nothing after it.
-    pub(super) fn take_time_and_write(&mut self) -> Result<(), StopReason> {
+    pub(super) fn take_time_and_write_result(&mut self) -> Result<(), StopReason> {
         // The clock is read after the inputs were taken, and the core gets the new time before it
         // gets any input. If the process was paused, the core therefore does not rely on a lease
         // that has expired during the pause.

@@ -52,7 +52,7 @@ impl Driver {
         self.batch.requests = requests;
         self.meter.arrived(proposals, linearizable.len() + by_lease.len() + stale.len());
         self.propose_due();
-        self.applier.push_queries(stale);
+        self.applying.push_queries(stale);
         linearizable.append(&mut self.read_by_lease(by_lease));
         self.read_by_index(linearizable);
         self.expire_callers();
@@ -60,29 +60,29 @@ impl Driver {
 
     fn expire_callers(&mut self) {
         let Some(Swept { has_ended_waits }) = self.callers.expire(&self.state) else { return };
-        self.applier.queue.expire_queries(self.state.now);
+        self.applying.queue.expire_queries(self.state.now);
         if has_ended_waits {
-            self.applier.push(Work::EndWaits);
+            self.applying.push(Work::EndWaits);
         }
     }
 
     fn propose_due(&mut self) {
         if self.proposals.release_short(&mut self.state) {
-            self.propose_released();
+            self.propose_batch();
         }
         if self.proposals.release_large(&self.state) {
-            self.propose_released();
+            self.propose_batch();
         }
     }
 
     /// Passes all delayed proposals to the core, so that they precede the next operation.
     pub(super) fn propose_all(&mut self) {
         if self.proposals.release_all(&self.state) {
-            self.propose_released();
+            self.propose_batch();
         }
     }
 
-    fn propose_released(&mut self) {
+    fn propose_batch(&mut self) {
         while let Some(Proposal { draft, respond, arrived_at }) = self.proposals.pop(&self.state) {
             let (state, duties) = (&mut self.state, &mut self.duties);
             let (overhead, bytes) = (draft.overhead(), draft.overhead() + draft.encoded().len());

@@ -1,4 +1,5 @@
-//! Activates a new version of the state machine once all members have it.
+//! Raises the active version of the state machine, once all members have a later one. The public
+//! interface calls the active version the version "in force".
 //!
 //! The leader asks the members for their versions. When it knows them all, it proposes an entry
 //! that activates the lowest of them. The active version never goes back: the log and the snapshots

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use raft_core::{Configuration, NodeId};
 
-/// The most nodes with a call or a pause. Further nodes are asked later.
+/// The maximum number of nodes with a call or a pause. Further nodes are asked later.
 const NODES_MAX: usize = 4 * Configuration::MEMBERS_MAX;
 
 pub(super) struct CallSchedule {
     pause: Duration,
     /// The end of the pause of each node. `Duration::MAX` while its call is in progress.
     busy_until: BTreeMap<NodeId, Duration>,
-    /// The nodes of [`CallSchedule::want`] since the last [`CallSchedule::begin`].
+    /// The nodes that were passed to [`CallSchedule::want`] since the last [`CallSchedule::begin`].
     wanted: BTreeSet<NodeId>,
     next_deadline: Duration,
 }

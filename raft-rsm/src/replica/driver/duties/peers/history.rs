@@ -14,7 +14,7 @@ use raft_core::{Configuration, EntryId, Envelope, Incarnation, Member, Message, 
 use crate::status::Status;
 use crate::transport::Packet;
 
-/// The most nodes that are remembered as related, and as suspects.
+/// The maximum length of `History::related`, and of `History::suspects`.
 const NODES_MAX: usize = 8 * Configuration::MEMBERS_MAX;
 
 /// One incarnation of a node.
@@ -54,7 +54,7 @@ pub(super) enum Admission {
 pub(super) enum Relation {
     /// The peer has this node's history, or one of the two nodes has no history yet.
     Witness,
-    /// The peer belongs to another cluster, and this is news.
+    /// The peer belongs to another cluster, and this status is the first proof.
     NewStranger,
     Unrelated,
 }
@@ -89,7 +89,7 @@ impl History {
         self.suspects.keys().copied()
     }
 
-    /// Takes the latest and the committed configuration of this node.
+    /// Records the latest and the committed configuration of this node.
     pub(super) fn observe(&mut self, latest: &Configuration, committed: &Configuration) {
         self.is_founded = self.is_founded || names_majority(committed);
         if self.configuration != *latest {
@@ -146,7 +146,7 @@ impl History {
         false
     }
 
-    /// Takes the status of a peer.
+    /// Decides from the status of a peer whether it has this node's history, and remembers the result.
     pub(super) fn judge(&mut self, status: &Status) -> Relation {
         let (peer, theirs) = ((status.id, status.incarnation), &status.configuration);
         let learns = |configuration: &Configuration| {
@@ -189,7 +189,8 @@ impl History {
         if is_witness { Relation::Witness } else { Relation::Unrelated }
     }
 
-    /// A node that joins must follow any leader, because its log does not name the current voters.
+    /// Whether the node refuses unknown leaders. A node that joins must follow any leader, because its
+    /// log does not name the current voters.
     fn is_guarded(&self) -> bool {
         self.is_founded && self.is_member
     }

@@ -1,8 +1,9 @@
 //! The check of a starting node, whose data directory may be an old copy.
 //!
 //! Such a node has forgotten votes and acknowledgements, and only the other nodes can know this. So
-//! the node takes no part in Raft until they have answered or failed. Their answers then limit its
-//! votes:
+//! the node takes no part in Raft until they have answered or failed. A node that answers and belongs to
+//! this cluster is a *witness*. The answers give the *vote limit*: this node votes only for candidates
+//! whose log reaches that limit.
 //!
 //! | limit | until |
 //! |---|---|
@@ -27,7 +28,7 @@ pub(super) struct StartCheck {
     /// The last entry and the configuration of this node at its start.
     log: (EntryId, Configuration),
     listed: Vec<NodeId>,
-    /// The nodes of [`StartCheck::heard`], each with the time of its last packet.
+    /// The nodes that have sent packets to a sole voter, each with the time of its last packet.
     dialers: BTreeMap<NodeId, Duration>,
     /// When the node stops waiting for silent nodes. `None` if it verifies its start.
     wait_until: Option<Duration>,
@@ -35,16 +36,16 @@ pub(super) struct StartCheck {
     not_before: Duration,
     preferred_for: Duration,
     phase: Phase,
-    /// The latest status of each node that counts, and until when its last entry is a limit.
+    /// The latest status of each witness, and until when its last entry raises the vote limit.
     witnesses: BTreeMap<NodeId, (Box<Status>, Duration)>,
     /// The witnesses of a sole voter that may belong to another cluster. They are asked again, because
     /// the true node may return to their address.
     strangers: BTreeSet<NodeId>,
-    /// The nodes whose first call has ended, and the incarnation that has answered since.
+    /// The nodes whose first call has ended. The value is the incarnation that has answered, if any.
     asked: BTreeMap<NodeId, Option<Incarnation>>,
     /// Whether a call has ended since the last [`StartCheck::advance`].
     has_news: bool,
-    /// The results of the last [`StartCheck::advance`].
+    /// The nodes to ask. [`StartCheck::advance`] computes this field and the next two.
     unanswered: Vec<NodeId>,
     vote_limit: (EntryId, LogIndex),
     next_deadline: Duration,
@@ -54,7 +55,7 @@ pub(super) struct StartCheck {
 enum Phase {
     /// The node takes no part in Raft.
     Waiting,
-    /// The node takes part, and asks again. A late answer may come before the next election.
+    /// The node takes part, and keeps asking. A late answer may still come before the next election.
     Asking,
     /// Only the answers to calls in progress still count.
     Done,
@@ -105,7 +106,8 @@ impl StartCheck {
         }
     }
 
-    /// Whether all other voters have answered, and will be asked until the limit is reached.
+    /// Whether `verify_start` is set and all other voters have answered. The node keeps asking them
+    /// until its log reaches the vote limit.
     pub(super) fn is_verified(&self) -> bool {
         self.wait_until.is_none() && !self.is_waiting()
     }
@@ -134,7 +136,7 @@ impl StartCheck {
         self.newest().members().into_iter()
     }
 
-    /// Returns the nodes that have been asked in vain, and without which the wait does not end.
+    /// Returns the nodes that a verified start needs, and that did not answer when they were asked.
     pub(super) fn overdue(&self) -> Vec<NodeId> {
         if !self.is_waiting() || self.wait_until.is_some() {
             return Vec::new();
@@ -174,7 +176,8 @@ impl StartCheck {
         } else if self.strangers.remove(&peer) {
             self.witnesses.remove(&peer);
         }
-        // After the wait, later terms and entries of a known witness are no forgotten ones.
+        // After the wait, a known witness may get new terms and entries. This node cannot have
+        // forgotten those, so they do not raise the vote limit.
         let before = self.witnesses.get(&peer).filter(|_| !self.is_waiting());
         let before = before.map(|(before, _)| reached(before));
         if before.is_none_or(|last| reached(&status) < last) {
@@ -183,7 +186,8 @@ impl StartCheck {
         before.is_none().then_some(term)
     }
 
-    /// Takes the time and the state of this node. Returns whether the results may have changed.
+    /// Updates the phase, the nodes to ask and the vote limit. Returns whether any of them may have
+    /// changed. `last` is the last entry of this node.
     pub(super) fn advance(&mut self, last: EntryId, has_leader: bool, now: Duration) -> bool {
         let is_done = match self.wait_until {
             Some(_) => has_leader,
@@ -282,7 +286,8 @@ impl StartCheck {
             let witness = self.witnesses.get(&member.id).map(|(status, _)| status.incarnation);
             let has_answered = match newest.is_voter(member.id) {
                 true => witness.is_some_and(|witness| member.is(member.id, witness)),
-                // A learner gets its name before its promotion. While it catches up, its log may be
+                // The configuration names the incarnation of a learner before its promotion. So only
+                // such a learner must answer. While it catches up, its log may be
                 // so old that it looks like a node of another cluster.
                 false => {
                     member.incarnation.is_none_or(|it| self.answered_by(member.id) == Some(it))

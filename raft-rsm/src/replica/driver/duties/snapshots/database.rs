@@ -114,7 +114,8 @@ impl Database {
         self.unsaved_bytes = 0;
     }
 
-    /// Records that the node begins to store a stub. A promise ends with its snapshot.
+    /// Records that the node begins to store a stub. The stub replaces a requested snapshot too, so
+    /// `promised_until` ends.
     pub(super) fn replacing(&mut self, now: Duration) {
         self.kept_until = now.saturating_add(REPLACE_AGAIN);
         self.promised_until = Duration::ZERO;
