@@ -446,14 +446,8 @@ impl From<StorageError> for StopReason {
 /// not contain it.
 #[must_use]
 pub fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
+    let errors = std::iter::successors(Some(error), |error| (*error).source());
+    errors.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 fn diverged(index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32) -> String {

@@ -5,18 +5,19 @@
 //! `suspension.rs` for their clock. `timer.rs` serves the sleeps of [`ThreadRuntime`].
 
 mod pool;
-mod random;
+pub(crate) mod random;
 mod suspension;
 mod threads;
 mod timer;
 #[cfg(feature = "tokio")]
 mod tokio;
 
+use std::pin::pin;
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
 use futures::channel::oneshot;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either, select};
 
 pub use self::threads::ThreadRuntime;
 #[cfg(feature = "tokio")]
@@ -81,6 +82,18 @@ pub async fn blocking<T: Send + 'static>(
     // Sending fails if the caller has stopped waiting. The result is not needed then.
     runtime.spawn_blocking(name, Box::new(move || drop(sender.send(work()))));
     receiver.await.map_err(|_| WorkLost)
+}
+
+/// Returns the output of `future`, or `None` after `timeout`. The future must not block.
+pub(crate) async fn within<F: Future>(
+    runtime: &dyn Runtime,
+    timeout: Duration,
+    future: F,
+) -> Option<F::Output> {
+    match select(pin!(future), runtime.sleep(timeout)).await {
+        Either::Left((output, _)) => Some(output),
+        Either::Right(_) => None,
+    }
 }
 
 /// Lets the runtime run the other tasks that are ready.

@@ -21,6 +21,7 @@ use super::leader_cache::LeaderCache;
 use super::route::{Route, jitter};
 use super::router::{REFUSED_FOR_MAX, Router};
 use crate::ClusterId;
+use crate::runtime::within;
 use crate::sync::lock;
 use crate::transport::request::status_of;
 
@@ -117,8 +118,8 @@ impl Router {
 
     /// Returns the result of a round that has ended after the round number `seen`.
     async fn shared_round(&self, seen: &mut u64, ends_at: Duration) -> Choice {
-        let late = self.runtime.sleep(ends_at.saturating_sub(self.runtime.now()));
-        let Either::Left((mut undecided, _)) = select(self.rounds.undecided.lock(), late).await
+        let left = ends_at.saturating_sub(self.runtime.now());
+        let Some(mut undecided) = within(&*self.runtime, left, self.rounds.undecided.lock()).await
         else {
             return Err(Tally::new(self.connector.addresses_to_compare()));
         };

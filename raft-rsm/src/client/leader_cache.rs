@@ -5,9 +5,7 @@ use std::time::Duration;
 use raft_core::{LogIndex, NodeId};
 
 use super::route::following;
-use super::router::Router;
 use crate::status::Status;
-use crate::sync::lock;
 
 /// A client that is in use asks for the current members at this interval. Otherwise it would know
 /// no live node after all the nodes that it was given have been replaced.
@@ -163,46 +161,6 @@ impl LeaderCache {
             nodes.retain(|node| self.members.contains(node));
         }
         nodes
-    }
-}
-
-/// A call that has no answer yet. If the caller drops the operation while the call hangs, the next
-/// operation starts at another node. Otherwise a caller that gives up earlier than the client would
-/// call the same hung node each time.
-pub(super) struct PendingCall<'o> {
-    router: &'o Router,
-    node: NodeId,
-    nodes: &'o [NodeId],
-    /// The instant by which a healthy node has answered. If the operation is dropped earlier, the
-    /// next one still starts at the same node.
-    silent_until: Duration,
-    has_ended: bool,
-}
-
-impl<'o> PendingCall<'o> {
-    /// Records that a call to `node` begins. `nodes` are all nodes that the operation may call. A
-    /// healthy node answers within `silent_max`.
-    pub(super) fn begin(
-        router: &'o Router,
-        node: NodeId,
-        nodes: &'o [NodeId],
-        silent_max: Duration,
-    ) -> PendingCall<'o> {
-        let silent_until = router.runtime.now().saturating_add(silent_max);
-        PendingCall { router, node, nodes, silent_until, has_ended: false }
-    }
-
-    /// Marks the call as complete, so that its drop has no effect.
-    pub(super) fn ended(mut self) {
-        self.has_ended = true;
-    }
-}
-
-impl Drop for PendingCall<'_> {
-    fn drop(&mut self) {
-        if !self.has_ended && self.router.runtime.now() >= self.silent_until {
-            lock(&self.router.cache).forget(self.node, self.nodes);
-        }
     }
 }
 

@@ -12,10 +12,10 @@ use serde::de::DeserializeOwned;
 
 use super::call::{Obstacle, Outcome, ask_once, call_once, maybe_or};
 use super::choice::Rounds;
-use super::leader_cache::{LeaderCache, PendingCall, RequiredNode};
+use super::leader_cache::{LeaderCache, RequiredNode};
 use super::route::{Route, following, jitter};
 use super::{Answered, ClientError, ClientOptions};
-use crate::sync::lock;
+use crate::sync::{OnDrop, lock};
 use crate::transport::Connector;
 use crate::transport::request::status_of;
 use crate::{ClusterId, Runtime};
@@ -142,9 +142,17 @@ impl Router {
             // it suspects that the node hangs.
             let usual = self.options.call_timeout;
             let silent_max = usual / SILENT_PART + call_timeout.saturating_sub(usual);
-            let pending = PendingCall::begin(self, node, &nodes, silent_max);
+            let silent_until = self.runtime.now().saturating_add(silent_max);
+            // If the caller drops the operation while the call hangs, the next operation starts at
+            // another node. Otherwise a caller that gives up earlier than the client would call the
+            // same hung node each time.
+            let on_cancel = OnDrop(|| {
+                if self.runtime.now() >= silent_until {
+                    lock(&self.cache).forget(node, &nodes);
+                }
+            });
             let tried = call_once(&*self.connector, node, request.clone(), timeout).await;
-            pending.ended();
+            std::mem::forget(on_cancel);
             if !matches!(tried, Outcome::Answered(_)) {
                 lock(&self.cache).avoid(node);
             }
@@ -294,18 +302,11 @@ impl Router {
         if begins_to_stay && self.connector.cluster_id().is_none() {
             self.connector.stay_with(Some(node));
         }
-        // Before the client is restricted to one cluster, `node` may belong to a cluster that the
-        // client will not use. The members of that cluster are of no use.
-        if stays {
-            self.learn_in_background(node);
-        }
-    }
-
-    /// Asks `node`, which has just answered, for the members if the client's list of members is old
-    /// or lacks `node`. The client needs a current list when `node` fails, because the nodes in an
-    /// old list may no longer exist. The operation does not wait for the result.
-    fn learn_in_background(&self, node: NodeId) {
-        if self.connector.wants_to_learn()
+        // The client needs a current list of members when `node` fails, because the nodes in an old
+        // list may no longer exist. But before the client is restricted to one cluster, `node` may
+        // belong to a cluster that the client will not use. The operation does not wait for the list.
+        if stays
+            && self.connector.wants_to_learn()
             && lock(&self.cache).should_learn(node, self.runtime.now())
         {
             let learning = self.learning(node, self.options.call_timeout);

@@ -2,13 +2,11 @@
 //! client's part. The replicated table of sessions is in `replica/sessions.rs`.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::channel::oneshot;
-use futures::future::{Either, select};
 
 use super::call::{decode, encode, refused, without_effect};
 use super::leader_cache::RequiredNode;
@@ -16,6 +14,7 @@ use super::router::{AfterMaybe, Plan, Router};
 use super::{Client, ClientError};
 use crate::codec::protocol::{Kind, SessionCommand};
 use crate::deduplication::{IN_FLIGHT_MAX, SessionId, SessionRequest};
+use crate::runtime::within;
 use crate::sync::lock;
 use crate::{ClusterId, StateMachine};
 
@@ -59,12 +58,13 @@ impl State {
         self.in_flight.first().copied().unwrap_or(self.next)
     }
 
-    fn has_room(&self) -> bool {
-        self.next - self.answered_below() < IN_FLIGHT_MAX
+    /// Returns how many more commands may be in flight.
+    fn room(&self) -> u64 {
+        IN_FLIGHT_MAX.saturating_sub(self.next - self.answered_below())
     }
 
     fn wake(&mut self) {
-        let mut room = IN_FLIGHT_MAX.saturating_sub(self.next - self.answered_below());
+        let mut room = self.room();
         // `send` fails if the waiting command was dropped. Then there is still room for the next
         // one.
         while room > 0
@@ -173,10 +173,9 @@ impl Commands {
             let answer = self.execute(in_flight.cluster, request, ends_at).await;
             drop(in_flight);
             match answer {
-                Ok(answer) => return Ok(answer),
                 // No copy of the command was applied, so it can be sent in a new session.
                 Err(ClientError::SessionExpired) => self.ended(id),
-                Err(error) => return Err(error),
+                answer => return answer,
             }
         }
     }
@@ -226,7 +225,7 @@ impl Commands {
                 if state.id != Some(id) {
                     return Ok(None);
                 }
-                if state.has_room() {
+                if state.room() > 0 {
                     let sequence = state.next;
                     state.next += 1;
                     state.in_flight.insert(sequence);
@@ -268,23 +267,16 @@ impl Commands {
         Ok(self.router.execute(request, plan).await?.response)
     }
 
-    /// Waits until `done` completes, but no longer than until `ends_at`.
-    ///
-    /// # Errors
-    /// [`ClientError::Unavailable`] with the reason `why_not`, if `done` did not complete by
-    /// `ends_at`.
+    /// Waits for `done`. At `ends_at`, fails with the reason `why_not`.
     async fn within<F: Future>(
         &self,
         ends_at: Duration,
         done: F,
         why_not: &str,
     ) -> Result<F::Output, ClientError> {
-        let runtime = &self.router.runtime;
-        let late = runtime.sleep(ends_at.saturating_sub(runtime.now()));
-        match select(pin!(done), late).await {
-            Either::Left((output, _)) => Ok(output),
-            Either::Right(_) => Err(ClientError::Unavailable { reason: why_not.to_owned() }),
-        }
+        let runtime = &*self.router.runtime;
+        let output = within(runtime, ends_at.saturating_sub(runtime.now()), done).await;
+        output.ok_or_else(|| ClientError::Unavailable { reason: why_not.to_owned() })
     }
 }
 

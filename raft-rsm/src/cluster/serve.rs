@@ -251,6 +251,8 @@ impl ServeOptions {
             runtime: Arc::clone(&runtime),
         };
         let waits_for = |text| raft.set_waits_for(Some(text));
+        let is_locked =
+            |error: &_| matches!(error, ServeError::Storage(StorageError::InUse { .. }));
         let opened = async {
             let storage =
                 retry_while_held(&*runtime, is_locked, || self.open(&automatic, &waits_for));
@@ -303,10 +305,6 @@ impl ServeOptions {
 
 /// An automatic start waits at least this long for an answer, even with a short election timeout.
 const PATIENCE_MIN: Duration = Duration::from_secs(1);
-
-fn is_locked(error: &ServeError) -> bool {
-    matches!(error, ServeError::Storage(StorageError::InUse { .. }))
-}
 
 impl std::fmt::Debug for ServeOptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -66,7 +66,6 @@ impl Sockets {
         self.advertise.as_deref().or(listen).or(self.cluster.address(id)).map(str::to_owned)
     }
 
-    /// Checks that the port is available.
     pub(super) fn check_port(&self) -> Result<(), BindError> {
         let address = self.listen_address();
         TcpListener::bind(&address).map(drop).map_err(|source| BindError { address, source })

@@ -16,7 +16,6 @@ const MEMBER_BYTES: usize = 19;
 #[error("the bytes are not a valid configuration")]
 pub struct NoConfiguration;
 
-/// Returns how many bytes [`encode_configuration`] appends.
 pub(crate) fn encoded_configuration_len(configuration: &Configuration) -> usize {
     let set = |members: &[Member]| -> usize {
         4 + members.iter().map(|m| MEMBER_BYTES + address(m).len()).sum::<usize>()
@@ -24,7 +23,6 @@ pub(crate) fn encoded_configuration_len(configuration: &Configuration) -> usize 
     set(configuration.voters()) + set(configuration.outgoing()) + set(configuration.learners())
 }
 
-/// Appends the binary format of `configuration` to `out`.
 pub(crate) fn encode_configuration(configuration: &Configuration, out: &mut impl BufMut) {
     for set in [configuration.voters(), configuration.outgoing(), configuration.learners()] {
         // A list with more than `u32::MAX` members is never sent, because it is also too long for a

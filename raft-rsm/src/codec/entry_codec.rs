@@ -11,7 +11,6 @@ use crate::codec::configuration_codec::{
     decode_configuration, encode_configuration, encoded_configuration_len,
 };
 
-/// The length of the header of an entry, in bytes.
 pub(crate) const ENTRY_HEADER_BYTES: usize = 24;
 
 const KIND_EMPTY: u8 = 0;
@@ -55,7 +54,6 @@ pub enum DecodeEntryError {
     },
 }
 
-/// Returns the length of an entry in its binary format, in bytes.
 pub(crate) fn encoded_entry_len(entry: &Entry) -> usize {
     let payload = match &entry.payload {
         Payload::Empty => 0,
@@ -65,7 +63,6 @@ pub(crate) fn encoded_entry_len(entry: &Entry) -> usize {
     ENTRY_HEADER_BYTES + payload
 }
 
-/// Appends the binary format of `entry` to `out`.
 pub(crate) fn encode_entry(entry: &Entry, out: &mut impl BufMut) {
     if let Some(command) = encode_without_command(entry, out) {
         out.put_slice(command);

@@ -137,7 +137,6 @@ pub struct Checksum {
 }
 
 impl SnapshotStatus {
-    /// Returns the length of the `held` list, in bytes.
     pub(crate) fn held_bytes(&self) -> usize {
         match self {
             SnapshotStatus::Continue { held, .. } => size_of_val(held.as_slice()),

@@ -75,7 +75,6 @@ mod kind {
     pub(super) const TOO_LONG: u8 = 3;
 }
 
-/// Appends the binary form of `packet` to `out`.
 pub(crate) fn encode_packet(packet: &Packet, out: &mut BytesMut) {
     encode_packet_with(packet, out, &mut |payload, out| out.extend_from_slice(payload));
 }

@@ -133,12 +133,10 @@ impl Draft {
         Draft::new(TICK, &[], 0)
     }
 
-    /// Creates the payload that opens a session.
     pub(crate) fn open(limits: TableLimits) -> Draft {
         Draft::new(OPEN, limits.to_bytes().as_flattened(), 0)
     }
 
-    /// Creates the payload that closes a session.
     pub(crate) fn close(session: SessionId) -> Draft {
         Draft::new(CLOSE, &session.0.to_le_bytes(), 0)
     }

@@ -31,25 +31,6 @@ use crate::versions::{self, FIRST};
 
 const VERSION: u8 = 1;
 
-/// The kinds of requests, each with its byte.
-const KINDS: [(u8, Kind); 15] = [
-    (1, Kind::Propose),
-    (2, Kind::Query(Consistency::Linearizable)),
-    (3, Kind::Status),
-    (4, Kind::Query(Consistency::Lease)),
-    (5, Kind::Query(Consistency::Stale)),
-    (6, Kind::Change),
-    (7, Kind::Transfer),
-    (8, Kind::Snapshot),
-    (9, Kind::OpenSession),
-    (10, Kind::CloseSession),
-    (11, Kind::ProposeInSession),
-    (12, Kind::ProposeOnce),
-    (13, Kind::QueryWhenReady),
-    (14, Kind::Rejoin),
-    (15, Kind::IsEmpty),
-];
-
 /// This bit of a request's kind says that [`RequestVersions`] follow.
 const HAS_VERSIONS: u8 = 0x80;
 
@@ -74,7 +55,7 @@ pub(crate) const STATUS_WITH_VERSIONS: u32 = 2;
 /// incarnation and the address of the copy. Earlier releases ignore the body.
 pub(crate) type CopyNotice = (Incarnation, String);
 
-/// The kind of a request, which decides what its body contains. Each kind needs a row in [`KINDS`].
+/// The kind of a request, which decides what its body contains.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// The body is a command.
@@ -122,10 +103,42 @@ impl Kind {
             Kind::Change | Kind::Transfer | Kind::Snapshot => Access::Operator,
         }
     }
+}
 
-    fn byte(self) -> u8 {
-        KINDS.iter().find(|(_, kind)| *kind == self).map_or(0, |(byte, _)| *byte)
-    }
+/// Defines both conversions from one list. A missing kind is a compile error.
+macro_rules! kind_bytes {
+    ($($kind:ident $(($consistency:path))? => $byte:literal,)*) => {
+        impl Kind {
+            fn byte(self) -> u8 {
+                match self { $(Kind::$kind $(($consistency))? => $byte,)* }
+            }
+
+            fn of_byte(byte: u8) -> Result<Kind, ProtocolError> {
+                match byte {
+                    $($byte => Ok(Kind::$kind $(($consistency))?),)*
+                    _ => Err(ProtocolError::UnknownKind(byte)),
+                }
+            }
+        }
+    };
+}
+
+kind_bytes! {
+    Propose => 1,
+    Query(Consistency::Linearizable) => 2,
+    Status => 3,
+    Query(Consistency::Lease) => 4,
+    Query(Consistency::Stale) => 5,
+    Change => 6,
+    Transfer => 7,
+    Snapshot => 8,
+    OpenSession => 9,
+    CloseSession => 10,
+    ProposeInSession => 11,
+    ProposeOnce => 12,
+    QueryWhenReady => 13,
+    Rejoin => 14,
+    IsEmpty => 15,
 }
 
 /// Why a node did not carry out a request, in its serialized form. Postcard stores neither the
@@ -259,7 +272,6 @@ pub(crate) fn encode_request<B: Serialize>(
     postcard::to_extend(body, buffer).map(Bytes::from)
 }
 
-/// Encodes a request for the status of a node.
 pub(crate) fn encode_status_request() -> Bytes {
     Bytes::from(head(Kind::Status, RequestVersions { client: STATUS_WITH_VERSIONS, body: FIRST }))
 }
@@ -359,12 +371,10 @@ pub(crate) fn without_versions(request: &[u8]) -> Option<Bytes> {
     can_read.then(|| Bytes::from([&[VERSION, kind.byte()], body].concat()))
 }
 
-/// Decodes the kind and the body of a request.
 pub(crate) fn decode_request(request: &[u8]) -> Result<(Kind, &[u8]), ProtocolError> {
     decode_versioned(request).map(|(kind, _, body)| (kind, body))
 }
 
-/// Decodes a request with its versions.
 pub(crate) fn decode_versioned(
     request: &[u8],
 ) -> Result<(Kind, RequestVersions, &[u8]), ProtocolError> {
@@ -374,10 +384,7 @@ pub(crate) fn decode_versioned(
         (versions.client, body) = split_version(body)?;
         (versions.body, body) = split_version(body)?;
     }
-    let byte = kind & !HAS_VERSIONS;
-    let known = KINDS.into_iter().find(|(known, _)| *known == byte);
-    let (_, kind) = known.ok_or(ProtocolError::UnknownKind(byte))?;
-    Ok((kind, versions, body))
+    Ok((Kind::of_byte(kind & !HAS_VERSIONS)?, versions, body))
 }
 
 /// Encodes an answer in the form of version 1: see [`encode_response_in`].

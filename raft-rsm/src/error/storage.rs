@@ -57,7 +57,6 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Returns whether the disk is full.
     pub(crate) fn is_full(&self) -> bool {
         matches!(self, StorageError::Io { source, .. } if is_full(source))
     }

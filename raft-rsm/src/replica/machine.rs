@@ -213,7 +213,6 @@ pub(crate) trait Gate: Send + Sync {
     ) -> Result<(Value, usize), ProtocolError>;
 }
 
-/// The gate of one type of machine.
 pub(crate) struct MachineGate<M: StateMachine> {
     admission: Admission<M::Command>,
     authorization: Authorization<M::Command>,

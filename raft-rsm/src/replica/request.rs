@@ -90,7 +90,6 @@ impl Request {
     }
 }
 
-/// Why a request is refused.
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum Refusal {
     Busy,

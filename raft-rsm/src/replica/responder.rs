@@ -76,14 +76,12 @@ impl<T, E> Responder<T, E> {
 impl<T: Encode, E: Into<Failure>> Responder<T, E> {
     /// Sends the result. A caller that has stopped waiting does not get it.
     pub(crate) fn answer(self, result: Result<T, E>) {
-        match (self, result) {
-            (Responder::Local(sender), result) => drop(sender.send(result)),
-            (Responder::Remote { reply, .. }, Ok(result)) => {
-                reply.send(protocol::encode_response(Ok(&result)));
-            }
-            (Responder::Remote { reply, .. }, Err(error)) => {
-                reply.send(protocol::encode_response::<()>(Err(error.into())));
-            }
+        match self {
+            Responder::Local(sender) => drop(sender.send(result)),
+            Responder::Remote { reply, .. } => reply.send(match result {
+                Ok(result) => protocol::encode_response(Ok(&result)),
+                Err(error) => protocol::encode_response::<()>(Err(error.into())),
+            }),
         }
     }
 }

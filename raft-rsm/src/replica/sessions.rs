@@ -50,7 +50,6 @@ const NAME_OVERHEAD_BYTES: u64 = 136;
 const UNUSED_AGE_MAX_NANOS: u64 = 60_000_000_000;
 
 impl TableLimits {
-    /// Returns the limits for sessions without commands.
     fn of_unused(self) -> TableLimits {
         TableLimits { age_max_nanos: self.age_max_nanos.min(UNUSED_AGE_MAX_NANOS), ..self }
     }
@@ -148,7 +147,7 @@ impl From<SessionRefusal> for ProposeError {
 }
 
 /// The session table. Sessions and names have separate limits.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct Sessions {
     /// The version of the state machine that is in force, or [`versions::UNKNOWN`].
     version: u32,
@@ -250,7 +249,6 @@ impl Sessions {
         self.version = version;
     }
 
-    /// Opens a session for the entry at `index`.
     pub(crate) fn open(
         &mut self,
         index: LogIndex,
@@ -406,7 +404,6 @@ impl Sessions {
         }
     }
 
-    /// Returns how full the table is.
     pub(crate) fn usage(&self) -> TableUsage {
         TableUsage {
             sessions: self.open.len() as u64,

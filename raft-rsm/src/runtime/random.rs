@@ -1,11 +1,12 @@
-//! Random numbers for [`ThreadRuntime`](super::ThreadRuntime) and `TokioRuntime`.
+//! Random numbers for the runtimes, and for the faults of a network in memory.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A SplitMix64 generator that threads share without a lock. It is not suitable for secrets.
-pub(super) struct Random(AtomicU64);
+#[derive(Default)]
+pub(crate) struct Random(pub(crate) AtomicU64);
 
 impl Random {
     /// The seed comes from the operating system, through the random keys of the standard library's
@@ -14,7 +15,7 @@ impl Random {
         Random(AtomicU64::new(RandomState::new().build_hasher().finish()))
     }
 
-    pub(super) fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
         let mut z = self.0.fetch_add(GOLDEN_GAMMA, Ordering::Relaxed).wrapping_add(GOLDEN_GAMMA);
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -8,13 +8,12 @@ use std::task::{Context, Poll, Waker};
 
 use super::lock;
 
-/// A value with watchers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Watch<T> {
     inner: Mutex<Inner<T>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Inner<T> {
     value: T,
     version: u64,
@@ -26,7 +25,7 @@ struct Inner<T> {
 impl<T> Watch<T> {
     pub(crate) fn new(value: T) -> Watch<T> {
         let inner =
-            Inner { value, version: 1, closed: false, next_watcher: 0, wakers: BTreeMap::new() };
+            Inner { value, version: 0, closed: false, next_watcher: 0, wakers: BTreeMap::new() };
         Watch { inner: Mutex::new(inner) }
     }
 
@@ -61,35 +60,29 @@ impl<T> Watch<T> {
 fn wake_all<T>(mut inner: MutexGuard<'_, Inner<T>>) {
     let wakers = std::mem::take(&mut inner.wakers);
     drop(inner);
-    for waker in wakers.into_values() {
-        waker.wake();
-    }
+    wakers.into_values().for_each(Waker::wake);
 }
 
-/// Watches a value.
 #[derive(Debug)]
 pub(crate) struct Watcher<T> {
     watch: Arc<Watch<T>>,
     key: u64,
-    seen: u64,
+    seen: Option<u64>,
 }
 
 impl<T: Clone> Watcher<T> {
     pub(crate) fn new(watch: &Arc<Watch<T>>) -> Watcher<T> {
-        let key = {
-            let mut inner = lock(&watch.inner);
-            inner.next_watcher += 1;
-            inner.next_watcher
-        };
-        Watcher { watch: Arc::clone(watch), key, seen: 0 }
+        let mut inner = lock(&watch.inner);
+        inner.next_watcher += 1;
+        Watcher { watch: Arc::clone(watch), key: inner.next_watcher, seen: None }
     }
 
     /// Waits until there is a value that this watcher has not seen, and returns the latest value.
     /// The first call returns the current value. Returns `None` after the last value.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
         let mut inner = lock(&self.watch.inner);
-        if inner.version > self.seen {
-            self.seen = inner.version;
+        if self.seen != Some(inner.version) {
+            self.seen = Some(inner.version);
             return Poll::Ready(Some(inner.value.clone()));
         }
         if inner.closed {

@@ -87,6 +87,8 @@ const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
 
+const GRANTED: Message = Message::VoteResponse { candidate: Incarnation(0), granted: true };
+
 /// Longer than the time that any answer takes. A check that hangs fails after this time.
 const LONG: Duration = Duration::from_secs(30);
 
@@ -96,7 +98,6 @@ pub fn a_packet_of_each_kind_arrives_unchanged(network: &dyn Network) {
     for packet in packets() {
         assert_eq!(harness.send_until_it_arrives(&packet), packet);
     }
-    harness.shutdown();
 }
 
 /// `send`: carries packets as large as the largest messages and chunks of a snapshot.
@@ -108,16 +109,11 @@ pub fn a_large_packet_arrives_unchanged(network: &dyn Network) {
     };
     let entries = (1..=4_096).map(entry).collect();
     let append = Message::AppendEntries { previous: EntryId::ZERO, entries, commit: LogIndex(1) };
-    for packet in [
-        raft(append),
-        chunk(512 << 10),
-        raft(Message::VoteResponse { candidate: Incarnation(0), granted: true }),
-    ] {
+    for packet in [raft(append), chunk(512 << 10), raft(GRANTED)] {
         let arrived = harness.send_until_it_arrives(&packet);
         // `assert_eq!` would print a megabyte of text.
         assert!(arrived == packet, "a packet has changed on its way");
     }
-    harness.shutdown();
 }
 
 /// `packet_bytes_max`: a packet of this length is carried.
@@ -129,7 +125,6 @@ pub fn the_longest_packet_that_is_carried_arrives_unchanged(network: &dyn Networ
         let arrived = harness.send_until_it_arrives(&packet);
         assert!(arrived == packet, "a packet has changed on its way");
     }
-    harness.shutdown();
 }
 
 /// `send`: each packet arrives only at its receiver.
@@ -149,7 +144,6 @@ pub fn packets_for_several_nodes_arrive_at_each(network: &dyn Network) {
     for id in [ONE, TWO, THREE] {
         assert!(harness.packets(id).iter().all(|packet| packet.to() == id));
     }
-    harness.shutdown();
 }
 
 /// `send`: returns at once, and drops the packet if the queue is full. (openraft #1810, #833: one
@@ -163,38 +157,29 @@ pub fn sending_never_waits_however_full_the_queue_is(network: &dyn Network) {
     for _ in 0..20_000 {
         harness.transport(ONE).send(packet.clone());
     }
-    let packet = raft_between(
-        ONE,
-        THREE,
-        Message::VoteResponse { candidate: Incarnation(0), granted: true },
-    );
+    let packet = raft_between(ONE, THREE, GRANTED);
     assert_eq!(harness.send_until_it_arrives(&packet), packet, "others are reached all the same");
-    harness.shutdown();
 }
 
 /// `send`: reaches a peer that restarts at the same address.
 pub fn a_node_that_restarts_is_reached_again(network: &dyn Network) {
     let mut harness = Harness::new(network);
-    let packet = raft(Message::VoteResponse { candidate: Incarnation(0), granted: true });
+    let packet = raft(GRANTED);
     for _ in 0..3 {
         harness.send_until_it_arrives(&packet);
         harness.restart(network, TWO);
         assert!(harness.packets(TWO).is_empty());
     }
     harness.send_until_it_arrives(&packet);
-    let back =
-        raft_between(TWO, ONE, Message::VoteResponse { candidate: Incarnation(0), granted: true });
+    let back = raft_between(TWO, ONE, GRANTED);
     harness.send_until_it_arrives(&back);
-    harness.shutdown();
 }
 
 /// `set_peers`: all peers in the list are reached, even if the previous list did not contain them.
 pub fn peers_that_are_named_are_reached(network: &dyn Network) {
     let harness = Harness::new(network);
-    let (one, peers) = (harness.transport(ONE), network.peers());
-    let packets = [TWO, THREE].map(|to| {
-        raft_between(ONE, to, Message::VoteResponse { candidate: Incarnation(0), granted: true })
-    });
+    let (one, peers) = (Arc::clone(harness.transport(ONE)), network.peers());
+    let packets = [TWO, THREE].map(|to| raft_between(ONE, to, GRANTED));
     for _ in 0..3 {
         let without_two: Vec<_> = peers.iter().filter(|peer| peer.id != TWO).cloned().collect();
         one.set_peers(&without_two);
@@ -206,7 +191,7 @@ pub fn peers_that_are_named_are_reached(network: &dyn Network) {
         one.set_peers(&ids);
         packets.iter().for_each(|packet| drop(harness.send_until_it_arrives(packet)));
     }
-    harness.shutdown();
+    drop(harness);
     one.set_peers(&peers);
 }
 
@@ -216,7 +201,7 @@ pub fn naming_the_same_peers_again_disturbs_nothing(network: &dyn Network) {
     let harness = Harness::new(network);
     let (one, peers) = (harness.transport(ONE), network.peers());
     one.set_peers(&peers);
-    let packet = raft(Message::VoteResponse { candidate: Incarnation(0), granted: true });
+    let packet = raft(GRANTED);
     harness.send_until_it_arrives(&packet);
     harness.send_until_it_arrives(&raft_between(
         TWO,
@@ -229,7 +214,6 @@ pub fn naming_the_same_peers_again_disturbs_nothing(network: &dyn Network) {
     }
     wait_until(|| harness.packets(TWO).len() >= PACKETS);
     assert!(harness.disconnected(ONE).is_empty() && harness.disconnected(TWO).is_empty());
-    harness.shutdown();
 }
 
 /// `set_peers`: if the list contains an incarnation for a peer, a process with another incarnation
@@ -246,8 +230,7 @@ pub fn a_peer_is_the_incarnation_that_is_named(network: &dyn Network) {
     };
     let others: Vec<_> = peers.iter().cloned().map(replaced).collect();
     let vote = |from, to, term| {
-        let (incarnation, message) =
-            (Incarnation(5), Message::VoteResponse { candidate: Incarnation(0), granted: true });
+        let (incarnation, message) = (Incarnation(5), GRANTED);
         Packet::Raft(Envelope { from, incarnation, is_meant: true, to, term, message })
     };
     let ways = [(ONE, TWO), (TWO, ONE)];
@@ -275,19 +258,14 @@ pub fn a_peer_is_the_incarnation_that_is_named(network: &dyn Network) {
             assert!(!is_there, "from {from} to {to}, and node 2 is another incarnation");
         }
     }
-    harness.shutdown();
 }
 
 /// `disconnected`: called when the connection to a peer closes.
 pub fn a_peer_that_goes_away_is_reported(network: &dyn Network) {
     let harness = Harness::new(network);
-    harness.send_until_it_arrives(&raft(Message::VoteResponse {
-        candidate: Incarnation(0),
-        granted: true,
-    }));
+    harness.send_until_it_arrives(&raft(GRANTED));
     block_on(harness.transport(TWO).shutdown());
     wait_until(|| harness.disconnected(ONE).contains(&TWO));
-    harness.shutdown();
 }
 
 /// `call`: the service receives the request, and the caller receives the answer.
@@ -298,7 +276,6 @@ pub fn a_request_is_answered(network: &dyn Network) {
         assert_eq!(answer, Ok(Bytes::from(format!("{id}: hello"))));
     }
     assert_eq!(harness.call(ONE, ""), Ok(Bytes::from("1: ")));
-    harness.shutdown();
 }
 
 /// `call`: carries a request and an answer of 1 MiB.
@@ -307,7 +284,6 @@ pub fn a_large_request_has_a_large_answer(network: &dyn Network) {
     let request = "0123456789abcdef".repeat(64 << 10);
     let answer = harness.call(ONE, &request).expect("an answer");
     assert!(answer == format!("1: {request}"), "the answer to a large request is wrong");
-    harness.shutdown();
 }
 
 /// `call`: any number of requests may be open. A slow request does not delay the others.
@@ -324,7 +300,6 @@ pub fn requests_in_flight_are_answered_in_any_order(network: &dyn Network) {
     for (i, answer) in answers.into_iter().enumerate() {
         assert_eq!(answer, Ok(Bytes::from(format!("1: {i}"))));
     }
-    harness.shutdown();
 }
 
 /// [`crate::transport::Reply`]: if it is dropped without an answer, the request fails at once.
@@ -335,7 +310,6 @@ pub fn a_request_without_an_answer_fails_at_once_and_may_have_taken_effect(netwo
     assert!(matches!(error, CallError::MaybeSent { to: ONE, .. }), "{error}");
     harness.answer(ONE, Answering::Echo);
     assert_eq!(harness.call(ONE, "again"), Ok(Bytes::from("1: again")));
-    harness.shutdown();
 }
 
 /// `call`: waits for an answer no longer than its deadline.
@@ -354,7 +328,6 @@ pub fn a_request_fails_at_its_deadline_and_may_have_taken_effect(network: &dyn N
     }
     harness.answer(ONE, Answering::Echo);
     assert_eq!(harness.call(ONE, "again"), Ok(Bytes::from("1: again")));
-    harness.shutdown();
 }
 
 /// `call`: fails when the connection closes, before the deadline.
@@ -373,7 +346,6 @@ pub fn a_request_under_way_fails_when_the_node_goes_away_and_may_have_taken_effe
         let error = result.recv_timeout(LONG / 2).expect("an end").expect_err("no answer");
         assert!(matches!(error, CallError::MaybeSent { to: ONE, .. }), "{error}");
     });
-    harness.shutdown();
 }
 
 /// `call`: returns [`CallError::NotSent`] if the request was not sent.
@@ -386,7 +358,6 @@ pub fn a_request_to_a_node_that_is_not_there_was_not_sent(network: &dyn Network)
     }
     let error = harness.call(NodeId(9), "hello").expect_err("there is no such node");
     assert!(matches!(error, CallError::NotSent { to: NodeId(9), .. }), "{error}");
-    harness.shutdown();
 }
 
 /// `call`: reaches a node that has restarted.
@@ -398,7 +369,6 @@ pub fn a_node_that_restarts_is_called_again(network: &dyn Network) {
         // The client may notice the closed connection only when it sends the next request.
         wait_until(|| harness.call(TWO, "again").is_ok());
     }
-    harness.shutdown();
 }
 
 /// `call`: dropping the future discards the answer. The request still arrives, and other requests
@@ -416,7 +386,6 @@ pub fn a_request_arrives_although_its_caller_has_gone_away(network: &dyn Network
     });
     wait_until(|| harness.requests(ONE).contains(&Bytes::from("left alone")));
     assert!(harness.call(ONE, "next").is_ok());
-    harness.shutdown();
 }
 
 /// `nodes`: returns the nodes that can be called, sorted. `learn`: keeps the nodes that the
@@ -429,13 +398,12 @@ pub fn a_client_knows_the_nodes(network: &dyn Network) {
     assert_eq!(harness.connector().nodes(), [ONE, TWO, THREE]);
     assert_eq!(harness.call(ONE, "hello"), Ok(Bytes::from("1: hello")));
     assert_eq!(harness.call(TWO, "hello"), Ok(Bytes::from("2: hello")));
-    harness.shutdown();
 }
 
 /// `shutdown`: nothing is delivered after it has returned. A second call is allowed.
 pub fn after_a_shutdown_nothing_is_delivered(network: &dyn Network) {
     let harness = Harness::new(network);
-    let packet = raft(Message::VoteResponse { candidate: Incarnation(0), granted: true });
+    let packet = raft(GRANTED);
     harness.send_until_it_arrives(&packet);
     for _ in 0..1_000 {
         harness.transport(ONE).send(packet.clone());
@@ -445,19 +413,13 @@ pub fn after_a_shutdown_nothing_is_delivered(network: &dyn Network) {
     for _ in 0..1_000 {
         harness.transport(ONE).send(packet.clone());
     }
-    let to_one =
-        raft_between(TWO, ONE, Message::VoteResponse { candidate: Incarnation(0), granted: true });
+    let to_one = raft_between(TWO, ONE, GRANTED);
     harness.transport(TWO).send(to_one);
-    harness.send_until_it_arrives(&raft_between(
-        ONE,
-        THREE,
-        Message::VoteResponse { candidate: Incarnation(0), granted: true },
-    ));
+    harness.send_until_it_arrives(&raft_between(ONE, THREE, GRANTED));
     assert!(harness.call(TWO, "hello").is_err());
     block_on(harness.transport(TWO).shutdown());
     assert_eq!(harness.packets(TWO).len(), delivered);
     assert!(harness.packets(ONE).is_empty());
-    harness.shutdown();
 }
 
 fn raft(message: Message) -> Packet {

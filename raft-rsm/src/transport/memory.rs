@@ -20,11 +20,11 @@ use raft_core::NodeId;
 
 pub use self::connector::MemoryConnector;
 pub use self::faults::Faults;
-use self::faults::Random;
 pub use self::node::MemoryTransport;
 use self::node::RunningNode;
 use self::transit::Transit;
 use crate::Runtime;
+use crate::runtime::random::Random;
 use crate::sync::lock;
 
 /// The options of a [`MemoryNetwork`].
@@ -109,7 +109,7 @@ impl MemoryNetwork {
     pub fn new(runtime: Arc<dyn Runtime>, options: MemoryOptions) -> MemoryNetwork {
         let transit = Arc::new(Transit::new(options.flight_max));
         runtime.spawn("memory-network", Arc::clone(&transit).run(Arc::clone(&runtime)).boxed());
-        let state = Mutex::new(State { random: Random(options.seed), ..State::default() });
+        let state = Mutex::new(State { random: Random(options.seed.into()), ..State::default() });
         MemoryNetwork { shared: Arc::new(Shared { runtime, options, transit, state }) }
     }
 

@@ -41,7 +41,7 @@ pub(crate) mod handshake;
 mod incoming;
 mod link;
 mod moved;
-mod queue;
+pub(crate) mod queue;
 mod reader;
 mod requests;
 mod resolver;

@@ -110,7 +110,7 @@ impl Tls {
             thread::sleep(READ_EACH);
             load()
         })?;
-        let refused = Cause::NAMES.map(|name| (name.to_owned(), 0)).into();
+        let refused = Cause::ALL.map(|cause| (cause.name().to_owned(), 0)).into();
         let shared = Arc::new(Shared {
             current: Mutex::new(Arc::new(credentials)),
             dir,
@@ -246,7 +246,8 @@ impl Shared {
 
     fn replace(&self, used: &mut Files, files: Files, credentials: Credentials) {
         if files != *used {
-            std::mem::replace(&mut *lock(&self.current), Arc::new(credentials)).mark_replaced();
+            let old = std::mem::replace(&mut *lock(&self.current), Arc::new(credentials));
+            old.replaced_at.get_or_init(Instant::now);
             *used = files;
             lock(&self.status).reloads += 1;
             tracing::info!(dir = ?self.dir, "read the changed TLS files");

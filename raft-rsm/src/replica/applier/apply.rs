@@ -36,7 +36,6 @@ enum Outcome {
     Nothing,
 }
 
-/// The applier's next step for an entry.
 enum Step<'a> {
     /// The machine gets this command. With a key, the response is stored for repetitions.
     Apply(&'a [u8], Option<AnswerKey<'a>>),

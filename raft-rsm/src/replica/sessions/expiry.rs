@@ -45,8 +45,6 @@ impl PartialEq for ByActivity {
     }
 }
 
-impl Eq for ByActivity {}
-
 impl Sessions {
     /// Ends the sessions that have expired at the log time `time`, and forgets the command names
     /// that are too old.

@@ -70,7 +70,6 @@ impl Sessions {
 }
 
 impl FrozenSessions {
-    /// Writes the session table to the image of a snapshot.
     pub(crate) fn write_to(&self, image: &mut dyn Write) -> io::Result<()> {
         for limits in [self.session_limits, self.name_limits] {
             image.write_all(limits.to_bytes().as_flattened())?;

@@ -27,8 +27,6 @@ impl<K: Eq + Hash, V: PartialEq, S: BuildHasher> PartialEq for Shards<K, V, S> {
     }
 }
 
-impl<K: Eq + Hash, V: Eq, S: BuildHasher> Eq for Shards<K, V, S> {}
-
 /// A quick hash for the ids of sessions. Clients cannot choose these ids, so it needs no secret key.
 pub(super) type IdHash = BuildHasherDefault<IdHasher>;
 
@@ -41,7 +39,7 @@ impl Hasher for IdHasher {
     }
 
     fn write_u64(&mut self, number: u64) {
-        // With the factor of `spread`, all ids in one part would have some equal bits in their hashes.
+        // With the factor of `Key::shard`, all ids in one part would have some equal bits in their hashes.
         let product = (self.0 ^ number).wrapping_mul(0xD6E8_FEB8_6659_FD93);
         self.0 = product ^ (product >> 32);
     }

@@ -4,27 +4,22 @@
 
 mod held;
 
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::Write;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
-use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use raft_core::{NodeId, SnapshotMeta};
 
 use self::held::Held;
-use crate::error::is_full;
-use crate::error::{StopReason, with_causes};
+use crate::error::{StopReason, is_full, with_causes};
 use crate::replica::intake::{Completion, Intake};
-use crate::runtime::{WorkLost, blocking};
+use crate::runtime::{WorkLost, blocking, within};
 use crate::storage::{SnapshotWriter, StorageError};
-use crate::sync::lock;
+use crate::transport::net::queue::{BatchQueue, Closed};
 use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::{Runtime, Storage, Transport};
 
@@ -47,87 +42,43 @@ const STALE_AFTER: Duration = Duration::from_secs(10);
 const FULL_PAUSE: Duration = Duration::from_secs(2);
 
 /// The queue of chunks from the driver to the receiver.
-#[derive(Debug, Default)]
 pub(crate) struct Chunks {
-    inner: Mutex<Inner>,
+    /// An empty queue accepts any chunk. Otherwise a chunk larger than the limit would never arrive.
+    queue: BatchQueue<SnapshotChunk>,
     /// The number of chunks that were dropped because of a wrong checksum.
     damaged: AtomicU64,
     /// The number of transfers that were refused because the image is too long.
     too_long: AtomicU64,
 }
 
-#[derive(Debug, Default)]
-struct Inner {
-    queue: VecDeque<SnapshotChunk>,
-    bytes: usize,
-    closed: bool,
-    waker: Option<Waker>,
-}
-
-enum Event {
-    Chunk(SnapshotChunk),
-    Timeout,
-    Closed,
+impl Default for Chunks {
+    fn default() -> Chunks {
+        let queue = BatchQueue::new(CHUNKS_MAX, CHUNK_BYTES_MAX);
+        Chunks { queue, damaged: AtomicU64::new(0), too_long: AtomicU64::new(0) }
+    }
 }
 
 impl Chunks {
     /// Queues a chunk, or drops it if the queue is full.
     pub(crate) fn push(&self, chunk: SnapshotChunk) {
-        let mut inner = lock(&self.inner);
-        let bytes = inner.bytes.saturating_add(chunk.data.len());
-        // One chunk is always accepted. Otherwise a chunk larger than the limit would never arrive.
-        let full = inner.queue.len() >= CHUNKS_MAX || bytes > CHUNK_BYTES_MAX;
+        let bytes = chunk.data.len();
         // An empty chunk only asks for the status of the transfer. If the queue contains other
         // chunks, the answers to those report the status anyway, so the empty chunk is dropped.
-        let asks = chunk.data.is_empty();
-        if inner.closed || ((full || asks) && !inner.queue.is_empty()) {
-            return;
-        }
-        inner.bytes = bytes;
-        inner.queue.push_back(chunk);
-        if let Some(waker) = inner.waker.take() {
-            waker.wake();
+        if bytes > 0 || self.queue.is_empty() {
+            let _ = self.queue.push(chunk, bytes);
         }
     }
 
-    /// Returns how many chunks have arrived damaged.
     pub(crate) fn damaged(&self) -> u64 {
         self.damaged.load(Ordering::Relaxed)
     }
 
-    /// Returns how many transfers had an image longer than this node accepts.
     pub(crate) fn too_long(&self) -> u64 {
         self.too_long.load(Ordering::Relaxed)
     }
 
     pub(crate) fn close(&self) {
-        let mut inner = lock(&self.inner);
-        inner.closed = true;
-        inner.queue.clear();
-        if let Some(waker) = inner.waker.take() {
-            waker.wake();
-        }
-    }
-
-    async fn next(&self, mut timeout: Option<BoxFuture<'static, ()>>) -> Event {
-        poll_fn(|cx| {
-            {
-                let mut inner = lock(&self.inner);
-                if inner.closed {
-                    return Poll::Ready(Event::Closed);
-                }
-                if let Some(chunk) = inner.queue.pop_front() {
-                    inner.bytes = inner.bytes.saturating_sub(chunk.data.len());
-                    return Poll::Ready(Event::Chunk(chunk));
-                }
-                inner.waker = Some(cx.waker().clone());
-            }
-            match &mut timeout {
-                Some(timeout) => timeout.poll_unpin(cx).map(|()| Event::Timeout),
-                None => Poll::Pending,
-            }
-        })
-        .await
+        self.queue.close();
     }
 }
 
@@ -190,11 +141,15 @@ impl Receiving {
         let mut incoming: Option<Incoming> = None;
         let mut over = Over::default();
         loop {
-            let timeout = incoming.as_ref().map(|_| self.runtime.sleep(STALE_AFTER));
-            match self.chunks.next(timeout).await {
+            let next = poll_fn(|cx| self.chunks.queue.poll_pop(cx));
+            let next = match incoming.is_some() {
+                true => within(&*self.runtime, STALE_AFTER, next).await,
+                false => Some(next.await),
+            };
+            match next {
                 // A damaged chunk is handled like a lost one: the sender repeats it.
-                Event::Chunk(chunk) if !chunk.is_sound() => self.count_damaged(&chunk),
-                Event::Chunk(chunk) => {
+                Some(Ok(chunk)) if !chunk.is_sound() => self.count_damaged(&chunk),
+                Some(Ok(chunk)) => {
                     let (name, image_bytes) =
                         (Name { from: chunk.from, transfer: chunk.transfer }, chunk.image_bytes);
                     // The box keeps the task small while no snapshot arrives.
@@ -208,10 +163,8 @@ impl Receiving {
                         }
                     }
                 }
-                Event::Timeout => {
-                    over.given_up = incoming.take().map(|stale| stale.name).or(over.given_up);
-                }
-                Event::Closed => return,
+                None => over.given_up = incoming.take().map(|stale| stale.name).or(over.given_up),
+                Some(Err(Closed)) => return,
             }
         }
     }
@@ -243,7 +196,10 @@ impl Receiving {
                     self.refuse_too_long(name, &chunk, over);
                     return Ok(other);
                 }
-                if !may_begin(name, &chunk, other.as_ref(), over, now) {
+                let may_begin = now >= over.full_until
+                    && over.given_up != Some(name)
+                    && other.as_ref().is_none_or(|other| other.yields_to(&chunk, now));
+                if !may_begin {
                     self.respond(name, SnapshotStatus::Refused);
                     return Ok(other);
                 }
@@ -358,18 +314,12 @@ impl Receiving {
         status: &SnapshotStatus,
     ) -> T {
         let mut work = pin!(work);
-        let mut timer = self.runtime.sleep(ALIVE_EACH);
-        poll_fn(|cx| {
-            if let Poll::Ready(result) = work.as_mut().poll(cx) {
-                return Poll::Ready(result);
+        loop {
+            match within(&*self.runtime, ALIVE_EACH, work.as_mut()).await {
+                Some(result) => return result,
+                None => self.respond(name, status.clone()),
             }
-            while timer.poll_unpin(cx).is_ready() {
-                self.respond(name, status.clone());
-                timer = self.runtime.sleep(ALIVE_EACH);
-            }
-            Poll::Pending
-        })
-        .await
+        }
     }
 
     /// Returns the value, or stops the node if the disk has failed.
@@ -397,19 +347,6 @@ impl Receiving {
             status,
         }));
     }
-}
-
-/// Returns whether a new transfer may begin and replace the one in progress.
-fn may_begin(
-    name: Name,
-    chunk: &SnapshotChunk,
-    other: Option<&Incoming>,
-    over: &Over,
-    now: Duration,
-) -> bool {
-    now >= over.full_until
-        && over.given_up != Some(name)
-        && other.is_none_or(|other| other.yields_to(chunk, now))
 }
 
 impl Incoming {

@@ -10,17 +10,15 @@ mod window;
 use std::future::poll_fn;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::sync::Arc;
-use std::task::Poll;
 
 use bytes::Bytes;
-use futures::FutureExt;
 use raft_core::{EntryId, NodeId, SnapshotMeta};
 
 pub(crate) use self::pace::Pace;
 use self::window::{Lost, Window};
 use crate::codec::image::STUB_BYTES;
 use crate::error::{StopReason, with_causes};
-use crate::runtime::blocking;
+use crate::runtime::{blocking, within};
 use crate::storage::SnapshotReader;
 use crate::sync::{Watch, Watcher};
 use crate::transport::{Packet, SnapshotChunk, SnapshotStatus};
@@ -43,14 +41,8 @@ pub(crate) enum TransferResult {
 
 /// Holds the latest answer of the receiver. The driver puts the answer here, and the task that
 /// sends the snapshot takes it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Answers(Arc<Watch<Option<SnapshotStatus>>>);
-
-impl Default for Answers {
-    fn default() -> Answers {
-        Answers(Arc::new(Watch::new(None)))
-    }
-}
 
 impl Answers {
     pub(crate) fn put(&self, status: SnapshotStatus) {
@@ -134,12 +126,9 @@ impl Sending {
             }
             let due_at = if window.due(now).is_some() { turn } else { window.resend_at() };
             let until = due_at.map_or(window.ask_at(), |at| at.min(window.ask_at()));
-            let mut timeout = self.runtime.sleep(until.saturating_sub(self.runtime.now()));
-            let answer = poll_fn(|cx| match answers.poll_next(cx) {
-                Poll::Ready(answer) => Poll::Ready(answer.flatten()),
-                Poll::Pending => timeout.poll_unpin(cx).map(|()| None),
-            });
-            match answer.await {
+            let timeout = until.saturating_sub(self.runtime.now());
+            let answer = poll_fn(|cx| answers.poll_next(cx).map(Option::flatten));
+            match within(&*self.runtime, timeout, answer).await.flatten() {
                 Some(SnapshotStatus::Done) => {
                     // A follower that has the entries already answers before it has the image.
                     if window.is_all_sent() {
@@ -151,9 +140,7 @@ impl Sending {
                     }
                     return Ok(TransferResult::Delivered(meta.last));
                 }
-                Some(SnapshotStatus::Refused) => {
-                    return Ok(TransferResult::Failed);
-                }
+                Some(SnapshotStatus::Refused) => return Ok(TransferResult::Failed),
                 Some(SnapshotStatus::TooLong { image_bytes_max }) => {
                     let last = meta.last;
                     return Ok(TransferResult::TooLong { last, image_bytes, image_bytes_max });

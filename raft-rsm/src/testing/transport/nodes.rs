@@ -1,7 +1,7 @@
 //! Three nodes that record everything that their transports deliver.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -9,9 +9,10 @@ use futures::executor::block_on;
 use raft_core::NodeId;
 
 use super::{LONG, Network, ONE, THREE, TWO};
+use crate::sync::lock;
 use crate::transport::{CallError, Connector, Inbox, Packet, Reply, Service, Transport};
 
-/// Three nodes and a client.
+/// Three nodes and a client. Dropping it shuts the nodes down.
 pub(super) struct Harness {
     nodes: BTreeMap<NodeId, Node>,
     connector: Arc<dyn Connector>,
@@ -23,7 +24,6 @@ struct Node {
 }
 
 /// Records everything that the transport of one node delivers, and answers its requests.
-#[derive(Default)]
 struct Notes {
     id: u64,
     state: Mutex<State>,
@@ -62,14 +62,8 @@ impl Harness {
         self.nodes.insert(id, Node::start(id, network.transport(id)));
     }
 
-    pub(super) fn shutdown(&self) {
-        let started = Instant::now();
-        self.nodes.values().for_each(|node| block_on(node.transport.shutdown()));
-        assert!(started.elapsed() < LONG, "the shutdown took {:?}", started.elapsed());
-    }
-
-    pub(super) fn transport(&self, id: NodeId) -> &dyn Transport {
-        &*self.nodes[&id].transport
+    pub(super) fn transport(&self, id: NodeId) -> &Arc<dyn Transport> {
+        &self.nodes[&id].transport
     }
 
     pub(super) fn connector(&self) -> Arc<dyn Connector> {
@@ -123,7 +117,18 @@ impl Harness {
     }
 
     fn state(&self, id: NodeId) -> MutexGuard<'_, State> {
-        self.nodes[&id].notes.state()
+        lock(&self.nodes[&id].notes.state)
+    }
+}
+
+impl Drop for Harness {
+    fn drop(&mut self) {
+        // The transport of a failed check may hang in its shutdown.
+        if !std::thread::panicking() {
+            let started = Instant::now();
+            self.nodes.values().for_each(|node| block_on(node.transport.shutdown()));
+            assert!(started.elapsed() < LONG, "the shutdown took {:?}", started.elapsed());
+        }
     }
 }
 
@@ -148,10 +153,6 @@ impl Node {
 }
 
 impl Notes {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn echo(&self, request: &Bytes) -> Bytes {
         let mut answer = format!("{}: ", self.id).into_bytes();
         answer.extend_from_slice(request);
@@ -161,27 +162,24 @@ impl Notes {
 
 impl Inbox for Notes {
     fn deliver(&self, packet: Packet) {
-        self.state().packets.push(packet);
+        lock(&self.state).packets.push(packet);
     }
 
     fn disconnected(&self, peer: NodeId) {
-        self.state().disconnected.push(peer);
+        lock(&self.state).disconnected.push(peer);
     }
 }
 
 impl Service for Notes {
     fn call(&self, request: Bytes, reply: Reply) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         state.requests.push(request.clone());
         match state.answering {
             Answering::Echo => {
                 drop(state);
                 reply.send(self.echo(&request));
             }
-            Answering::Drop => {
-                drop(state);
-                drop(reply);
-            }
+            Answering::Drop => drop(state),
             Answering::HoldBack(until) => {
                 state.held.push((request, reply));
                 if state.held.len() >= until {

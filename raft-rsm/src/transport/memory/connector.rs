@@ -7,10 +7,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::channel::oneshot;
-use futures::future::{Either, select};
 use raft_core::NodeId;
 
 use super::{Call, Shared};
+use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
 use crate::transport::{CallError, Connector, Reply};
 
@@ -55,13 +55,11 @@ impl Connector for MemoryConnector {
         {
             return Err(not_sent("too many messages are in transit"));
         }
-        match select(answered, shared.runtime.sleep(deadline)).await {
-            Either::Left((Ok(Some(answer)), _)) => Ok(answer),
-            Either::Left((Ok(None), _)) => {
-                Err(maybe("the node ended the request without an answer"))
-            }
-            Either::Left((Err(oneshot::Canceled), _)) => Err(maybe("the connection was closed")),
-            Either::Right(_) => Err(maybe("the deadline has passed")),
+        match within(&*shared.runtime, deadline, answered).await {
+            Some(Ok(Some(answer))) => Ok(answer),
+            Some(Ok(None)) => Err(maybe("the node ended the request without an answer")),
+            Some(Err(oneshot::Canceled)) => Err(maybe("the connection was closed")),
+            None => Err(maybe("the deadline has passed")),
         }
     }
 

@@ -46,7 +46,9 @@ impl super::State {
     /// Each message takes the same number of random values. So a changed probability for one kind of
     /// fault does not change the random values of later messages.
     pub(super) fn draw(&mut self) -> Option<Arrival> {
-        let [lost, twice, late, delay, second, hold] = std::array::from_fn(|_| self.random.unit());
+        // A number from 0 to 1, excluding 1. An `f64` holds 53 bits exactly.
+        let unit = |_| (self.random.next() >> 11) as f64 / (1u64 << 53) as f64;
+        let [lost, twice, late, delay, second, hold] = std::array::from_fn(unit);
         let faults = &self.faults;
         if lost < faults.loss {
             return None;
@@ -58,23 +60,6 @@ impl super::State {
             in_order: !is_late,
             again: (twice < faults.duplicate).then(|| between(&faults.delay, second)),
         })
-    }
-}
-
-/// The state of a SplitMix64 generator.
-#[derive(Default)]
-pub(super) struct Random(pub(super) u64);
-
-impl Random {
-    /// Returns a random number from 0 to 1, excluding 1.
-    fn unit(&mut self) -> f64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^= z >> 31;
-        // An `f64` holds 53 bits exactly.
-        (z >> 11) as f64 / (1u64 << 53) as f64
     }
 }
 

@@ -13,7 +13,6 @@ use crate::identity::check_address;
 /// the memory that a faulty answer of a node can use.
 const LEARNED_MAX: usize = 1024;
 
-/// The given and the learned addresses of nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct AddressBook {
     given: Cluster,

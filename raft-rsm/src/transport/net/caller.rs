@@ -16,6 +16,7 @@ use super::calls::{BeginError, Call, Calls, Outcome};
 use super::context::Context;
 use super::dial::{DialError, Dialled, dial};
 use super::handshake::{Hello, Refusal};
+use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
 use crate::transport::{BUSY, CallError, DENIED};
 use crate::{Cluster, ClusterId, Identity};
@@ -137,7 +138,7 @@ impl Caller {
                 }
             }
         });
-        match self.context.within(deadline, identity).await {
+        match within(&*self.context.runtime, deadline, identity).await {
             Some(Ok(identity)) => identity,
             Some(Err(oneshot::Canceled)) => Err("the connector is shutting down".to_owned()),
             None => Err("no answer within the deadline".to_owned()),

@@ -46,7 +46,6 @@ struct Pending {
     sent: bool,
 }
 
-/// The result of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Answer(Bytes),
@@ -158,7 +157,6 @@ impl Calls {
         OnDrop(move || calls.close("the connection was closed"))
     }
 
-    /// Queues a request.
     pub(crate) fn begin(&self, request: Bytes) -> Result<Call, BeginError> {
         let bytes = request.len();
         // The frame also contains the id of the call.

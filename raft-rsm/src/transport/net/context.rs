@@ -1,13 +1,11 @@
 //! The parts that all connections of one transport or connector share.
 
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
 
 use futures::FutureExt;
 use futures::channel::oneshot;
-use futures::future::{Either, Shared, select};
+use futures::future::Shared;
 
 use super::connection::Connection;
 use super::counters::Counters;
@@ -97,17 +95,5 @@ impl Context {
 
     pub(crate) fn is_stopped(&self) -> bool {
         self.is_stopped.load(Ordering::Acquire)
-    }
-
-    /// Returns the output of `future`, or `None` after `timeout`. The future must not block.
-    pub(crate) async fn within<F: Future>(
-        &self,
-        timeout: Duration,
-        future: F,
-    ) -> Option<F::Output> {
-        match select(pin!(future), self.runtime.sleep(timeout)).await {
-            Either::Left((output, _)) => Some(output),
-            Either::Right(_) => None,
-        }
     }
 }

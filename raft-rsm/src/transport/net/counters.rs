@@ -93,7 +93,6 @@ impl Counter {
 }
 
 impl Counters {
-    /// Counts a refused connection.
     pub(crate) fn refuse(&self, refusal: Refusal) {
         match refusal {
             Refusal::WrongVersion => self.refused_version.add(1),

@@ -17,6 +17,7 @@ use super::runs::RunId;
 use super::security::{Cause, MaybeTls};
 use super::socket::Socket;
 use crate::Identity;
+use crate::runtime::within;
 
 /// How long a connection attempt runs alone. After this time, the next address of the same host name
 /// is tried too. RFC 8305 recommends this value.
@@ -80,7 +81,6 @@ impl DialError {
     }
 }
 
-/// Dials a node and performs the handshake.
 pub(crate) async fn dial(
     context: &Arc<Context>,
     address: &str,
@@ -120,7 +120,7 @@ async fn dial_with(
                 let _ = sender.unbounded_send(task_context.network.connect(to, timeout).await);
             });
         }
-        let error = match context.within(NEXT_ADDRESS_AFTER, attempts.next()).await {
+        let error = match within(runtime, NEXT_ADDRESS_AFTER, attempts.next()).await {
             None => continue,
             Some(None) => break,
             // The error of a node that has answered says more than that of a silent address.

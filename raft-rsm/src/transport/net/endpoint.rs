@@ -14,6 +14,7 @@ use super::link::Link;
 use super::moved::left_addresses;
 use super::runs::Runs;
 use super::socket::Listener;
+use crate::runtime::within;
 use crate::sync::lock;
 use crate::transport::listen::{is_public, listen};
 use crate::transport::{BindError, Inbox, Packet, Service, TcpOptions};
@@ -136,7 +137,7 @@ impl Endpoint {
             runtime.sleep(LOOK_AGAIN).await;
         }
         self.stop();
-        if self.context.within(limits.shutdown_timeout, tasks_ended.clone()).await.is_none() {
+        if within(&**runtime, limits.shutdown_timeout, tasks_ended.clone()).await.is_none() {
             tracing::error!(me = %self.identity.node, "some connections did not end within the shutdown timeout");
         }
     }

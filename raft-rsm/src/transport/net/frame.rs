@@ -103,7 +103,6 @@ fn checksum(header: &[u8], parts: &[&[u8]]) -> u32 {
     hasher.finalize()
 }
 
-/// Decodes frames from a stream of bytes.
 #[derive(Debug)]
 pub(crate) struct FrameDecoder {
     buffer: BytesMut,

@@ -86,7 +86,6 @@ async fn serve(endpoint: Arc<Endpoint>, mut reader: FrameReader, handshake_slot:
     }
 }
 
-/// Logs why an accepted connection has ended.
 fn log_end(endpoint: &Endpoint, connection: &Connection, whose: &str, error: &ReadError) {
     let (me, from) = (endpoint.identity.node, connection.peer_address);
     match error {

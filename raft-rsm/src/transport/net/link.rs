@@ -22,6 +22,7 @@ use super::runs::{Connected, Process};
 use super::target::{ADDRESSES_MAX, Dial, Target};
 use super::writer::{FrameWriter, KeepAlive};
 use crate::codec::packet_codec::packet_bytes;
+use crate::runtime::within;
 use crate::sync::lock;
 use crate::transport::Packet;
 use crate::{Identity, Incarnation};
@@ -116,7 +117,6 @@ impl Link {
         }
     }
 
-    /// Returns whether the link is needed: see [`Target::is_wanted`].
     pub(crate) fn is_wanted(&self) -> bool {
         let Context { runtime, limits, .. } = &*self.context;
         self.target(|target| target.is_wanted(runtime.now(), limits.forget_after))
@@ -172,7 +172,7 @@ impl Link {
             }
             // `close` may have run before `backoff_wait` was stored, and then has not dropped it.
             if !self.queue.is_closed() {
-                self.context.within(backoff.next(runtime.random()), skip_wait).await;
+                within(&**runtime, backoff.next(runtime.random()), skip_wait).await;
             }
         }
     }

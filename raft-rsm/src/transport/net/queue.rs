@@ -1,4 +1,4 @@
-//! The queue in front of the task that writes to a connection.
+//! The queue in front of a task that writes to a connection, or that receives a snapshot.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -25,16 +25,24 @@ struct State<T> {
     closed: bool,
 }
 
-/// Why an item was not added to the queue.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PushError {
     Full,
     Closed,
 }
 
-/// The queue was closed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Closed;
+
+impl<T> State<T> {
+    fn wait<R>(&mut self, context: &mut Context<'_>) -> Poll<Result<R, Closed>> {
+        if self.closed {
+            return Poll::Ready(Err(Closed));
+        }
+        self.consumer = Some(context.waker().clone());
+        Poll::Pending
+    }
+}
 
 impl<T> BatchQueue<T> {
     /// Creates a queue for at most `items_max` items with a total size of `bytes_max`. An empty
@@ -73,11 +81,7 @@ impl<T> BatchQueue<T> {
     ) -> Poll<Result<(), Closed>> {
         let mut state = lock(&self.state);
         if state.items.is_empty() {
-            if state.closed {
-                return Poll::Ready(Err(Closed));
-            }
-            state.consumer = Some(context.waker().clone());
-            return Poll::Pending;
+            return state.wait(context);
         }
         if state.bytes <= bytes_max {
             state.bytes = 0;
@@ -96,6 +100,22 @@ impl<T> BatchQueue<T> {
             out.push_back((item, bytes));
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Takes the oldest item. Waits while the queue is empty.
+    pub(crate) fn poll_pop(&self, context: &mut Context<'_>) -> Poll<Result<T, Closed>> {
+        let mut state = lock(&self.state);
+        match state.items.pop_front() {
+            Some((item, bytes)) => {
+                state.bytes -= bytes;
+                Poll::Ready(Ok(item))
+            }
+            None => state.wait(context),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        lock(&self.state).items.is_empty()
     }
 
     pub(crate) fn is_closed(&self) -> bool {

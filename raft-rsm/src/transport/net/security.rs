@@ -100,20 +100,30 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    /// The keys of [`TlsStatus::refused`], in the order of the variants.
-    pub(crate) const NAMES: [&str; 9] = [
-        "plain",
-        "expired",
-        "revoked",
-        "authority",
-        "host_name",
-        "cluster",
-        "identity",
-        "role",
-        "handshake",
+    pub(crate) const ALL: [Cause; 9] = [
+        Cause::Plain,
+        Cause::Expired,
+        Cause::Revoked,
+        Cause::Authority,
+        Cause::HostName,
+        Cause::Cluster,
+        Cause::Identity,
+        Cause::Role,
+        Cause::Handshake,
     ];
 
+    /// Returns the key in [`TlsStatus::refused`].
     pub(crate) fn name(self) -> &'static str {
-        Cause::NAMES[self as usize]
+        match self {
+            Cause::Plain => "plain",
+            Cause::Expired => "expired",
+            Cause::Revoked => "revoked",
+            Cause::Authority => "authority",
+            Cause::HostName => "host_name",
+            Cause::Cluster => "cluster",
+            Cause::Identity => "identity",
+            Cause::Role => "role",
+            Cause::Handshake => "handshake",
+        }
     }
 }

@@ -31,7 +31,6 @@ pub(crate) trait Network: Send + Sync + 'static {
     async fn connect(&self, address: SocketAddr, timeout: Duration) -> io::Result<Socket>;
 }
 
-/// A listening socket.
 #[async_trait]
 pub(crate) trait Listener: Send + Sync {
     /// Returns the next connection, or an error after [`Listener::stop`].

@@ -71,7 +71,6 @@ impl<'a> Certificate<'a> {
     }
 }
 
-/// Returns the clusters that a certificate names.
 pub(super) fn clusters(chain: &[CertificateDer<'_>]) -> Result<Vec<String>, Denial> {
     Ok(Certificate::first_of(chain)?.claims().map(|claim| claim.cluster.to_owned()).collect())
 }

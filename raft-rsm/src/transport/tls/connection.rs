@@ -149,7 +149,7 @@ impl Cipher for TlsConnection {
     fn review(&mut self) -> Result<bool, Denial> {
         if self.invalid.is_none() {
             let expired_for = UnixTime::now().as_secs().checked_sub(self.expires_at_seconds + 1);
-            let replaced_for = self.credentials.replaced_at().map(|at| at.elapsed());
+            let replaced_for = self.credentials.replaced_at.get().map(Instant::elapsed);
             if let Some(passed) = expired_for.map(Duration::from_secs).max(replaced_for)
                 && let Err(denial) = self.verify()
             {

@@ -32,7 +32,6 @@ const REVOCATIONS: &str = "ca.crl";
 /// The maximum size of each file. It suffices for about 50,000 revoked certificates.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// The contents of the files.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Files {
     /// The certificate and its key. The other files are useful even if these cannot be read.
@@ -121,7 +120,8 @@ pub(super) struct Credentials {
     pub(super) open_server: Arc<ServerConfig>,
     of_clients: Arc<dyn ClientCertVerifier>,
     of_servers: Arc<WebPkiServerVerifier>,
-    replaced_at: OnceLock<Instant>,
+    /// When newer files have replaced these.
+    pub(super) replaced_at: OnceLock<Instant>,
 }
 
 impl Credentials {
@@ -230,14 +230,5 @@ impl Credentials {
         self.check_own(node)?;
         node.map_or(Ok(()), |node| certificate::check_node(&self.chain, &old.clusters, node))?;
         if old.verify(&old.chain, host).is_ok() { self.verify(&self.chain, host) } else { Ok(()) }
-    }
-
-    pub(super) fn mark_replaced(&self) {
-        self.replaced_at.get_or_init(Instant::now);
-    }
-
-    /// Returns when newer files have replaced these.
-    pub(super) fn replaced_at(&self) -> Option<Instant> {
-        self.replaced_at.get().copied()
     }
 }

@@ -2,9 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::Read as _;
-use std::task::Context;
+use std::sync::Mutex;
+use std::task::{Context, Poll};
 
 use async_trait::async_trait;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use futures::task::noop_waker;
 use raft_core::{Configuration, EntryId, LogIndex, Member, Term};
 
@@ -12,6 +15,7 @@ use super::super::sending::{Answers, Pace, Sending, TransferResult};
 use super::*;
 use crate::options::Options;
 use crate::storage::MemoryStorage;
+use crate::sync::lock;
 use crate::transport::{Inbox, Service};
 
 const MS: Duration = Duration::from_millis(1);

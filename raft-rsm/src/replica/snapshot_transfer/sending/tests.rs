@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::FutureExt;
 use futures::executor::block_on;
 use futures::future::BoxFuture;
 use raft_core::{Configuration, EntryId, LogIndex, Member, Term};

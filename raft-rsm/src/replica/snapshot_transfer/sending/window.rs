@@ -106,7 +106,6 @@ impl Window {
         waiting.map(|sent| sent.at.saturating_add(sent.patience)).min()
     }
 
-    /// Records that the chunk at `offset` was sent.
     pub(super) fn sent(&mut self, offset: u64, now: Duration) {
         self.left += 1;
         self.spoke_at = now;
@@ -124,7 +123,6 @@ impl Window {
         self.next = self.next.max(self.chunk_end(offset));
     }
 
-    /// Returns whether the whole image was sent.
     pub(super) fn is_all_sent(&self) -> bool {
         self.left > 0 && self.next >= self.image_bytes
     }
