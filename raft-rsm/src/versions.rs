@@ -1,4 +1,5 @@
-//! The versions of a state machine, and the form of serialized values in each version.
+//! The versions of a state machine, and the form of serialized values in each version. The leader
+//! raises the version in force in `replica/driver/duties/versions.rs`.
 //!
 //! Postcard stores neither the names nor the number of fields, so a reader must know which fields
 //! the writer knew. Each log entry, request, answer and image therefore has a version of the state
@@ -6,8 +7,8 @@
 //! version is kept in a variable of the thread, because `serde` passes no context to the functions
 //! that serialize a field.
 //!
-//! The version applies in one direction only. While a machine writes an image, it may read rows of
-//! its own state. While it reads an image, it may write such rows. These rows have all fields.
+//! Reading and writing have separate versions. A machine may read rows of its own state while it
+//! writes an image, and write such rows while it reads an image. These rows always have all fields.
 
 use std::cell::Cell;
 
@@ -31,7 +32,7 @@ struct Form {
     needed: u32,
 }
 
-/// The form outside of this crate: all fields are present.
+/// The form in which user code serializes values on its own: all fields are present.
 const COMPLETE: Form = Form { written: u32::MAX, read: u32::MAX, needed: 0 };
 
 thread_local! {

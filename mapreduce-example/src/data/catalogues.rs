@@ -1,8 +1,8 @@
 //! A cache of the catalogues of map outputs, which all reduce tasks of a worker share.
 //!
-//! The catalogue of a map output lists where each partition is in its files. Without the cache, a
-//! job with M map tasks and R reduce tasks would read M × R catalogues and decode M × R × R
-//! entries.
+//! A map output consists of sorted files, called runs. The last file ends with the catalogue, which
+//! lists where each partition is. Without the cache, a job with M map tasks and R reduce tasks
+//! would read M × R catalogues and decode M × R × R entries.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -23,7 +23,7 @@ const JOB_BYTES: usize = BYTES_MAX / 4;
 pub(crate) struct MapOutput<'a> {
     /// The folder that contains the runs.
     pub(crate) folder: &'a Location,
-    /// The last run, which ends with the catalogue.
+    /// The file of the last run, which ends with the catalogue.
     pub(crate) last: Location,
     /// The number of the map task.
     pub(crate) map: u32,
@@ -36,8 +36,8 @@ pub(crate) struct Catalogues(Mutex<Cache>);
 
 #[derive(Default)]
 struct Cache {
-    /// The cached excerpts, by the URL of the last run. This URL names the job, the task and the
-    /// attempt.
+    /// The cached excerpts, by the URL of the output's last file. This URL names the job, the task
+    /// and the attempt.
     by_url: HashMap<String, Excerpt>,
     bytes: usize,
 }
@@ -48,15 +48,15 @@ struct Excerpt {
     first: usize,
     /// The runs, each with only the segments of the range.
     runs: Vec<Run>,
-    /// The ETag of the last run at the time when the catalogue was read.
+    /// The ETag of the output's last file at the time when the catalogue was read.
     e_tag: Option<String>,
 }
 
 impl Catalogues {
     /// Returns the non-empty segments of a partition, if the cache has the partition.
     ///
-    /// A second execution of the map attempt may have replaced the last run, which makes the cached
-    /// offsets invalid. Reads of the returned sources then fail.
+    /// A second execution of the map attempt may have replaced the file with the catalogue, which
+    /// makes the cached offsets invalid. Reads of the returned sources then fail.
     pub(crate) fn find(&self, output: &MapOutput<'_>, partition: usize) -> Option<Vec<Source>> {
         let cache = self.lock();
         let excerpt = cache.by_url.get(output.last.url())?;
@@ -87,7 +87,7 @@ impl Catalogues {
         Ok(sources)
     }
 
-    /// Removes the catalogue that was read from the run `last`.
+    /// Removes the catalogue that was read from the file `last`.
     pub(crate) fn forget(&self, last: &Location) {
         self.lock().remove(last.url());
     }

@@ -80,8 +80,8 @@ pub(super) async fn call_once(
     if let Some(RequestVersions { client, body }) = versions
         && let Outcome::Fatal(ClientError::Refused { reason }) = &tried
     {
-        // A new variant without a later field is encoded as version 1. The error then names the
-        // version of the client.
+        // A command may be a new enum variant without new fields. It is then encoded as version 1,
+        // so the error names the version of the client instead.
         let version = if body > FIRST { body } else { client };
         let reason = format!(
             "node {node} cannot read this request of version {version} of the state machine: {reason}"
@@ -195,7 +195,6 @@ pub(super) fn encode_for<M: StateMachine>(
     protocol::encode_machine_request(kind, M::version(), body).map_err(refused)
 }
 
-/// Decodes a successful answer.
 pub(super) fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, ClientError> {
     let value = protocol::decode_response(answer).and_then(|answer| match answer {
         Ok((version, body)) => protocol::read(version, body),

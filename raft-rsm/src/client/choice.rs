@@ -28,14 +28,16 @@ use crate::transport::request::status_of;
 /// The longest wait for further answers after the first one.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The client asks the first answering node for its members after this fraction (one tenth) of the
-/// wait for further answers. Most healthy clusters show their majority earlier, without the request.
+/// The client waits up to a fixed time for the other nodes to name their cluster. After a tenth of
+/// this time, it asks the first node that answered for its members. In a healthy cluster, a
+/// majority has usually answered by then, which saves the request.
 const ASK_MEMBERS_PART: u32 = 10;
 
-/// The rounds of questions of one client. Concurrent operations share a round.
+/// The state of a client's choice of its cluster. In one *round*, the client asks all its addresses
+/// which cluster they belong to. Concurrent operations share a round.
 #[derive(Default)]
 pub(super) struct Rounds {
-    /// The other clusters of the latest round in which the nodes disagreed.
+    /// The clusters that the client did not choose in the latest round that found several clusters.
     foreign: std::sync::Mutex<Vec<ClusterId>>,
     /// The answers of the latest round, if it chose no cluster. Locked while a round is under way.
     undecided: futures::lock::Mutex<Option<Tally>>,
@@ -74,7 +76,7 @@ impl Router {
                 Err(tally) => tally,
             };
             let now = self.runtime.now();
-            // A round that the deadline has cut short says less than the previous one.
+            // If the deadline has cut this round short, the previous round gives the better error text.
             if now < ends_at || reason.is_none() {
                 reason = Some(tally.problem(None));
             }
@@ -109,14 +111,14 @@ impl Router {
         }
     }
 
-    /// Returns the cluster if no round is needed.
+    /// Returns `None` if the client must ask the nodes for their cluster. Otherwise returns its cluster.
     fn settled(&self) -> Option<Option<ClusterId>> {
         let cluster = self.connector.cluster_id();
         let is_sure = cluster.is_some() && lock(&self.cache).recheck.is_none();
         (is_sure || self.connector.addresses_to_compare().is_empty()).then_some(cluster)
     }
 
-    /// Returns the result of a round that has ended after the round number `seen`.
+    /// Returns the result of a round that is newer than round number `seen`. Runs one if necessary.
     async fn shared_round(&self, seen: &mut u64, ends_at: Duration) -> Choice {
         let left = ends_at.saturating_sub(self.runtime.now());
         let Some(mut undecided) = within(&*self.runtime, left, self.rounds.undecided.lock()).await
@@ -166,7 +168,7 @@ impl Router {
         Ok(Some(chosen))
     }
 
-    /// Collects answers until they decide, or until no further answer is expected.
+    /// Collects answers until they allow the choice of a cluster, or until no further one is expected.
     async fn ask(&self, tally: &mut Tally, ends_at: Duration) -> Option<ClusterId> {
         let timeout = self.options.call_timeout.min(self.options.deadline);
         let wait = (timeout / 2).min(OTHERS_WAIT_MAX);

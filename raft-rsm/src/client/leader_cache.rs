@@ -23,8 +23,8 @@ pub(super) enum RequiredNode {
     /// the client does not remember the node as the leader.
     AnyMember,
     /// Any node, even one that knows no leader. A node of an old cluster may answer too, for
-    /// example after a disaster recovery. So the answer does not decide which cluster the client
-    /// stays with (`LeaderCache::stays`).
+    /// example after a disaster recovery. So the client does not restrict itself to the cluster of
+    /// the node that answers (`LeaderCache::stays`).
     AnyNode,
 }
 
@@ -45,7 +45,6 @@ pub(super) struct LeaderCache {
     learned_at: Option<Duration>,
     /// The commit index of the node that reported `members`, at the time of that report.
     learned_commit: LogIndex,
-    /// The last known members.
     members: Vec<NodeId>,
     /// Whether the client has restricted the connector to one cluster
     /// ([`crate::transport::Connector::stay_with`]).
@@ -53,14 +52,14 @@ pub(super) struct LeaderCache {
     /// Set if the client must compare the clusters of its nodes again. It holds the number of
     /// members that the client knew last.
     pub(super) recheck: Option<usize>,
-    /// Describes the nodes of the latest comparison, if they belonged to different clusters.
+    /// The addresses with their clusters, as a text, if the latest comparison found several clusters.
     pub(super) disagreement: Option<String>,
     /// The number of members that the client knew before [`LeaderCache::start_over`].
     members_before: usize,
 }
 
 impl LeaderCache {
-    /// Forgets the leader and the members, because another cluster may have replaced theirs.
+    /// Forgets the leader and the members, because another cluster may have replaced the known one.
     pub(super) fn start_over(&mut self) {
         let members =
             if self.members.is_empty() { self.members_before } else { self.members.len() };
@@ -154,8 +153,8 @@ impl LeaderCache {
         is_news
     }
 
-    /// Returns those of `nodes` that are known members, or all `nodes` if there is no known member
-    /// among them. A removed node may be switched off, and each call to it would cost a timeout.
+    /// Keeps only the known members in `nodes`. If there is none among them, keeps all nodes. A
+    /// removed node may be switched off, and each call to it would cost a timeout.
     pub(super) fn members_of(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
         if nodes.iter().any(|node| self.members.contains(node)) {
             nodes.retain(|node| self.members.contains(node));
@@ -199,7 +198,7 @@ mod tests {
         assert_eq!(cache.first(RequiredNode::Leader, &NODES), Some(NodeId(3)));
         cache.forget(NodeId(3), &NODES);
         assert_eq!(cache.first(RequiredNode::Leader, &NODES), Some(NodeId(1)));
-        // Reads start at the leader until another node has answered a read.
+        // A query first goes to the leader. After another node has answered one, it goes to that node.
         cache.remember(RequiredNode::Leader, NodeId(2));
         assert_eq!(cache.first(RequiredNode::AnyMember, &NODES), Some(NodeId(2)));
         cache.forget(NodeId(2), &NODES);

@@ -22,8 +22,8 @@ pub(super) struct Route {
     responder: Option<NodeId>,
     /// Whether a node has tried to carry out the request, or was too busy to try. A node that only
     /// answers that it is not the leader does not count. If this is `false` at the deadline,
-    /// another cluster may have replaced this one, so the next operation accepts nodes of any
-    /// cluster.
+    /// another cluster may have replaced the client's cluster. So the next operation accepts nodes
+    /// of any cluster.
     pub(super) was_attempted: bool,
     pauses: u32,
 }

@@ -21,9 +21,9 @@ use crate::transport::request::status_of;
 use crate::{ClusterId, Runtime};
 
 /// A node is suspected to hang if it has not answered within [`ClientOptions::call_timeout`]
-/// divided by this number. If the caller drops the operation after this time, the next operation
-/// starts at another node. The whole timeout would be too long for this: it allows for the slowest
-/// write of a healthy cluster, but most answers arrive much earlier.
+/// divided by this number. If the caller drops an operation whose call has waited this long, the
+/// next operation starts at another node. The whole `call_timeout` would be too long: it allows for
+/// the slowest write of a healthy cluster, but most answers arrive much earlier.
 const SILENT_PART: u32 = 4;
 
 /// An operation ends before its deadline if most nodes deny a secure connection for this long, or
@@ -264,8 +264,8 @@ impl Router {
     }
 
     /// Handles an operation that no node has tried to carry out. Another cluster may have replaced
-    /// this one, so the next operation chooses again. Returns the disagreement of the nodes at the
-    /// latest choice.
+    /// the client's cluster, so the next operation chooses its cluster again. If the latest choice
+    /// found several clusters, returns their description.
     fn start_over(&self) -> Option<String> {
         let mut cache = lock(&self.cache);
         let disagreement = cache.disagreement.take();
@@ -302,9 +302,9 @@ impl Router {
         if begins_to_stay && self.connector.cluster_id().is_none() {
             self.connector.stay_with(Some(node));
         }
-        // The client needs a current list of members when `node` fails, because the nodes in an old
-        // list may no longer exist. But before the client is restricted to one cluster, `node` may
-        // belong to a cluster that the client will not use. The operation does not wait for the list.
+        // Asks for the members in the background, so that the client knows live nodes when `node`
+        // fails. It does so only once it is restricted to one cluster. Before that, `node` may
+        // belong to a cluster that the client will not use.
         if stays
             && self.connector.wants_to_learn()
             && lock(&self.cache).should_learn(node, self.runtime.now())
@@ -320,7 +320,8 @@ impl Router {
         let cache = Arc::clone(&self.cache);
         async move {
             let Some(status) = status_of(&*connector, node, timeout).await else { return };
-            // A client that was given only the addresses of followers keeps its queries there.
+            // Queries prefer the leader only if the client knows its address already. So a client
+            // that was given only followers keeps sending its queries to them.
             let leader = status.leader.filter(|leader| connector.nodes().contains(leader));
             lock(&cache).prefer(leader);
             if lock(&cache).learn(&status, runtime.now()) {

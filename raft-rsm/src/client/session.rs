@@ -95,14 +95,13 @@ impl Drop for InFlight<'_> {
     }
 }
 
-/// A command that waits until fewer are in flight.
 struct Waiting<'s> {
     state: &'s Mutex<State>,
     turn: oneshot::Receiver<()>,
 }
 
 impl Drop for Waiting<'_> {
-    /// Passes the turn on to the next command if this one was dropped after its turn had come.
+    /// If this command was woken and then dropped, wakes the next waiting command instead.
     fn drop(&mut self) {
         self.turn.close();
         if let Ok(Some(())) = self.turn.try_recv() {
@@ -181,7 +180,7 @@ impl Commands {
     }
 
     async fn close(&self) -> Result<(), ClientError> {
-        // Without an id, the state is empty already.
+        // If the session was never opened, its state is empty, so `take` changes nothing.
         let State { id, cluster, .. } = std::mem::take(&mut *lock(&self.state));
         let Some(id) = id else { return Ok(()) };
         let request = encode(Kind::CloseSession, &id)?;

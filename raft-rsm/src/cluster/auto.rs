@@ -30,7 +30,7 @@ use crate::storage::{EmptyDir, Env, FileStorage, FileStorageOptions};
 use crate::transport::{BindError, Connector};
 use crate::{Cluster, ClusterId, Identity, Runtime, ServeError, Transport};
 
-/// The pause between two rounds of questions.
+/// The pause before the node asks the other nodes for their state again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
 
 /// The network of a node. This trait is for the simulator, and no part of the public interface.

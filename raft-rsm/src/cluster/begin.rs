@@ -87,7 +87,8 @@ impl Begin {
         } else if env.options.cluster.is_none()
             && FileStorage::cluster_of(&env).await.is_some_and(|id| id != cluster.default_id())
         {
-            // Either the members have changed since the first start, or this is the wrong directory.
+            // The directory has another cluster id than the list gives. Either the members have
+            // changed since the first start, or this is the wrong directory.
             env.options.cluster =
                 cluster_of_majority(connector, cluster, own, RAN_BEFORE_WAIT).await;
         }

@@ -40,7 +40,7 @@ pub(super) async fn refuse_copy(
     if let Ok(body) = postcard::to_allocvec(&notice) {
         connector.learn(&[(id, address.clone())]);
         let request = Bytes::from([&protocol::encode_status_request()[..], &body].concat());
-        // The start fails whether or not the original gets the notice.
+        // Tells the original about the copy. The start fails even if this request is lost.
         let _ = connector.call(id, request, ANSWER_WAIT).await;
     }
     Err(ServeError::Copied { id, incarnation, address })

@@ -109,7 +109,8 @@ pub(crate) async fn known_already(
         }
         let status = status_of(connector, other, patience).await?;
         let member = status.configuration.member(own)?;
-        // An automatic founding or a recovery gives the cluster another id than the list does.
+        // After an automatic founding or a recovery, the cluster id differs from the id of the
+        // list. So a node with another id counts too, if it has the listed address for `own`.
         if identity.cluster != id && cluster.address(own) != Some(&member.address) {
             return None;
         }

@@ -223,7 +223,7 @@ impl ServeOptions {
         };
         match select(start.boxed(), pin!(raft.begins_to_wait())).await {
             Either::Left((started, _)) => started?,
-            // The handle reports an error of the rest of the start.
+            // The start continues in the background. If it fails, the `Raft` handle reports the error.
             Either::Right(((), rest)) => runtime.spawn("start", rest.map(drop).boxed()),
         }
         Ok(raft)

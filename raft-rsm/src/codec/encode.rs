@@ -17,7 +17,6 @@ impl<T: Serialize> Encode for T {
     }
 }
 
-/// Serializes to the end of a buffer.
 pub(crate) struct Append<'b, B>(pub(crate) &'b mut B);
 
 impl<B: BufMut> Flavor for Append<'_, B> {

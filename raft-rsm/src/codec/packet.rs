@@ -132,7 +132,7 @@ pub struct Checksum {
     pub to: NodeId,
     /// The last index that the checksum covers, or a reserved index.
     pub index: LogIndex,
-    /// The checksum, or the value that a reserved index calls for.
+    /// The checksum. With a reserved index, a version or the state of the disk instead.
     pub checksum: u32,
 }
 

@@ -40,7 +40,7 @@ use crate::versions;
 /// The length in bytes of the first two fields of a payload: its kind and its time.
 const HEADER_BYTES: usize = 9;
 
-/// Below this length, a copy of a payload costs less than a buffer that threads share.
+/// Below this length in bytes, copying a payload costs less than sharing its buffer between threads.
 pub(crate) const SHORT_BYTES: usize = 1024;
 
 const COMMAND: u8 = 1;
@@ -196,7 +196,6 @@ impl Draft {
     }
 }
 
-/// A decoded payload.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Payload<'a> {
     /// The log time when the entry was proposed. It is zero if the leader did not know the log time

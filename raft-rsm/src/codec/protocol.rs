@@ -51,8 +51,8 @@ pub(crate) struct RequestVersions {
 /// marked with `Since::<2>`. It does not depend on the version of the state machine.
 pub(crate) const STATUS_WITH_VERSIONS: u32 = 2;
 
-/// The body of the status request that a copy of a data directory sends to its original: the
-/// incarnation and the address of the copy. Earlier releases ignore the body.
+/// The incarnation and the address of a node that starts on a copied data directory. That node sends
+/// them to the original node, as the body of a status request. Earlier releases ignore the body.
 pub(crate) type CopyNotice = (Incarnation, String);
 
 /// The kind of a request, which decides what its body contains.
@@ -323,8 +323,8 @@ impl SessionCommand {
     }
 }
 
-/// Encodes `value` in the lowest possible version, behind the bytes that `before` returns for this
-/// version.
+/// Encodes `value` in the lowest possible version. `before` gets this version, and returns the
+/// bytes that precede the value.
 fn encode_after<T: Serialize + ?Sized>(
     client: u32,
     value: &T,

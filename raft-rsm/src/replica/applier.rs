@@ -65,8 +65,7 @@ pub(crate) struct Applier {
     configuration: Configuration,
     /// The queries that wait for the machine to become ready, in the order of their arrival.
     waiting: Vec<Query>,
-    /// The index of `applied` when the machine was last asked whether it is ready for the queries
-    /// in `waiting`.
+    /// The value of `applied` at the latest check whether the queries in `waiting` can be answered.
     waited_for: LogIndex,
     /// The last entry that the core has handed out to be applied or restored. The state may be
     /// ahead of this entry for a while, because a restore uses the newest stored snapshot, which
@@ -74,7 +73,7 @@ pub(crate) struct Applier {
     handed_out: LogIndex,
     /// Whether the machine keeps its state in a database of its own.
     has_database: bool,
-    /// The average time for one entry or query in the latest work.
+    /// The average time that one entry or query took in the latest batch of work.
     pace: Duration,
     /// The result of [`Machine::due`] after the latest entries.
     due: Option<Duration>,
@@ -128,8 +127,8 @@ impl Applier {
 
     /// Returns how long the machine will probably take for this many entries and queries.
     pub(crate) fn expects(&self, items: usize) -> Duration {
-        // `advance` may take long at a deadline of the machine. The leader writes tick entries, so the
-        // log time comes this close before it passes a deadline.
+        // The machine's `advance` may take long when a deadline passes. Thanks to the leader's tick
+        // entries, the log time always comes this close to a deadline before it passes the deadline.
         const SOON: Duration = Duration::from_secs(2);
         if self.due.is_some_and(|due| due.saturating_sub(self.time) < SOON) {
             return Duration::MAX;
@@ -161,7 +160,7 @@ impl Applier {
         }
     }
 
-    /// Does the work, or the part of it that fits into the time in the driver's task.
+    /// Does the work. In the driver's task, stops early when the time `until` has passed.
     fn carry_out(&mut self, work: impl IntoIterator<Item = Work>) -> Result<(), StopReason> {
         for work in work {
             match work {

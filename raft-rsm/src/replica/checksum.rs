@@ -10,7 +10,7 @@ use crate::deduplication::nanos;
 /// The checksum starts again from zero at each log index that is a multiple of this number. A replica
 /// that has restored a snapshot without a checksum can compare its state again from there on. The
 /// restart also ends a false difference, which arises if a new version serializes one response in
-/// another way. The number is no option, because all replicas must use the same one.
+/// another way. The number is not configurable, because all replicas must use the same one.
 pub(crate) const ANEW_EACH_ENTRIES: u64 = 1 << 16;
 
 /// Data is collected up to this size, in bytes, before it is added to the checksum. A CRC of a few
@@ -46,7 +46,7 @@ pub(crate) struct RunningChecksum {
     /// Data that is not in `sum` yet. The buffer is reused, so that adding a command needs no
     /// allocation.
     pending: Vec<u8>,
-    /// No index below this one has a point. Most entries then need no division.
+    /// The lowest index that can have the next checksum point. It saves a division for most entries.
     next_point: u64,
 }
 

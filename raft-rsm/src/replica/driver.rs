@@ -192,7 +192,7 @@ impl Driver {
             match answered {
                 0 if !is_due => return Poll::Pending,
                 0 | 1 => {}
-                // If the answered callers run first, their next commands form one batch.
+                // Yields, so that the answered callers run first. Their next commands form one batch.
                 2.. => break,
             }
         }
@@ -229,8 +229,8 @@ impl Driver {
     fn poll_inputs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Pending { queries, others } = self.callers.pending();
         let pending = Pending { queries, others: others + self.proposals.len() };
-        // The applier is polled last. After a panic of the machine, the driver then has the report
-        // with the cause when the intake tells it that the task is lost.
+        // The applier is polled last. If the machine panics, the intake only reports a lost task.
+        // With this order, the driver also has the applier's report, which names the cause.
         let polls = [
             self.io.handle().intake.poll_take(cx, &mut self.batch, pending),
             self.io.poll(cx, &mut self.batch.completions),

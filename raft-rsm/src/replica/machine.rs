@@ -68,8 +68,8 @@ pub(crate) struct Serialized<'a> {
 }
 
 impl Serialized<'_> {
-    /// Decodes the command. A long command of the type [`Bytes`] shares the buffer of its entry. But
-    /// a buffer with other users may hold a whole batch, so the command is then copied out.
+    /// Decodes the command. A long command of the type [`Bytes`] shares the buffer of its entry. If that
+    /// buffer has other users, the command is copied instead, because the buffer may hold a whole batch.
     fn decode<C: DeserializeOwned + 'static>(&self) -> Result<C, PayloadError> {
         let mut shared: Option<C> = None;
         if let Some(shared) = (&mut shared as &mut dyn Any).downcast_mut::<Option<Bytes>>()
@@ -103,7 +103,8 @@ pub(crate) trait Machine: Any + Send {
     fn advance(&mut self, context: &Context);
     fn recovered(&mut self, context: &Context);
     fn due(&self) -> Option<Duration>;
-    /// Shows the response to `record`, and returns it if the command may have a caller.
+    /// Applies a command, and passes its response to `record`. Also returns the response if a
+    /// caller may wait for it.
     fn apply(
         &mut self,
         context: &Context,

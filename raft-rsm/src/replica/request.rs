@@ -13,7 +13,7 @@ use crate::replica::responder::{
     ChangeCaller, Proposer, QueryCaller, SnapshotCaller, TransferCaller,
 };
 
-/// A request, with the way back to its caller.
+/// A request, with the responder that returns the result to its caller.
 pub(crate) enum Request {
     Propose {
         draft: Draft,

@@ -163,7 +163,7 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), String> {
 
 impl Service for Server {
     fn call(&self, request: Bytes, reply: Reply) {
-        // The client has got the reason for a refusal.
+        // The error is ignored, because `serve` has sent it to the client.
         let _ = self.serve(None, &request, reply);
     }
 
@@ -172,7 +172,7 @@ impl Service for Server {
     }
 }
 
-/// Logs the notice of a copy, if `body` is one for this node.
+/// Logs that another node has tried to start on a copy of this node's directory, if `body` says so.
 fn report_copy(node: NodeId, own: Incarnation, body: &[u8]) {
     if let Ok((incarnation, address)) = protocol::read::<protocol::CopyNotice>(FIRST, body)
         && incarnation == own

@@ -111,7 +111,6 @@ pub(crate) enum Turn {
     Refused(SessionRefusal),
 }
 
-/// A stored response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Answer {
     /// The version of the state machine in whose form the response is serialized.
@@ -441,8 +440,8 @@ impl Open {
     }
 }
 
-/// Returns the part of a size that decides whether the table refuses a command, while `version` is
-/// in force ([`Sessions::put_in_force`]).
+/// Returns the bytes of `size` that count toward the table's limit while `version` is in force
+/// ([`Sessions::put_in_force`]).
 fn decisive(version: u32, size: Size) -> u64 {
     if version == versions::UNKNOWN { size.total() } else { size.fixed }
 }

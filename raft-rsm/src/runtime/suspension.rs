@@ -11,18 +11,18 @@ use std::time::Duration;
 pub(super) struct Suspension {
     /// The result of `lag` at the start of the runtime.
     lag_at_start: Duration,
-    /// The longest time measured so far.
+    /// The greatest total time of suspension that was measured so far, in nanoseconds.
     measured_nanos: AtomicU64,
 }
 
 impl Suspension {
-    /// Whether a clock of `Instant` together with this type also runs while the machine is
-    /// suspended.
+    /// Whether `Instant` plus the time that this type measures includes suspensions on this system.
     pub(super) const IS_COUNTED: bool =
         cfg!(any(target_os = "linux", target_os = "android", target_os = "windows"));
 
     pub(super) fn new() -> Suspension {
-        // A result of `lag` is never too great, so the greatest of several is the best.
+        // An interruption of the thread makes `lag` return too little, but never too much. So the
+        // greatest of three readings is the most accurate.
         let lag_at_start = lag().max(lag()).max(lag());
         Suspension { lag_at_start, measured_nanos: AtomicU64::new(0) }
     }
@@ -38,8 +38,8 @@ impl Suspension {
     }
 
     fn measure(&self, lag: Duration) -> Duration {
-        /// Smaller differences are errors of measurement. Without this limit, a paused clock of
-        /// tokio would still advance by them.
+        /// The measured time must grow by more than this to count as a suspension. Smaller steps
+        /// are errors of measurement, which would advance even a paused tokio clock.
         const ERROR_NANOS: u64 = 100_000;
         let nanos = lag.saturating_sub(self.lag_at_start).as_nanos();
         let nanos = u64::try_from(nanos).unwrap_or(u64::MAX);

@@ -25,7 +25,7 @@ impl StorageError {
     }
 
     fn with_io_remedy(mut self, start: &str) -> StorageError {
-        // An error with a text of its own has its remedy already.
+        // An I/O error with a custom text already names its remedy.
         if let StorageError::Io { source, .. } = &mut self
             && source.get_ref().is_none()
         {

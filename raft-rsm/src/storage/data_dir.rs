@@ -144,7 +144,7 @@ impl DataDir {
         for name in [LOG, SNAPSHOTS] {
             clear_dir(fs, &path.join(name))?;
         }
-        // The marker of an earlier attempt can name a record that the new log does not have.
+        // The sync marker of an earlier attempt can name a record that the new log does not have.
         let marker = path.join(SYNC_MARKER);
         empty_if_missing(fs.remove(&marker)).map_err(StorageError::io("remove", &marker))?;
         fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
@@ -398,7 +398,6 @@ fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
 }
 
-/// Writes the identity to a temporary file.
 fn write_temporary(fs: &dyn FileSystem, dir: &Path, owner: &Owner) -> Result<(), StorageError> {
     let path = dir.join(IDENTITY_TEMPORARY);
     let names = fs.list(dir).map_err(StorageError::io("list", dir))?;

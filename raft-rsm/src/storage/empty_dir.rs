@@ -13,8 +13,9 @@ use super::data_dir::{has_node_files, refuse_foreign, take_lock};
 use super::fs::{FileSystem, Lock, empty_if_missing, read_up_to};
 use super::{Env, FileStorage, StorageError};
 
-/// The hidden file. It holds the incarnation twice, so that an incomplete write is recognized, and
-/// the node id, so that nodes with copies of one directory draw different incarnations.
+/// The name of the file that stores the incarnation. The file holds the incarnation twice, which
+/// reveals an incomplete write. It also holds the node id: a node with another id, on a copy of the
+/// directory, ignores the file and draws its own incarnation.
 const INCARNATION: &str = ".incarnation";
 
 /// A locked directory without data.

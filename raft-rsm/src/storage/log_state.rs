@@ -51,7 +51,6 @@ impl StoredState {
 pub(super) struct LogEnd {
     /// The node has not voted or acknowledged entries in a later term.
     pub(super) term: Term,
-    /// The last entry of the log.
     pub(super) last: EntryId,
 }
 

@@ -334,7 +334,7 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(Error) -> StorageErr
         }
         let is = |kind| matches!(&error, Error::Io(error) if error.kind() == kind);
         let remedy = if is(io::ErrorKind::InvalidInput) {
-            // The text of such an error has its remedy.
+            // The text of this error already names its remedy.
             String::new()
         } else if is(io::ErrorKind::AlreadyExists) {
             "; open the database of a node that ran before (`RedbStorage::open`)".to_owned()

@@ -49,11 +49,11 @@ impl Reserve {
     pub(super) fn room_bytes(&self) -> u64 {
         let mut state = lock(&self.state);
         state.is_watched = true;
-        // The room excludes a margin of the reserve's size: the log writes zeroes ahead, and the file
-        // system needs space too.
+        // The free space minus a margin as large as the reserve. The margin is for the zeroes that
+        // the log writes ahead, and for the file system's own data.
         let room =
             || self.fs.available_bytes(&self.dir).unwrap_or(u64::MAX).saturating_sub(self.bytes);
-        // The spare file gives way if less than about one log file fits.
+        // If less than about one log file fits on the disk, the prepared next log file is freed.
         if room() < 16 * self.bytes {
             self.spare.discard();
         }

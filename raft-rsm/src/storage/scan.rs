@@ -1,4 +1,5 @@
-//! Reads a whole data directory, and finds the part of it that is intact.
+//! Reads a whole data directory, and finds the part of it that is intact. A repair or a disaster
+//! recovery then removes the damaged data with `Scan::remove_damage`.
 
 use std::path::{Path, PathBuf};
 
@@ -73,7 +74,7 @@ impl Scan {
 fn is_foreign(snapshot: &SnapshotMeta, log: &LogState, owner: &Owner) -> bool {
     let earlier = log.configurations.iter().rfind(|(index, _)| *index <= snapshot.last.index);
     let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);
-    // The first configuration of a founder does not name the founder's own incarnation.
+    // A founder's first configuration lacks its own incarnation, so the directory's identity supplies it.
     let is_first = earlier.is_none() && log.start.last.index == LogIndex::ZERO;
     let founder = Some(owner.identity).filter(|_| is_first && owner.former.is_empty());
     let differs = |own: &Member| {

@@ -160,7 +160,7 @@ pub(super) struct Verified {
 /// Reads the snapshots in `dir` completely, from the newest one on, until one is intact.
 pub(super) fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<Verified, StorageError> {
     let mut verified = Verified::default();
-    // A backup loses its empty directories in an object store.
+    // The folder may be missing: an object store drops the empty directories of a backup.
     let names = empty_if_missing(fs.list(dir)).map_err(StorageError::io("list", dir))?;
     for last in names.iter().rev().filter_map(|name| id(name)) {
         let path = dir.join(name(last));

@@ -57,7 +57,6 @@ const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
 
-/// The result of an attempt to append a write.
 pub(super) enum Attempt {
     Durable,
     /// The disk is full. Nothing was synced, so the same write can be repeated.

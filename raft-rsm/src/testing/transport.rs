@@ -216,8 +216,8 @@ pub fn naming_the_same_peers_again_disturbs_nothing(network: &dyn Network) {
     assert!(harness.disconnected(ONE).is_empty() && harness.disconnected(TWO).is_empty());
 }
 
-/// `set_peers`: if the list contains an incarnation for a peer, a process with another incarnation
-/// is not reached. It is reached again when a later list contains its own incarnation.
+/// `set_peers`: if the peer list names another incarnation of node 2 than the running one, no
+/// packets pass between nodes 1 and 2. They pass again once a later list names the running one.
 pub fn a_peer_is_the_incarnation_that_is_named(network: &dyn Network) {
     const LATE: Term = Term(1_000);
     let harness = Harness::new(network);
@@ -248,8 +248,8 @@ pub fn a_peer_is_the_incarnation_that_is_named(network: &dyn Network) {
         for (from, to) in ways {
             harness.transport(from).send(vote(from, to, LATE));
         }
-        // The packets above must not arrive. Packets to node 3 are sent after them and take the
-        // same time. So once node 3 has its packets, the ones above would have arrived too.
+        // The `LATE` packets must never arrive. Both nodes now send packets to node 3, which leave
+        // later and travel equally long. Once node 3 has them, the `LATE` ones would have arrived too.
         for from in [ONE, TWO] {
             harness.send_until_it_arrives(&vote(from, THREE, Term(7)));
         }

@@ -11,9 +11,10 @@ use crate::Cluster;
 /// [`TcpOptions::listen`](super::TcpOptions::listen). A program can open the ports of other protocols
 /// in the same way.
 ///
-/// Debian maps the name of a machine to 127.0.1.1 in `/etc/hosts`. Other machines cannot reach a node
-/// there. So if a name has only loopback addresses, and `cluster` has other nodes on other machines,
-/// the port is opened on all addresses. The second result is then the address for other machines.
+/// Debian maps the name of a machine to 127.0.1.1 in `/etc/hosts`. Other machines cannot reach a
+/// node there. So the port is opened on all addresses if the host name has only loopback addresses
+/// and `cluster` has nodes on other machines. Only then does the function return a string with the
+/// listener: the `HOST:PORT` that other machines can dial.
 ///
 /// # Errors
 /// The address is unknown, or the port is in use.
@@ -47,8 +48,8 @@ pub fn listen(
 
 fn bind(addresses: &[SocketAddr]) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(addresses)?;
-    // The standard library lets only 128 connections wait, and each further one loses a second.
-    // Thousands of clients connect at once after a change of leader.
+    // The standard library lets only 128 connections wait to be accepted. Each further one is
+    // delayed by a second, and thousands of clients connect at once after a change of leader.
     #[cfg(unix)]
     rustix::net::listen(&listener, 4096)?;
     Ok(listener)

@@ -124,11 +124,10 @@ pub struct TcpLimits {
     /// that peer has ended. The node knows such a peer only because the peer has dialled it. It
     /// remembers at most `connections_max` such peers.
     pub forget_after: Duration,
-    /// The grace period for a duplicate node id: how long a connected process excludes other
-    /// processes that have the same node id but another incarnation. Such processes can exist after
-    /// a disk was replaced, for example. This time applies only while the peer list does not say
-    /// which incarnation is valid. It should be long enough for the node to hear from a leader,
-    /// because the peer list then contains the valid incarnation.
+    /// The grace period for a duplicate node id. Two processes can have the same node id but different
+    /// incarnations, for example after a disk was replaced. The connected process keeps the other one
+    /// out for this time. If the peer list names the valid incarnation, the list decides instead. The
+    /// time should suffice for the node to hear from a leader, which gives it such a list.
     #[doc(alias = "duplicate_node_grace_period")]
     pub place_held: Duration,
     /// How long a shutdown waits for running tasks.

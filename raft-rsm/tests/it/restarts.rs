@@ -48,7 +48,8 @@ impl Stand {
         self.start_in(&self.cluster, "data", place, begin)
     }
 
-    /// Starts a cluster in which each node has one command, and is named.
+    /// Starts a cluster. Waits until each node has one command, and the configuration has its
+    /// incarnation.
     fn found(&self) -> [Node; 3] {
         let nodes = [0, 1, 2].map(|place| self.start(place, Begin::Anew));
         until("all incarnations", || {
@@ -210,8 +211,8 @@ fn old_copy_of_a_sole_voter_does_not_lead_alone() {
     stop(others.iter().chain([&old]));
 }
 
-/// Returns node 0, on a copy from the time as the only voter and with a list of only itself. The
-/// other nodes run.
+/// Starts node 0 on a copy from the time when it was the only voter, with only itself in its list.
+/// The other nodes run.
 fn start_copy_with_old_list(stand: &Stand, verify_start: bool) -> (Node, [Node; 2]) {
     let list: Cluster = format!("{}={}", stand.ids[0], stand.member(0).address).parse().unwrap();
     let first = [stand.start_in(&list, "data", 0, Begin::Anew)];

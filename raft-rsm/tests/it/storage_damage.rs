@@ -152,7 +152,7 @@ fn flipped_bit_in_any_synced_record_is_damage() {
     let last_record = used - (32 + 1 + 4 + 24 + 100);
     let synced = disk.contents(&mark());
     for byte in 0..used {
-        // Only the last record needs the mark.
+        // Only damage in the last record needs the sync marker to be detected.
         disk.put(&mark(), if byte < last_record { &[] } else { &synced });
         let mut bad = good.clone();
         bad[byte] ^= 1 << (byte % 8);

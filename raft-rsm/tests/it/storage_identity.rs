@@ -165,7 +165,7 @@ fn another_format_is_refused() {
     let sentence = refused(open(options(dir.path())), &file);
     assert!(sentence.contains("format 9") && sentence.contains("format 4"), "{sentence}");
 
-    // Only the identity can show a newer program.
+    // Only `identity` shows a newer program. An unknown format in the log alone is damage.
     let segment = dir.path().join("log").join("00000000000000000001.log");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[8] = 9;

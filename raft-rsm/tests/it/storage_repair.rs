@@ -86,7 +86,7 @@ fn stopped() -> (TestDisk, Peer) {
     }
     let peer = peer_of(&storage, entry(LAST).id);
     drop(storage);
-    // The last record has a new term, so its mark survives a power failure.
+    // The last record has a new term, so the sync marker that names it survives a power failure.
     disk.crash();
     (disk, peer)
 }

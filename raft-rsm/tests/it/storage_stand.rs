@@ -12,8 +12,8 @@ use raft_rsm::{ClusterId, Runtime};
 
 use crate::storage_disk::TestDisk;
 
-/// Runs blocking work at once, on the thread of the caller. The task that syncs the mark of the
-/// log never runs, so each power failure may lose the mark.
+/// Runs blocking work at once, on the thread of the caller. The task that syncs the log's sync
+/// marker never runs, so each power failure may lose the marker's latest change.
 #[derive(Debug, Default)]
 pub(crate) struct InlineRuntime {
     drawn: AtomicU64,

@@ -23,7 +23,7 @@ pub(in crate::client) struct Tally {
 struct Asked {
     node: NodeId,
     address: String,
-    /// The node at the address, or why it is not known. `None` until the question has ended.
+    /// The node at the address, or why it is not known. `None` while the client waits for its answer.
     answer: Option<Result<Identity, String>>,
     /// A cluster that lists this address as a member, according to a node that knows a leader.
     member_of: Option<ClusterId>,
@@ -48,7 +48,7 @@ impl Tally {
         self.asked.iter().map(|asked| asked.address.clone())
     }
 
-    /// Records the answer of the address at this place of [`Tally::addresses`].
+    /// Records the answer of the address at the index `place` in [`Tally::addresses`].
     pub(super) fn record(&mut self, place: usize, answer: Result<Identity, IdentifyError>) {
         if let Some(asked) = self.asked.get_mut(place) {
             asked.answer = Some(answer.map_err(|error| error.reason));
@@ -72,8 +72,8 @@ impl Tally {
     /// Returns the cluster if the client need not wait for further answers.
     pub(super) fn decided(&self) -> Option<ClusterId> {
         if let Some((current, members)) = self.current {
-            // The list may be outdated while the cluster runs at other addresses. So the client
-            // leaves its cluster only after the members have had the time to answer.
+            // The client's addresses may be outdated, and its cluster may run at other ones. So the
+            // client leaves its cluster only after the members have had the time to answer.
             let found = self.found().filter(|identity| identity.cluster == current);
             let nodes: BTreeSet<NodeId> = found.map(|identity| identity.node).collect();
             let has_its_members = members > 0 && nodes.len() * 2 > members;
@@ -86,7 +86,7 @@ impl Tally {
         })
     }
 
-    /// Returns the cluster after the wait for answers has ended without [`Tally::decided`].
+    /// Chooses a cluster after the wait for answers has ended and [`Tally::decided`] has found none.
     pub(super) fn concluded(&self) -> Option<ClusterId> {
         let current = self.current.map(|(current, _)| current);
         let current = current.filter(|current| self.clusters().contains(current));
@@ -164,7 +164,7 @@ impl Asked {
         Some(self.answer.as_ref()?.as_ref().ok()?.cluster)
     }
 
-    /// Describes the missing answer in the words of a failed call.
+    /// Describes why this address has not answered, with the same text as for a failed call.
     fn failure(&self) -> (Obstacle, String) {
         let reason = self.answer.as_ref().and_then(|answer| answer.as_ref().err());
         not_sent(self.node, reason.map_or("no answer within the deadline", String::as_str))

@@ -38,7 +38,6 @@ impl StateMachine for Counter {
     }
 }
 
-/// The fate of one call.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum Fate {
     Answered,
@@ -135,7 +134,6 @@ impl Connector for Node {
     }
 }
 
-/// Returns a new session and its node.
 fn session() -> (Session<Counter>, Arc<Node>) {
     let node = Arc::new(Node::default());
     let options = ClientOptions {

@@ -13,7 +13,7 @@ pub(super) struct Own<'a> {
     /// See [`super::Automatic::address`].
     pub(super) address: Option<&'a str>,
     pub(super) list: &'a Cluster,
-    /// The only cluster that the node may join. With it, the node founds none.
+    /// The only cluster that the node may join. If this is set, the node founds no cluster.
     pub(super) pinned: Option<ClusterId>,
 }
 
@@ -23,12 +23,13 @@ pub(super) enum Decision {
     Join(ClusterId, Configuration),
     /// All listed nodes are empty, and this node is the founder. This is the first configuration.
     Found(Configuration),
-    /// The node stays empty. The text follows the words "waits for".
+    /// The node stays empty for now. The text names what it waits for.
     Wait(String),
 }
 
-/// Returns the id of the cluster that begins with this configuration. The id is random, because
-/// the incarnations are. It also lets a node recognize the first configuration of its cluster.
+/// Returns the id of the cluster that begins with this configuration. The id is random, because the
+/// incarnations are. A node can also compare it with a cluster's id, to recognize that cluster's
+/// first configuration.
 pub(super) fn founding_id(first: &Configuration) -> ClusterId {
     let members = first.voters().iter().map(|Member { id, incarnation, address }| {
         format!("{id}={address}/{},", incarnation.unwrap_or_default())

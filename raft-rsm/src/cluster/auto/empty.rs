@@ -49,7 +49,7 @@ pub(super) struct EmptyNode {
 struct State {
     /// `None` once the node has chosen its cluster.
     answer: Option<Empty>,
-    /// How many questions with [`Question::founds`] the node has answered.
+    /// How many requests this node has answered in which [`Question::founds`] was true.
     foundings: u64,
     waits_for: String,
 }
@@ -64,16 +64,17 @@ impl EmptyNode {
         text.clone_into(&mut lock(&self.state).waits_for);
     }
 
-    /// Returns the argument for [`EmptyNode::leave`]. Call this before a round of questions.
+    /// Returns the argument for [`EmptyNode::leave`]. Call this before asking the other nodes.
     pub(super) fn foundings(&self) -> u64 {
         lock(&self.state).foundings
     }
 
     /// Stops answering that the node is empty, so that it can create its data directory.
     ///
-    /// Returns `false` if the node has answered a founder during its own round of questions. It must
-    /// then discard that round. A late answer in it could come from a cluster whose nodes have all
-    /// lost their disks since, and the node would revive that cluster beside the new one.
+    /// Returns `false` if this node has told a founder that it is empty while it was asking the
+    /// other nodes itself. It must then discard their answers. A late answer could come from a
+    /// cluster whose nodes have all lost their disks since. This node would then revive that
+    /// cluster beside the new one.
     pub(super) fn leave(&self, foundings: u64) -> bool {
         let mut state = lock(&self.state);
         state.foundings == foundings && state.answer.take().is_some()

@@ -24,7 +24,8 @@ impl Automatic {
     /// Starts a task that watches the configuration. Whenever it names another incarnation of this
     /// node, the task asks the leader to replace that one. The task ends when the node stops.
     pub fn keep_place<M: StateMachine>(self, raft: Raft<M>, identity: Identity) {
-        // A node that restarts before it is a member again must not look ready until the task has run.
+        // The configuration may still name an earlier incarnation of this node. The status must
+        // then show at once that the node waits, even before the task below has run.
         if !has_place(&raft.status().configuration, &self.own(identity)) {
             raft.set_waits_for(Some(ADMISSION.to_owned()));
         }
@@ -48,7 +49,7 @@ impl Automatic {
     async fn watch_place<M: StateMachine>(&self, raft: &Raft<M>, identity: Identity) {
         let own = self.own(identity);
         let mut asker = Asker::new(self, own.id);
-        // The last index of the log when its configuration first gave the node its place.
+        // The last index of the log at the time when the configuration first named this incarnation.
         let mut placed_at = None;
         loop {
             let status = raft.status();
@@ -62,7 +63,8 @@ impl Automatic {
             }
             if !is_placed || status.leader.is_none() {
                 let text = self.ask_for_place(&own, &status, &mut asker).await;
-                // An ordinary election is no reason to wait, and the node may have its place by now.
+                // The status shows a wait only if the configuration still lacks this incarnation. A
+                // member that merely has no leader during an election does not count as waiting.
                 if !has_place(&raft.status().configuration, &own) {
                     raft.set_waits_for(Some(text));
                 }
@@ -71,8 +73,8 @@ impl Automatic {
         }
     }
 
-    /// Asks the leader for the place of the node, if that is necessary and allowed. Returns what the
-    /// node waits for.
+    /// Asks the leader to replace the node's former incarnation, if that is necessary and allowed.
+    /// Returns what the node waits for.
     async fn ask_for_place(&self, own: &Own<'_>, status: &Status, asker: &mut Asker) -> String {
         let round = asker.round(false).await;
         let leader = match own.leader_with_place(&round) {
@@ -124,7 +126,7 @@ fn has_place(configuration: &Configuration, own: &Own<'_>) -> bool {
     configuration.contains(own.id) && places.all(|place| place.incarnation == Some(own.incarnation))
 }
 
-/// Whether a node with the configuration `ours` may ask a leader with `theirs` for a place. Two
+/// Whether this node, with the configuration `ours`, may rejoin at a leader that has `theirs`. Two
 /// clusters that were started by hand can have the same id. A member of one must not bring its log
 /// into the other. Such clusters are told apart by having no incarnation in common.
 fn may_follow(ours: &Configuration, theirs: &Configuration, own: &Own<'_>) -> bool {

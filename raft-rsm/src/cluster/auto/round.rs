@@ -1,4 +1,4 @@
-//! One round of questions to the other nodes.
+//! One round of an automatic start: the node asks each other node whether it has data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -82,7 +82,8 @@ impl Asker {
         };
         let request = protocol::encode_status_request();
         match ask_once::<Status>(&*self.running, id, request, self.patience).await {
-            // The incarnation proves that the status belongs to the cluster in the identity.
+            // Equal incarnations prove that both answers come from the same node, and so the same
+            // cluster.
             Ok(status) if status.incarnation == identity.incarnation => {
                 Answer::Running(identity.cluster, Box::new(status))
             }

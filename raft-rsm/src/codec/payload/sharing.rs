@@ -40,8 +40,8 @@ pub(crate) struct UnusedBytes {
 }
 
 impl UnusedBytes {
-    /// Moves `draft` out of its shared buffer after a recent refusal. Returns the length that the
-    /// draft has taken in the shared buffer, for [`UnusedBytes::count`].
+    /// Moves `draft` out of its shared buffer if a proposal was refused recently. Returns how many
+    /// bytes the draft occupied in the shared buffer, for [`UnusedBytes::count`].
     pub(crate) fn prepare(&self, draft: &mut Draft) -> usize {
         let len = draft.bytes.len();
         if len >= SHORT_BYTES {

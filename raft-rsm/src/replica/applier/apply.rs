@@ -20,7 +20,7 @@ use crate::{Context, versions};
 /// After a long response, the buffer for responses keeps this capacity.
 const RESPONSE_KEPT_BYTES: usize = 4096;
 
-/// The applier loads the sessions of this many entries together.
+/// The applier loads the sessions of this many entries into the processor's cache at once.
 const WARM_ENTRIES: usize = 32;
 
 /// The result of an entry.

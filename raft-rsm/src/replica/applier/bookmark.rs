@@ -49,9 +49,9 @@ impl Bookmark {
         Ok(Bookmark(Some((meta, header, sessions))))
     }
 
-    /// Raises the commit index of `log` to the entry of the bookmark, which was applied and so is
-    /// committed. The stored commit index can lag. The node could then take no snapshot for a follower
-    /// until a further commit, which may need that follower.
+    /// Raises the commit index of `log` to the entry of the bookmark. This entry was applied, so it
+    /// is committed, but the stored commit index can lag. With that index, the node could take no
+    /// snapshot for a follower until the next commit, and this commit may need that follower.
     pub(crate) fn raise_commit(&self, log: &mut Restored) {
         if let Some((meta, ..)) = self.0.as_ref().filter(|(meta, ..)| log.terms.contains(meta.last))
         {

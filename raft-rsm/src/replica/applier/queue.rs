@@ -208,9 +208,9 @@ impl Queue {
 
 /// The applier's side.
 impl Queue {
-    /// Returns the applier with the number of queued pieces of work. Without any, the queue keeps
-    /// the applier until [`Queue::take_idle`], or drops it if the queue is closed. In all cases, the
-    /// driver is woken for the answers so far.
+    /// Returns the applier and the number of queued pieces of work. If no work is queued, the queue
+    /// keeps the applier until [`Queue::take_idle`]. A closed queue drops it. In all cases, the
+    /// driver is woken to take the queued answers.
     pub(super) fn park(&self, applier: Box<Applier>) -> Option<(Box<Applier>, usize)> {
         let (mut inner, mut applier) = (lock(&self.inner), Some(applier));
         let count = inner.work.len();
@@ -226,8 +226,8 @@ impl Queue {
         lock(&self.inner).work.pop_front()
     }
 
-    /// Returns unfinished work to the front of the queue. Only the driver's task may call this: no
-    /// restore can then have replaced the work.
+    /// Returns unfinished work to the front of the queue. Only the driver's task may call this,
+    /// because then the driver cannot have queued a restore that replaces the work.
     pub(super) fn put_back(&self, work: Work) {
         lock(&self.inner).work.push_front(work);
     }

@@ -18,8 +18,8 @@ use crate::{SnapshotView, Storage, versions};
 /// The size of the buffer for reading and writing the image of a snapshot.
 const IMAGE_BUFFER_BYTES: usize = 64 * 1024;
 
-/// The snapshot of a machine with a database leaves this part of the free space unused. The database
-/// may be on the same disk, and the node stops if a save does not fit.
+/// The snapshot of a machine with a database leaves an eighth of the free space unused. The
+/// database may be on the same disk, and the node stops if a save does not fit.
 const FREE_LEFT_PART: u64 = 8;
 
 impl Applier {
@@ -159,7 +159,7 @@ fn write_image(
     let last = meta.last;
     let failed = |error: &dyn std::error::Error, is_full: bool, written_bytes| match is_full {
         true => {
-            // Another attempt needs more space than this one had.
+            // Reports more than the free space, so the next attempt waits for more space.
             let written_bytes = free_bytes.map_or(written_bytes, |free| free.saturating_add(1));
             Ok(Report::SnapshotDoesNotFit { written_bytes })
         }
@@ -186,8 +186,8 @@ fn write_image(
     }
 }
 
-/// Checks that the state has no field with a value that is missing in the snapshot. `needs` is the
-/// lowest version that has all fields with a value.
+/// Checks that the snapshot's version can hold all fields of the state that have a value. `needs`
+/// is the lowest such version.
 fn check_fields(needs: u32, header: ImageHeader) -> Result<(), StopReason> {
     let version = header.version.max(versions::FIRST);
     if needs <= version {

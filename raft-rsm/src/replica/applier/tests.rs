@@ -174,11 +174,11 @@ fn marks(applier: &Applier) -> Vec<ChecksumPoint> {
     reports(applier).into_iter().filter_map(point).collect()
 }
 
-/// Ten commands. A machine that applies them reports three marks, after the entries 3, 6 and 9.
+/// Ten commands. A machine that applies them reports three checksums, after the entries 3, 6 and 9.
 const TEN: [(u8, u64); 10] =
     [(1, 5), (2, 3), (3, 0), (4, 7), (5, 7), (6, 8), (7, 8), (8, 8), (9, 9), (10, 9)];
 
-/// Returns the marks of a machine that applies [`TEN`] in one batch.
+/// Returns the checksums of a machine that applies [`TEN`] in one batch.
 fn marks_of_ten() -> Vec<ChecksumPoint> {
     let mut applier = applier();
     carry_out(&mut applier, [apply(1, &TEN)]);

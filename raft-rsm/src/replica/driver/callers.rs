@@ -54,7 +54,7 @@ enum Operation {
     Change(ChangeCaller),
     /// A transfer of the leadership to this node.
     Transfer(TransferCaller, NodeId),
-    /// The caller waits for a snapshot that has not begun. An earlier one could lack entries.
+    /// The caller waits for the next snapshot, because the one in progress could lack recent entries.
     NextSnapshot(SnapshotCaller),
     /// The caller waits for the snapshot in progress.
     Snapshot(SnapshotCaller),
@@ -62,7 +62,7 @@ enum Operation {
 
 /// The result of a check of all deadlines.
 pub(super) struct Swept {
-    /// Whether a query has waited for the machine as long as it may.
+    /// Whether a query's time to wait for the machine to become ready has ended.
     pub(super) has_ended_waits: bool,
 }
 

@@ -20,7 +20,7 @@ impl Driver {
             self.take_time_and_write_result()?;
             self.drain_core(cx);
         } else if queued_before < self.state.queued && self.state.is_behind() {
-            // This starts the read of the next old entries.
+            // The core holds back committed entries. Another drain starts the read of the next ones.
             self.drain_core(cx);
         }
         if let Some((applier, until)) = self.applying.take_due(&self.state) {

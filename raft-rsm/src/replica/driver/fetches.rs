@@ -6,8 +6,8 @@ use raft_core::{Fetch, LogIndex};
 
 use super::state::State;
 
-/// Old entries are read in runs of this size. The applier works on one run while the next is read.
-/// A short run stays in the processor's cache until it is applied.
+/// Old entries are read in batches of this size, in bytes. The applier works on one batch while the
+/// next is read. A small batch stays in the processor's cache until it is applied.
 const BYTES_MAX: usize = 1024 * 1024;
 const ENTRIES_MAX: u64 = 2048;
 

@@ -26,7 +26,7 @@ use crate::transport::request::status_of;
 use crate::transport::{Connector, Packet, SnapshotChunk};
 use crate::{Runtime, Storage, Transport};
 
-/// The objects through which a driver reaches the world.
+/// The objects through which a driver performs I/O.
 pub(crate) struct Parts {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) transport: Arc<dyn Transport>,
@@ -48,7 +48,7 @@ pub(crate) struct Io {
     write: MaybeDone<BoxFuture<'static, Result<Written, StorageError>>>,
     /// The check of the storage. It keeps the data directory locked, so a shutdown waits for it.
     check: Option<BoxFuture<'static, Completion>>,
-    /// Calls that a shutdown drops.
+    /// The other calls in progress. A shutdown drops them without waiting.
     calls: FuturesUnordered<BoxFuture<'static, Completion>>,
     /// The timer, with the time at which it fires.
     timer: Option<(Duration, BoxFuture<'static, ()>)>,

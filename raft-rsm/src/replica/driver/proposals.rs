@@ -16,10 +16,9 @@ use crate::codec::payload::{Draft, UnusedBytes};
 use crate::error::ProposeError;
 use crate::replica::responder::Proposer;
 
-/// A larger batch of proposals would be no cheaper for each byte.
+/// The size limit of a batch, in bytes. A larger batch would not lower the cost per byte.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
 
-/// A proposal with its caller.
 pub(super) struct Proposal {
     pub(super) draft: Draft,
     pub(super) respond: Proposer,
@@ -37,7 +36,7 @@ pub(super) struct Proposals {
     release_at: Duration,
     large: LargeCommands<Proposal>,
     unused: UnusedBytes,
-    /// The length that the last popped proposal has taken in a shared buffer.
+    /// How many bytes the last popped proposal occupied in a shared buffer.
     shared_bytes: usize,
 }
 
@@ -50,7 +49,7 @@ impl Proposals {
         let proposal = Proposal { draft, respond, arrived_at: state.now };
         let bytes = proposal.draft.encoded().len();
         if state.is_founding() {
-            // The core limits the bytes of proposals, but it does not see these.
+            // The core's limit on proposed bytes does not cover this batch, so it needs its own.
             let bytes_max = state.options.requests_pending_bytes_max;
             if !self.batch.is_empty() && self.batch_bytes + bytes > bytes_max {
                 return self.refuse(proposal, state);
@@ -75,7 +74,8 @@ impl Proposals {
         proposal.respond.fail(ProposeError::Busy);
     }
 
-    /// Returns whether the batch is due. Refuses the proposals that a founding has kept for too long.
+    /// Returns whether the batch is due. Refuses proposals that have waited too long for a new
+    /// cluster to be founded.
     pub(super) fn release_short(&mut self, state: &mut State) -> bool {
         while state.is_founding()
             && self.batch_deadline(state) <= state.now
@@ -87,7 +87,8 @@ impl Proposals {
         self.batch_deadline(state) <= state.now
     }
 
-    /// Adds the large commands whose turn has come to the batch. Returns whether it is due for them.
+    /// Adds the large commands whose turn has come to the batch. Returns whether the core must get
+    /// the batch now.
     pub(super) fn release_large(&mut self, state: &State) -> bool {
         let due = self.large.take_due(state.applied, state.node.last().index, state.now);
         let is_due = !due.is_empty();

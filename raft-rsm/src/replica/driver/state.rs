@@ -97,7 +97,7 @@ impl State {
         }
     }
 
-    /// Returns the time at which `wait` has passed.
+    /// Returns the current time plus `wait`.
     pub(super) fn after(&self, wait: Duration) -> Duration {
         self.now.saturating_add(wait)
     }

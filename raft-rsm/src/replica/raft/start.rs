@@ -45,7 +45,8 @@ impl<M: StateMachine> Starting<M> {
         Ok(Starting { raft: Raft { handle, admission }, options, gate, stop })
     }
 
-    /// Makes the checks of the options that [`Starting::launch`] would make only after the wait.
+    /// Checks the options at once. [`Starting::launch`] checks them only after the node has found
+    /// its cluster.
     pub(crate) fn check_options(&self, packet_bytes_max: usize) -> Result<(), StartError> {
         self.options.check(Some(packet_bytes_max)).map_err(StartError::Options)?;
         empty_node(self.options.core.clone()).map(drop)

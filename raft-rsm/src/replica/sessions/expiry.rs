@@ -38,7 +38,7 @@ impl ByActivity {
     }
 }
 
-/// The times in `used` differ after a restore. They have no effect on when a session expires.
+/// Ignores the times in `used`: they differ after a restore, but do not change when a session expires.
 impl PartialEq for ByActivity {
     fn eq(&self, other: &ByActivity) -> bool {
         self.unused == other.unused && self.listed_at.keys().eq(other.listed_at.keys())

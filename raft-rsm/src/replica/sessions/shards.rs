@@ -39,7 +39,8 @@ impl Hasher for IdHasher {
     }
 
     fn write_u64(&mut self, number: u64) {
-        // With the factor of `Key::shard`, all ids in one part would have some equal bits in their hashes.
+        // This factor differs from that of `Key::shard`. Otherwise all ids in one part of the map
+        // would have some equal bits in their hashes.
         let product = (self.0 ^ number).wrapping_mul(0xD6E8_FEB8_6659_FD93);
         self.0 = product ^ (product >> 32);
     }

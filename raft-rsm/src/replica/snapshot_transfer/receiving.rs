@@ -120,7 +120,6 @@ struct Over {
     full_until: Duration,
 }
 
-/// Identifies a transfer.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 struct Name {
     from: NodeId,

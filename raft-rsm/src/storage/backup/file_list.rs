@@ -118,7 +118,8 @@ pub(in super::super) fn damage(
 ) -> Result<Option<StorageError>, StorageError> {
     let verified = match (owner.has_file_list, owner.is_unfinished) {
         (true, _) => verify(fs, dir),
-        // A backup without a list always has the marker, which shows where its log ends.
+        // A backup without a file list always has the sync marker, the file that names the last
+        // record of its log.
         (false, true) => verify_marker(fs, dir),
         (false, false) => Ok(()),
     };
@@ -146,7 +147,7 @@ fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
 }
 
 fn verify_marker(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-    /// The length of the marker in all backups without a list.
+    /// The length of the sync marker's file in all backups without a file list, in bytes.
     const MARKER_BYTES: u64 = 36;
     let path = dir.join(SYNC_MARKER);
     match open(fs, &path)? {

@@ -23,7 +23,7 @@ impl PrivateFileSystem {
     /// Prepares a copy of the data directory `source`. The path `to` must be absolute, without links.
     pub(super) fn like(source: &Path, to: &Path) -> io::Result<PrivateFileSystem> {
         let source = source.canonicalize()?;
-        // A closed directory above both protects both.
+        // Skips the common parents of the source and the backup: their modes protect both alike.
         let mut above = source.ancestors().skip(1).take_while(|above| !to.starts_with(above));
         let is_public = above.all(|above| allows(above, 0o011))
             && allows(&source, 0o055)
@@ -46,7 +46,7 @@ fn is_public(dir: &Path) -> bool {
     allows(dir, 0o055) && files.all(|file| allows(&file.path(), 0o044))
 }
 
-/// Whether the mode of a file has all of `bits`. A file that does not exist hides nothing.
+/// Whether the mode of a file has all of `bits`. Also true if the file does not exist.
 fn allows(path: &Path, bits: u32) -> bool {
     match fs::metadata(path) {
         Ok(metadata) => mode(&metadata) & bits == bits,

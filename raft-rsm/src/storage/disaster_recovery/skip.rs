@@ -19,8 +19,8 @@ use crate::codec::image::ImageHeader;
 use crate::codec::payload::{self, Content, Draft, Skip};
 use crate::runtime::Runtime;
 
-/// The times that a clock can show if it is set, in microseconds: from 2005 to 2255. Each of these
-/// numbers is exact as a floating-point number, so every JSON reader can hold it.
+/// The range of plausible clock readings, in microseconds since 1970: the years 2005 to 2255. Each
+/// of these numbers is exact as a floating-point number, so every JSON reader can hold it.
 const PLAUSIBLE_MICROS: Range<u64> = 1 << 50..1 << 53;
 
 const READ_BYTES_MAX: usize = 1024 * 1024;

@@ -89,7 +89,7 @@ impl StorageBackend for Backend {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut expected = lock(&self.written.expected);
-        // The new length would hide from the check that the file was cut short.
+        // If the file was cut short, setting its length would hide this damage from the check.
         if self.inner.len()? < expected.len_bytes {
             return Err(io::Error::other("the file was cut short while the node ran"));
         }

@@ -88,8 +88,8 @@ impl Replay {
             synced = synced.max(header.sequence);
         }
         if synced.saturating_sub(evidence.sequence) > 1 {
-            // Damage that has destroyed several records at the end may also have destroyed records
-            // that are newer than the marker.
+            // Several records at the end are destroyed. The same damage may have destroyed further
+            // records, which the sync marker does not name yet.
             return Ok(None);
         }
         evidence.skip_to(synced, self.marker);

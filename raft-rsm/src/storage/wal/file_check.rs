@@ -35,7 +35,7 @@ impl LastRecord {
 }
 
 impl Wal {
-    /// See [`crate::Storage::check`]. Writes wait only for the check of the marker.
+    /// See [`crate::Storage::check`]. Writes wait only while the sync marker is checked.
     pub(in super::super) fn check(&self) -> Result<(), StorageError> {
         let mut writer = lock(&self.writer);
         writer.marker.check()?;

@@ -56,7 +56,6 @@ impl Positions {
         self.bytes
     }
 
-    /// The extent of the first entry.
     pub(super) fn first(&self) -> Option<&Extent> {
         self.extents.front()
     }

@@ -72,7 +72,7 @@ impl Header {
             entries: rest.get_u32_le(),
             payload_checksum: rest.get_u32_le(),
         };
-        // No log has this many records, and further ones could not be numbered.
+        // No real log has this many records, and the sequence numbers of further ones could overflow.
         let is_possible = header.sequence < u64::MAX / 2;
         (is_possible && header.meta_len <= header.payload_len).then_some(header)
     }
@@ -215,7 +215,7 @@ pub(super) fn decode_record(header: &Header, bytes: &[u8]) -> Result<Record, (u6
     let meta = bytes
         .get(HEADER_BYTES..entries_offset)
         .ok_or_else(|| at(HEADER_BYTES, "the record ends within its meta"))?;
-    // Each new hasher asks for the features of the processor, and a clone does not.
+    // Creating a hasher detects the features of the processor each time. Cloning one is faster.
     let new_hasher = crc32fast::Hasher::new();
     let mut payload = new_hasher.clone();
     payload.update(meta);

@@ -80,7 +80,8 @@ impl Removal {
         {
             match segment::remove(&*self.fs, &self.dir, number) {
                 Ok(()) => *oldest = Some(number + 1),
-                // The segment may return after a crash, so all later ones must stay.
+                // After a crash, this segment may exist again. Removing later ones would then leave
+                // a gap.
                 Err(error) => (*oldest, *lock(&self.error)) = (None, Some(error)),
             }
         }

@@ -92,7 +92,7 @@ impl Replay {
         Ok(replay)
     }
 
-    /// Returns a marker that names the last intact record.
+    /// Returns a sync marker that names the last intact record.
     pub(in super::super) fn last_marker(&self) -> Option<SyncMarker> {
         let end = self.state.as_ref()?.end();
         Some(SyncMarker { sequence: self.next_sequence?.checked_sub(1)?, end })

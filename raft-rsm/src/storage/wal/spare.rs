@@ -15,7 +15,7 @@ use crate::sync::lock;
 
 /// Each piece of this size has its own sync, so that no sync of the log waits long for the disk.
 const PIECE_BYTES: usize = 1024 * 1024;
-/// A disk with room for fewer segments gets no spare file.
+/// The next segment is prepared only if the disk has room for at least this many segments.
 const ROOM_SEGMENTS_MIN: u64 = 8;
 
 /// A file of zeroes, with its path.
@@ -35,8 +35,8 @@ impl Spare {
         }
         let (done, filled) = oneshot::channel();
         *spare = Some(filled);
-        // No segment has the number 0. The other thread uses only the open file, so it does no harm
-        // if it outlives the lock of the directory.
+        // The number 0 is free, because no segment has it. The filling thread uses only the open file,
+        // not its name. So the thread does no harm if it runs on after the directory is unlocked.
         let path = segment::temporary_path(dir, 0);
         if fs.available_bytes(dir).is_some_and(|room| room / ROOM_SEGMENTS_MIN >= bytes)
             && let Ok(file) = segment::create_empty(fs, &path)

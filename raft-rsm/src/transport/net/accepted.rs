@@ -44,8 +44,8 @@ struct PeerConnection {
     serial: u64,
     since: Duration,
     connection: Arc<Connection>,
-    /// The connection that this one replaces after a change of certificates. It stays open for the
-    /// packets in transit, until the peer closes it.
+    /// The older connection, which this one replaces after a change of certificates. The older one
+    /// stays open for the packets in transit, until the peer closes it.
     predecessor: Weak<Connection>,
 }
 

@@ -104,7 +104,6 @@ impl Caller {
         connections.retain(|id, _| before.addresses(*id) == book.addresses(*id));
     }
 
-    /// Closes all connections.
     pub(crate) fn stop(&self) {
         self.context.stop();
         let connections = std::mem::take(&mut lock(&self.state).connections);
@@ -255,7 +254,7 @@ impl Caller {
         Ok(dialled)
     }
 
-    /// Fails if the node is not dialled at the moment.
+    /// Fails during the pause that follows a connection which `node` has refused.
     fn check_pause(&self, state: &State, node: NodeId) -> Result<(), String> {
         let pause =
             state.pauses.get(&node).filter(|pause| self.context.runtime.now() < pause.until);

@@ -98,7 +98,8 @@ impl Calls {
         let mut writer = FrameWriter::new(connection, &self.queue, KeepAlive::WhenIdle, context);
         while writer.wait().await {
             let taken = writer.encode(|request, batch| self.encode(request, batch));
-            // A caller that has got an answer often sends its next request at once.
+            // Callers that have just got an answer often send again at once. So the writer lets
+            // them run, and adds their requests to this batch.
             if taken > 0 && std::mem::take(&mut lock(&self.state).answered) > taken {
                 writer.take_more().await;
                 writer.encode(|request, batch| self.encode(request, batch));

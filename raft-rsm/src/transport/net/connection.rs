@@ -30,7 +30,8 @@ pub(crate) struct Connection {
     /// Contains `None` for plain TCP. The accepting side sets it when the first byte arrives.
     cipher: OnceLock<Option<Mutex<Box<dyn Cipher>>>>,
     has_answered: AtomicBool,
-    /// Until this is set, one task uses the connection. From then on, the reader must not write.
+    /// Set once the other side is authenticated. Before that, a single task reads and writes.
+    /// Afterwards, the reading task must not write.
     is_authenticated: AtomicBool,
     is_outdated: AtomicBool,
 }

@@ -78,7 +78,7 @@ impl Context {
         let connections = &mut running.as_mut()?.connections;
         if connections.len() == connections.capacity() {
             connections.retain(|connection| connection.strong_count() > 0);
-            // The free room makes these scans rare.
+            // Reserves as many free slots as are in use, so that the `retain` above runs rarely.
             connections.reserve(connections.len());
         }
         let connection = Arc::new(connection);

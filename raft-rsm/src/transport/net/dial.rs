@@ -28,7 +28,7 @@ pub(crate) struct Dialled {
     pub(crate) reader: FrameReader,
     /// The identity of the node that accepted the connection.
     pub(crate) identity: Identity,
-    /// The run of that node. `None` if this side is a client, or the node has no run ids.
+    /// The run id of that node's process. `None` if this side is a client, or the node sends none.
     pub(crate) run: Option<RunId>,
 }
 

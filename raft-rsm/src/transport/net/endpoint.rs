@@ -53,8 +53,8 @@ struct Links {
     by_peer: BTreeMap<NodeId, Arc<Link>>,
     /// The peer list of the latest call of [`Endpoint::set_peers`].
     listed: Vec<Member>,
-    /// The addresses that the peers have left, if the whole cluster has moved. `None` until the node
-    /// has passed a peer list that contains the node itself.
+    /// The former addresses of the peers, if the whole cluster has moved. `None` until the node has
+    /// passed a peer list that contains the node itself.
     left: Option<BTreeMap<NodeId, String>>,
     are_started: bool,
 }

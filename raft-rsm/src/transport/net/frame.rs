@@ -27,7 +27,6 @@ const COPY_BYTES_MAX: usize = 1 << 10;
 /// connection. Release 0.1.0 ignores the body.
 pub(crate) const GOODBYE: &[u8] = &[1];
 
-/// The kind of a frame's content.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum FrameKind {

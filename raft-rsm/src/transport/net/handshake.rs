@@ -66,7 +66,6 @@ pub(crate) struct Refused {
     pub(crate) reason: String,
 }
 
-/// The kinds of refusals.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Refusal {

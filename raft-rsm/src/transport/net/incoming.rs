@@ -24,7 +24,7 @@ use crate::{ClusterId, Identity, Incarnation, Principal};
 /// The wait after a failed accept. The usual cause is too many open files, which is temporary.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
-/// A node gives this identity to a program that has not proved its own.
+/// The placeholder identity that a node shows to a program that has not authenticated itself.
 const UNDISCLOSED: Identity =
     Identity { cluster: ClusterId(0), node: NodeId(0), incarnation: Incarnation(0) };
 
@@ -125,8 +125,8 @@ async fn read_hello(endpoint: &Endpoint, reader: &mut FrameReader) -> Option<Hel
     None
 }
 
-/// Accepts or refuses a hello. Returns the admission and the peer's run, or `None` if the connection
-/// was refused or has failed.
+/// Accepts or refuses a hello. Returns the admission and the guard that counts the peer's process
+/// as connected, or `None` if the connection was refused or has failed.
 async fn answer_hello(
     endpoint: &Arc<Endpoint>,
     reader: &mut FrameReader,
@@ -209,7 +209,8 @@ async fn admit_run(
     let from = || Some(reader.connection.peer_address?.ip().to_string());
     let address = address.or_else(from).unwrap_or_default();
     match runs.connect(Process { node, incarnation, run, address }, &*context.runtime).await {
-        // A missing id may only have been late, so such a connection must not exclude any run.
+        // If no run id has arrived, it may only be late. So this connection must not make the node
+        // refuse other processes as clones.
         Ok(connected) => Ok(run.map(|_| connected)),
         Err(reason) => Err(Refusal::DuplicateNode.because(reason)),
     }

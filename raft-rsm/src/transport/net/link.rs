@@ -207,7 +207,8 @@ impl Link {
         }
     }
 
-    /// Writes packets until the connection ends. Returns its successor if a certificate has changed.
+    /// Writes packets until the connection ends. If a certificate has changed, returns the
+    /// connection that replaces this one.
     async fn serve(
         &self,
         endpoint: &Arc<Endpoint>,
@@ -257,8 +258,8 @@ impl Link {
             Some(_) => counters.refused_dials.add(1),
             None => counters.failed_dials.add(1),
         }
-        // The dial may be repeated every second, for days. So an error is logged only if it is not
-        // among the last ones, of which there may be one for each address of the peer.
+        // The dial may be repeated every second, for days. So the link remembers its latest errors,
+        // as many as the peer can have addresses, and does not log them again.
         let error = error.to_string();
         if !last.contains(&error) {
             let me = endpoint.identity.node;

@@ -1,8 +1,8 @@
 //! Detects a clone of a peer: a second process that runs on a copy of the peer's data directory.
 //!
 //! Both processes have the same identity, and would vote and acknowledge under one name. So each
-//! process draws a [`RunId`], and sends it in its handshakes. While a node has a connection to or
-//! from one run of a peer, it refuses all other runs with that identity.
+//! process, or *run*, draws a [`RunId`], and sends it in its handshakes. While a node has a
+//! connection to or from one run of a peer, it refuses all other runs with that identity.
 //!
 //! A refused clone falls behind, and would replace its original at the next restart of the original.
 //! So a run stays refused once it has provably been alive together with the connected one.
@@ -21,15 +21,15 @@ use crate::sync::lock;
 use crate::transport::TcpLimits;
 use crate::{Identity, Incarnation, Runtime};
 
-/// How long a new run waits for the connections of another run to end. The connections of a killed
-/// process end at once, but the restarted process may be faster than their readers.
+/// How long a peer's new process waits for the connections of its earlier process to end. A killed
+/// process loses them at once, but may restart before this node has noticed.
 const END_WAIT: Duration = Duration::from_millis(500);
 
-/// The interval at which a waiting run checks whether the other run has left.
+/// The interval at which this wait checks whether the earlier process has disconnected.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
-/// A run counts as a known clone only after this many refusals. Time alone proves nothing, because
-/// this node may have been paused.
+/// A process counts as a known clone only after this many refusals. Time alone proves nothing,
+/// because this node may have been paused.
 const REFUSALS_MIN: u32 = 6;
 
 /// The maximum number of known clones, and of refused runs that are remembered for one peer.
@@ -81,8 +81,8 @@ pub(crate) struct Process {
 
 type Key = (NodeId, Incarnation);
 
-/// The connected run of each peer, and the known clones. The simulator uses this type, which is not
-/// part of the public interface.
+/// The connected process of each peer, and the known clones. The simulator uses this type, which is
+/// not part of the public interface.
 #[derive(Clone, Debug)]
 pub struct Runs {
     state: Arc<Mutex<State>>,
@@ -94,7 +94,7 @@ pub struct Runs {
 #[derive(Debug, Default)]
 struct State {
     holders: BTreeMap<Key, Holder>,
-    /// The runs that were alive together with a connected run, the latest first.
+    /// The run ids of known clones, the latest first. Each was alive while its original was connected.
     clones: VecDeque<RunId>,
 }
 
@@ -103,7 +103,7 @@ struct State {
 struct Holder {
     process: Process,
     connections: usize,
-    /// For each other run with this identity: when it was first refused, and how often.
+    /// For each other process with this identity: when it was first refused, and how often.
     refused: BTreeMap<RunId, (Duration, u32)>,
 }
 
@@ -121,8 +121,8 @@ impl Runs {
         Runs { state: Arc::default(), overlap_max }
     }
 
-    /// Counts a connection of `process`. If another run is connected, waits a moment for its end.
-    /// The error says why the process is refused as a clone.
+    /// Counts a connection of `process`. If another process with the same identity is connected,
+    /// waits a moment for it to disconnect. The error says why the process is refused as a clone.
     pub(crate) async fn connect(
         &self,
         process: Process,

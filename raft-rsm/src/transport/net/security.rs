@@ -85,7 +85,6 @@ pub(crate) fn one_line(text: &str) -> String {
     line
 }
 
-/// The kinds of denials.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     Plain,

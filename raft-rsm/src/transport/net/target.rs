@@ -41,7 +41,6 @@ pub(crate) struct Target {
     version: u64,
 }
 
-/// The parameters of one dial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Dial {
     pub(crate) address: String,
@@ -133,7 +132,6 @@ impl Target {
         }
     }
 
-    /// Returns whether this incarnation of the peer is allowed.
     pub(crate) fn allows(&self, incarnation: Incarnation) -> bool {
         self.incarnation.is_none_or(|listed| listed == incarnation)
     }

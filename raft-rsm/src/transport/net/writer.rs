@@ -22,8 +22,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// When a writer sends keep-alive frames.
 #[derive(PartialEq)]
 pub(crate) enum KeepAlive {
-    /// Even if the connection is busy. A peer sends only answers to these frames, and a connection
-    /// without incoming data would time out.
+    /// Even if the connection is busy. The peer sends nothing but answers to these frames, so
+    /// without them the read would time out.
     Always,
     WhenIdle,
 }

@@ -1,4 +1,5 @@
-//! Checks which node or client a certificate names. The caller has verified its signature and dates.
+//! Checks which node or client a certificate names. This file does not verify the chain of
+//! signatures or the dates: `Credentials::verify` in `files.rs` does.
 
 use std::time::Duration;
 
@@ -129,7 +130,8 @@ pub(super) fn describe(chain: &[CertificateDer<'_>]) -> String {
 
 /// Returns the last second since 1970 in which a certificate is valid.
 pub(super) fn expires_at_seconds(der: &CertificateDer<'_>) -> Option<u64> {
-    // webpki has no getter for this time, but names it in the error for a later time.
+    // webpki has no getter for the expiry. But it names the expiry in its error if it is asked to
+    // verify the certificate at a later time.
     let never = UnixTime::since_unix_epoch(Duration::MAX);
     let parsed = EndEntityCert::try_from(der).ok()?;
     let verified =

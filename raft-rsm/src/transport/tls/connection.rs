@@ -29,11 +29,11 @@ pub(super) struct TlsConnection {
     dialled: Option<ServerName<'static>>,
     /// The files against which the certificate of the other side was last verified.
     credentials: Arc<Credentials>,
-    /// When that certificate expires, in seconds since 1970.
+    /// When the other side's certificate expires, in seconds since 1970.
     expires_at_seconds: u64,
     /// When a new connection should replace this one, because this side has a new certificate.
     outdated_at: Option<Instant>,
-    /// Why that certificate has become invalid, and when the connection ends because of this.
+    /// Why the other side's certificate has become invalid, and when the connection ends because of this.
     invalid: Option<(Denial, Instant)>,
 }
 
@@ -67,7 +67,7 @@ impl TlsConnection {
     fn verify(&mut self) -> Result<(), Denial> {
         let current = self.tls.current();
         if current.chain != self.credentials.chain {
-            // The clients of a node must not all connect at the same moment.
+            // A random delay keeps the clients of a node from all reconnecting at the same moment.
             let delay = Duration::from_millis(RandomState::new().hash_one(()) % 1000);
             self.outdated_at.get_or_insert(Instant::now() + delay);
         }

@@ -38,7 +38,7 @@ pub(super) fn explain(error: &Error, theirs: &str) -> Denial {
                 }
                 Invalid::Revoked => (Cause::Revoked, REVOKED),
                 Invalid::UnknownIssuer | Invalid::BadSignature => (Cause::Authority, UNTRUSTED),
-                // `openssl req -x509` sets this mark by default.
+                // `openssl req -x509` marks a certificate as an authority by default.
                 Invalid::Other(other)
                     if matches!(other.0.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
                 {

@@ -1,4 +1,5 @@
 //! Reads the folder with a certificate, and builds the configurations of rustls from its files.
+//! `Credentials::verify` verifies a certificate chain against the authorities in these files.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -89,7 +90,8 @@ fn parse<T: PemObject>(path: &Path, bytes: &[u8], kind: &str) -> Result<Vec<T>, 
     })
 }
 
-/// webpki uses only the first list of an authority, so a second one would silently revoke nothing.
+/// Parses the revocation lists, and refuses two lists of one authority: webpki would silently
+/// ignore the second one.
 fn parse_revocations(
     path: &Path,
     bytes: &[u8],
@@ -150,7 +152,7 @@ impl Credentials {
             .map(|lists| parse_revocations(&dir.join(REVOCATIONS), lists));
         let lists = lists.transpose()?.unwrap_or_default();
         let bad_list = |error| at(REVOCATIONS, format!("{error}; expected a list of version 2"));
-        // An authority without a list has revoked nothing.
+        // An authority without a revocation list has revoked nothing.
         let of_servers =
             WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
                 .with_crls(lists.clone())

@@ -80,7 +80,8 @@ fn open_succeeds_while_files_are_replaced() {
     harness.authority.issue(&dir, &certificate("raft://test/read"));
     let (key, new_key) = (dir.join("tls.key"), dir.join("new.key"));
     fs::rename(&key, &new_key).unwrap();
-    // A child process would briefly hold the sockets and locks of all other tests.
+    // The test does not run `mkfifo`: a child process would briefly hold the sockets and locks of
+    // all other tests.
     rustix::fs::mkfifoat(rustix::fs::CWD, &key, rustix::fs::Mode::RWXU).unwrap();
     let opening = std::thread::spawn(move || Tls::open(dir));
     let mut pipe = fs::File::options().write(true).open(&key).unwrap();

@@ -11,7 +11,6 @@ use crate::error::{ProposeError, Uncertain};
 use crate::replica::intake::KEPT_ITEMS;
 use crate::replica::responder::{Form, Proposer};
 
-/// A caller that waits for an entry.
 struct Waiter {
     /// The entry that the caller has proposed.
     id: EntryId,

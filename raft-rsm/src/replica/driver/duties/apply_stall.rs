@@ -116,7 +116,7 @@ impl ApplyStall {
         } else if is_news {
             tracing::warn!(%node, %index, "the state machine takes too long for this entry");
         }
-        // Heartbeats and storage checks cause rounds often enough.
+        // This duty needs no timer: heartbeats and storage checks wake the driver often enough.
         NEVER
     }
 }

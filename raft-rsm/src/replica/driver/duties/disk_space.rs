@@ -14,8 +14,8 @@ use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
 
 const MEASURE_EACH: Duration = Duration::from_millis(500);
-/// The node also measures when it has written the measured space divided by this number, because
-/// snapshots and other programs use the same disk.
+/// The node measures the free space again after it has filled an eighth of it, because snapshots
+/// and other programs use the same disk.
 const MEASURE_EACH_PART: u64 = 8;
 /// How long the report of a full disk is valid. A node repeats its report after each measurement.
 const REPORT_LASTS: Duration = Duration::from_secs(2);
@@ -30,8 +30,8 @@ pub(crate) struct DiskSpace {
     written_bytes: u64,
     /// The size of the commands that this leader has accepted, and has not written yet.
     unwritten_bytes: u64,
-    /// The size of the commands that did not fit, if one was refused. The disk then counts as full
-    /// until this much space is free.
+    /// After a command was refused: the size of the commands that did not fit, in bytes. The disk
+    /// counts as full until this much space is free.
     wanted_bytes: u64,
     /// The value of `written_bytes` at the start of the measurement in progress.
     measuring: Option<u64>,

@@ -44,7 +44,8 @@ impl Leadership {
             Ok(to) => to,
             Err(error) => return caller.answer(Err(error.into())),
         };
-        // The core accepts one transfer at a time. So an earlier one has failed in this round.
+        // The core accepts only one transfer at a time. So if an earlier one is still stored, it
+        // has failed.
         if let Some(earlier) = self.transfer.replace(Transfer { to, is_chosen: chosen.is_some() }) {
             callers.transfer_ended(earlier.result(None));
         }
@@ -68,8 +69,9 @@ impl Leadership {
         self.leaving_until.unwrap_or(NEVER)
     }
 
-    /// Answers the caller of a transfer that has ended. Returns [`StopReason::Shutdown`] if the node is
-    /// shutting down and may stop now. This follows the round, so the status shows the new leader.
+    /// Answers the caller of a transfer that has ended. Returns [`StopReason::Shutdown`] if the
+    /// node is shutting down and may stop now. The driver calls this after the round, so the status
+    /// shows the new leader.
     pub(crate) fn settle(
         &mut self,
         state: &State,

@@ -25,7 +25,7 @@ use crate::replica::responder::ChangeCaller;
 pub(crate) struct Membership {
     /// The change that the core has not got yet, with its caller and the caller's deadline.
     lookup: Option<(IncarnationLookup, ChangeCaller, Duration)>,
-    /// The check of the voters that the core's change adds, until the change ends.
+    /// Checks the versions of the voters that the current change adds. `None` once the change ends.
     new_voters: Option<NewVoters>,
 }
 

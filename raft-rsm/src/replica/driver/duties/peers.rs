@@ -1,4 +1,5 @@
-//! Asks other nodes for their status, so that this node takes part in no other history than its own.
+//! Asks other nodes for their status, to detect another cluster with the same id, or that this node
+//! runs on an old copy of its data.
 //!
 //! | file | content |
 //! |---|---|
@@ -34,11 +35,11 @@ const ANSWER_WAIT: Duration = Duration::from_secs(1);
 const FORKED: &str = "an operator: this node has led on an old copy of its data";
 const VERIFIES: &str = "other nodes to verify its start";
 
-/// The knowledge of a node with a connector about the other nodes.
+/// What this node knows about the other nodes. Only a node with a connector can ask them.
 pub(crate) struct Peers {
     history: History,
     sole_voter: SoleVoter,
-    /// Whether the node has led beside its cluster, and takes no part in Raft any more.
+    /// Whether the node has led on an old copy of its data. It then takes no part in Raft any more.
     has_forked: bool,
     check: StartCheck,
     calls: CallSchedule,
@@ -53,7 +54,8 @@ pub(crate) fn was_member(id: NodeId, restored: &Restored) -> bool {
     all.any(|configuration| history::names(configuration, (id, restored.incarnation)))
 }
 
-/// Whether the driver has given this reason to wait. Only the driver may replace it.
+/// Whether this text for the status field `waits_for` comes from the driver. Only the driver may
+/// replace such a text.
 pub(crate) fn is_wait_of_driver(text: &str) -> bool {
     text.starts_with(FORKED) || text.starts_with(VERIFIES)
 }
@@ -133,7 +135,7 @@ impl Peers {
     }
 
     /// Advances the check of the start. The driver also calls this between the statuses and the
-    /// packets of a round, so that a request for a vote meets the current limit.
+    /// packets of a round, so that vote requests are judged by the latest statuses.
     pub(crate) fn limit_votes(&mut self, state: &mut State) {
         let node = &mut state.node;
         if self.check.advance(node.last(), node.leader().is_some(), state.now) {

@@ -92,7 +92,7 @@ impl Snapshots {
             }
         }
         state.actions.extend(work.map(|work| Action::Queue(Box::new(work))));
-        // The pauses last seconds, so the rounds of the storage check are frequent enough.
+        // This duty needs no timer: its pauses last seconds, and the storage check wakes the driver.
         NEVER
     }
 

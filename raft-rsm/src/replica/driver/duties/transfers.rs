@@ -17,7 +17,7 @@ use crate::transport::SnapshotResponse;
 
 #[derive(Default)]
 pub(crate) struct Transfers {
-    /// The transfer in progress to each follower: its id, and the way to its task.
+    /// The transfer in progress to each follower: its id, and the slot that passes answers to its task.
     running: BTreeMap<NodeId, (u64, Arc<Answers>)>,
     /// The followers that wait for their turn, each at most once.
     waiting: VecDeque<Waiting>,
@@ -110,7 +110,8 @@ impl Transfers {
         let offer = Offer { last: snapshots.last(), image_bytes: snapshots.image_bytes() };
         let mut deadline = NEVER;
         self.waiting.retain(|&Waiting { to, alive_until }| {
-            // Transfers to a dead follower would keep a stub from replacing the snapshot.
+            // If the machine has a database, a silent follower gets no snapshot. Repeated transfers
+            // would keep a stub from replacing the snapshot.
             let is_silent = snapshots.has_database() && state.now >= alive_until;
             if self.running.len() >= state.options.snapshots_sending_max {
                 return true;
@@ -145,7 +146,6 @@ impl Transfers {
         self.waiting.iter().any(|waiting| now < waiting.alive_until)
     }
 
-    /// Ends all transfers.
     pub(super) fn clear(&mut self) {
         self.running.values().for_each(|(_, answers)| answers.cancel());
         self.running.clear();

@@ -83,7 +83,7 @@ impl Versions {
         }
     }
 
-    /// Returns whether this leader knows the active version, and expects no other one in a moment.
+    /// Returns whether this leader knows the active version, and is not about to raise it.
     pub(super) fn is_settled(&self, state: &State) -> bool {
         let may_change = self.proposed.is_some() || state.now < self.young_until;
         state.leads_up_to_date() && (state.own_version <= state.active_version || !may_change)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raft_core::LogIndex;
 
-/// A turn ends with the command that reaches this size.
+/// Large commands enter the log in turns. A turn ends once its commands have this many bytes.
 const TURN_BYTES: usize = 512 * 1024;
 /// Beyond this total size, large commands do not wait.
 const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -53,7 +53,6 @@ pub(super) struct Window {
     progress_at: Duration,
 }
 
-/// A chunk that was sent.
 #[derive(Debug)]
 struct Sent {
     /// The number of the first transmission of this chunk (see [`Window::left`]).

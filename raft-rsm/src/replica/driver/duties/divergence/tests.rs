@@ -8,8 +8,7 @@ fn voters(count: u64) -> Configuration {
     Configuration::new((1..=count).map(NodeId), [])
 }
 
-/// Node 1, which compares its marks (checksums of the state at certain indexes) with those of the
-/// other members of `configuration`.
+/// Node 1, which compares the checksums of its state with those of the other members of `configuration`.
 struct One {
     comparison: Comparison,
     configuration: Configuration,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_core::{Configuration, NodeId};
 
-/// The maximum number of nodes with a call or a pause. Further nodes are asked later.
+/// The maximum number of nodes that are being called or are in their pause. Others are asked later.
 const NODES_MAX: usize = 4 * Configuration::MEMBERS_MAX;
 
 pub(super) struct CallSchedule {
@@ -28,7 +28,7 @@ impl CallSchedule {
         self.next_deadline
     }
 
-    /// Asks `node` in this round, unless it has a call or a pause.
+    /// Marks `node` to be asked in this round, unless it is being called or is in its pause.
     pub(super) fn want(&mut self, node: NodeId) {
         self.wanted.insert(node);
     }

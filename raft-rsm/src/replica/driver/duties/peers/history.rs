@@ -26,14 +26,14 @@ pub(super) struct History {
     is_member: bool,
     /// Whether the node has started with a damaged log, which may lack its latest configurations.
     pub(super) has_lost_entries: bool,
-    /// Whether a committed configuration has named a majority of its voters. Each later leader has
-    /// this configuration.
+    /// Whether a committed configuration has the incarnations of a majority of its voters. Each
+    /// later leader has this configuration.
     is_founded: bool,
     configuration: Configuration,
     /// The nodes that are known to have this node's history.
     related: BTreeSet<Named>,
-    /// The last leader that this node has heard before it could tell clusters apart. The log of this
-    /// node may not reach the configuration that names this leader.
+    /// The last leader that this node followed while it could not yet tell clusters apart. This
+    /// node's log may still lack the configuration that names this leader.
     first_leader: Option<Named>,
     /// The nodes that may belong to another cluster, and whether their status has confirmed this.
     suspects: BTreeMap<NodeId, (Incarnation, bool)>,
@@ -96,7 +96,8 @@ impl History {
             self.configuration = latest.clone();
             self.is_member |= names(latest, self.own);
             self.relate(voters(committed).chain(voters(latest)));
-            // A suspect may have been replaced. Otherwise its next packet makes it a suspect again.
+            // The new configuration may contain a suspect. If not, its next packet makes it a
+            // suspect again.
             self.suspects.clear();
         }
     }
@@ -152,8 +153,9 @@ impl History {
         let learns = |configuration: &Configuration| {
             configuration.learners().iter().any(|learner| learner.is(self.own.0, self.own.1))
         };
-        // All voters may have changed while this node was away. A cluster that has it as a learner is
-        // its own, unless the node is one of several voters and knows no other member of that cluster.
+        // All voters may have changed while this node was away. So the node accepts a cluster that
+        // lists it as a learner. But if the node is one of several voters, that cluster must also
+        // have another member that the node knows.
         let members = self.configuration.members().into_iter().filter_map(named);
         let shares_member = members.filter(|one| *one != self.own).any(|one| names(theirs, one));
         let is_voter = self.is_member
@@ -163,8 +165,8 @@ impl History {
         let stays_learner = learns(theirs) && (!is_voter || shares_member);
         if self.related.contains(&peer) || self.shares_voter(theirs) || stays_learner {
             self.suspects.remove(&peer.0);
-            // A node of a second founding may have got this configuration before it could tell the
-            // clusters apart.
+            // The peer may belong to a second cluster with the same id, and have received this
+            // configuration before it could tell the clusters apart.
             let is_outsider = theirs.member(peer.0).is_some_and(|place| !place.is(peer.0, peer.1))
                 && !names(theirs, peer)
                 && !names(&self.configuration, peer);

@@ -12,8 +12,8 @@ use super::history::names;
 use crate::status::Status;
 use crate::transport::Packet;
 
-/// How long a sole voter that verifies its start waits for nodes that it does not know. They dial it
-/// at least once a second, but without a leader only at an election.
+/// How long a sole voter with `verify_start` waits for unknown nodes to dial it. Nodes that have a
+/// leader dial at least once a second. Nodes without one dial only at an election.
 pub(super) const DIALED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) struct SoleVoter {
@@ -24,7 +24,6 @@ pub(super) struct SoleVoter {
     has_led: bool,
 }
 
-/// Whether the node `id` is the only voter.
 pub(super) fn votes_alone(configuration: &Configuration, id: NodeId) -> bool {
     !configuration.is_joint() && matches!(configuration.voters(), [sole] if sole.id == id)
 }
@@ -53,8 +52,8 @@ impl SoleVoter {
             }
     }
 
-    /// Whether the status of a peer proves that this node has led beside its cluster. A removed node
-    /// can know other voters too, but only in the log before `since`.
+    /// Whether the status of a peer proves that this node has led on an old copy, while the cluster
+    /// had other voters. A removed peer can list other voters too, but only in the log before `since`.
     pub(super) fn is_refuted_by(&self, peer: &Status) -> bool {
         let (theirs, (id, incarnation)) = (&peer.configuration, self.own);
         let has_this_node = names(theirs, self.own)

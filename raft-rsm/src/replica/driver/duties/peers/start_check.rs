@@ -19,8 +19,9 @@ use raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member, NodeId, T
 use super::sole_voter::{DIALED_WITHIN, votes_alone};
 use crate::status::Status;
 
-/// For this many election timeouts after its answer, a voter's last entry limits the votes. The voter
-/// may have to wait for silent nodes first, and then for its election timer.
+/// For this many election timeouts after a voter has answered, this node votes only for candidates
+/// whose log is at least as up to date as the voter's. The voter may need this long to start an
+/// election: it first waits for silent nodes, and then for its election timer.
 const PREFERRED_TIMEOUTS: u32 = 4;
 
 pub(super) struct StartCheck {
@@ -117,7 +118,6 @@ impl StartCheck {
         self.phase == Phase::Waiting
     }
 
-    /// Returns the nodes to ask.
     pub(super) fn unanswered(&self) -> &[NodeId] {
         &self.unanswered
     }
@@ -198,7 +198,7 @@ impl StartCheck {
         } else if !std::mem::take(&mut self.has_news) && now < self.next_deadline {
             return false;
         }
-        // A removed node may have stopped before it has answered.
+        // Forgets nodes that no longer dial this one: a removed node may stop without ever answering.
         self.dialers.retain(|_, heard_at| now < heard_at.saturating_add(DIALED_WITHIN));
         let targets = self.targets();
         let has_waited = match self.wait_until {
@@ -270,9 +270,9 @@ impl StartCheck {
             .collect()
     }
 
-    /// Returns the nodes without which the start is not verified. A majority of the other voters is
-    /// too few: it can miss the candidate that has got the forgotten vote. This candidate can also
-    /// be a learner that alone knows of its promotion.
+    /// Returns the nodes that must still answer before the start is verified. A majority of the other
+    /// voters is not enough, because it may lack the candidate for which this node has voted and
+    /// forgotten it. That candidate can even be a learner, if no other node knows of its promotion.
     fn missing(&self) -> Vec<NodeId> {
         let newest = self.newest();
         if newest.voters().is_empty() || votes_alone(newest, self.own) {
@@ -286,9 +286,10 @@ impl StartCheck {
             let witness = self.witnesses.get(&member.id).map(|(status, _)| status.incarnation);
             let has_answered = match newest.is_voter(member.id) {
                 true => witness.is_some_and(|witness| member.is(member.id, witness)),
-                // The configuration names the incarnation of a learner before its promotion. So only
-                // such a learner must answer. While it catches up, its log may be
-                // so old that it looks like a node of another cluster.
+                // A learner can be promoted only after the configuration names its incarnation. So
+                // a learner without a named incarnation need not answer. Any answer of the named
+                // incarnation counts, because a learner that catches up may have such an old log
+                // that it looks like a node of another cluster.
                 false => {
                     member.incarnation.is_none_or(|it| self.answered_by(member.id) == Some(it))
                 }

@@ -11,7 +11,6 @@ pub(crate) struct LogExtent {
     pub(crate) snapshot: LogIndex,
     /// The last applied entry, at which a new snapshot would end.
     pub(crate) applied: LogIndex,
-    /// The last entry in the log.
     pub(crate) last: LogIndex,
 }
 

@@ -20,7 +20,7 @@ use crate::versions;
 const KEPT: Duration = Duration::from_secs(60);
 /// The shortest time between two attempts to replace a whole snapshot by a stub.
 const REPLACE_AGAIN: Duration = Duration::from_secs(1);
-/// A stub replaces a whole snapshot at once if the free space is less than this part of its size.
+/// A stub replaces a whole snapshot at once if the free space is less than a 16th of its size.
 const FREE_MIN_PART: u64 = 16;
 
 /// The state of a node on which the decisions depend.
@@ -61,8 +61,8 @@ impl Database {
     /// `version` is the version of the program's state machine. `is_new` tells whether the node has
     /// started without any entry.
     pub(super) fn new(options: &Options, version: u32, is_new: bool) -> Database {
-        // A new cluster has no active version until all members have started. A member that never
-        // starts must not cause whole snapshots.
+        // A new cluster has no active version until all members have started. It has no old program
+        // to return to either, so a member that never starts must not force whole snapshots.
         let has_no_old_program = is_new && options.version_max >= version;
         let oldest = if has_no_old_program { versions::FIRST } else { versions::UNKNOWN };
         Database {
@@ -102,8 +102,8 @@ impl Database {
         self.unsaved_bytes > self.unsaved_bytes_max
     }
 
-    /// Counts entries for the applier. Their payloads are smaller than their records in the log, so
-    /// a stub is usually due before [`Database::wants_save`].
+    /// Counts the entries that the applier gets. Only their payloads count, which are smaller than
+    /// their records in the log. So a stub is usually due before [`Database::wants_save`] is true.
     pub(super) fn handed_out(&mut self, entries: &Entries) {
         let bytes = entries.cost_bytes().saturating_sub(entries.len() * Entry::OVERHEAD_BYTES);
         self.unsaved_bytes = self.unsaved_bytes.saturating_add(bytes as u64);
