@@ -255,6 +255,6 @@ impl Context {
     #[must_use]
     #[doc(alias = "active version")]
     pub fn version(&self) -> u32 {
-        versions::in_force()
+        versions::active()
     }
 }

@@ -127,7 +127,7 @@ pub fn while_in_force<T>(version: u32, work: impl FnOnce() -> T) -> T {
 }
 
 /// Returns the version in force, or `u32::MAX` outside of a call of the state machine.
-pub(crate) fn in_force() -> u32 {
+pub(crate) fn active() -> u32 {
     IN_FORCE.get()
 }
 

@@ -124,7 +124,7 @@ impl Draft {
     }
 
     /// Creates the payload that puts a version of the state machine in force.
-    pub(crate) fn put_in_force(version: u32) -> Draft {
+    pub(crate) fn activate_version(version: u32) -> Draft {
         Draft::new(VERSION, &version.to_le_bytes(), 0)
     }
 
@@ -408,7 +408,7 @@ mod tests {
             (Draft::tick(), Content::Tick),
             (Draft::open(LIMITS), Content::Open(LIMITS)),
             (Draft::close(session), Content::Close(session)),
-            (Draft::put_in_force(9), Content::Version(9)),
+            (Draft::activate_version(9), Content::Version(9)),
             (Draft::recovered(9), Content::Recovered(Skip::By(9))),
             (Draft::recovered_to(9), Content::Recovered(Skip::To(9))),
         ] {

@@ -316,7 +316,7 @@ fn messages_have_the_same_bytes_as_in_release_0_1_0() {
 fn messages_have_the_same_bytes_as_in_release_0_1_1() {
     let drafts = [
         Draft::encoded_command(Deduplicated::InSession(SESSION), 2, &[26]),
-        Draft::put_in_force(2),
+        Draft::activate_version(2),
         Draft::recovered(61),
     ];
     let responses =

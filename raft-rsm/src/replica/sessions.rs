@@ -244,7 +244,7 @@ impl Sessions {
     /// Once a version is in force, the lengths of stored responses no longer decide whether a command
     /// is refused. Two programs may serialize a response in different lengths, and one node would then
     /// refuse a command that another applies. Programs without versions do count these lengths.
-    pub(crate) fn put_in_force(&mut self, version: u32) {
+    pub(crate) fn activate_version(&mut self, version: u32) {
         self.version = version;
     }
 
@@ -441,7 +441,7 @@ impl Open {
 }
 
 /// Returns the bytes of `size` that count toward the table's limit while `version` is in force
-/// ([`Sessions::put_in_force`]).
+/// ([`Sessions::activate_version`]).
 fn decisive(version: u32, size: Size) -> u64 {
     if version == versions::UNKNOWN { size.total() } else { size.fixed }
 }

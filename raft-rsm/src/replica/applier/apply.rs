@@ -122,7 +122,7 @@ impl Applier {
         self.sessions.expire(self.time);
         if activated > self.version {
             self.version = activated;
-            self.sessions.put_in_force(self.version);
+            self.sessions.activate_version(self.version);
         }
         let serialized = |command| Serialized {
             entry: bytes,

@@ -107,17 +107,17 @@ fn write_number(image: &mut dyn Write, number: u64) -> io::Result<()> {
     image.write_all(&number.to_le_bytes())
 }
 
-fn write_answer(image: &mut dyn Write, answer: Option<&Answer>, in_force: u32) -> io::Result<()> {
+fn write_answer(image: &mut dyn Write, answer: Option<&Answer>, active: u32) -> io::Result<()> {
     let Some(Answer { version, bytes }) = answer else { return image.write_all(&[0]) };
     image.write_all(&[1])?;
-    if in_force != versions::UNKNOWN {
+    if active != versions::UNKNOWN {
         image.write_all(&version.to_le_bytes())?;
     }
     write_number(image, bytes.len() as u64)?;
     image.write_all(bytes)
 }
 
-fn read_open(image: &mut dyn Read, in_force: u32) -> io::Result<Open> {
+fn read_open(image: &mut dyn Read, active: u32) -> io::Result<Open> {
     let (active_at_nanos, answered_below) = (read_number(image)?, read_number(image)?);
     let [count] = read_array(image)?;
     if u64::from(count) > IN_FLIGHT_MAX {
@@ -125,16 +125,16 @@ fn read_open(image: &mut dyn Read, in_force: u32) -> io::Result<Open> {
     }
     let mut kept = smallvec::SmallVec::with_capacity(count.into());
     for _ in 0..count {
-        kept.push(Kept { sequence: read_number(image)?, answer: read_answer(image, in_force)? });
+        kept.push(Kept { sequence: read_number(image)?, answer: read_answer(image, active)? });
     }
     Ok(Open { active_at_nanos, answered_below, kept })
 }
 
-fn read_answer(image: &mut dyn Read, in_force: u32) -> io::Result<Option<Answer>> {
+fn read_answer(image: &mut dyn Read, active: u32) -> io::Result<Option<Answer>> {
     match read_array(image)? {
         [0] => Ok(None),
         [1] => {
-            let version = match in_force {
+            let version = match active {
                 versions::UNKNOWN => versions::FIRST,
                 _ => u32::from_le_bytes(read_array(image)?),
             };

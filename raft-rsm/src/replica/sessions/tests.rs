@@ -315,7 +315,7 @@ fn frozen_table_hides_later_changes() {
 fn session_refusal_ignores_response_length_in_version_1() {
     let refusals = |version: u32, answer: &[u8]| {
         let mut sessions = Sessions::default();
-        sessions.put_in_force(version);
+        sessions.activate_version(version);
         let id = opened(&mut sessions, 1, 0);
         let in_session =
             (0..40).map(|sequence| carry_out(&mut sessions, request(id, sequence, 0), 1, answer));
@@ -387,7 +387,7 @@ fn restored_table_behaves_like_the_original() {
                     String::new()
                 }
                 Step::PutInForce => {
-                    sessions.put_in_force(sessions.version + 1);
+                    sessions.activate_version(sessions.version + 1);
                     String::new()
                 }
             });

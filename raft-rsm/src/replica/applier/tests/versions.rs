@@ -105,7 +105,7 @@ fn old_and_new_version_have_equal_checksums_during_upgrade() {
 
 #[test]
 fn old_machine_stops_at_a_version_that_it_does_not_have() {
-    for draft in [Draft::put_in_force(2), add(1, Some(2))] {
+    for draft in [Draft::activate_version(2), add(1, Some(2))] {
         let mut old = applier_of::<1>(memory());
         let stopped = old.carry_out([entries(1, vec![draft])]);
         let text = stopped.unwrap_err().to_string();
@@ -124,7 +124,7 @@ fn snapshot_crosses_versions_in_the_form_that_is_in_force() {
     let mut old = applier_of::<1>(Arc::clone(&storage));
     carry_out(&mut old, [restore(6)]);
     assert_eq!((old.version, total(&old)), (0, Some(21)));
-    let drafts = vec![Draft::put_in_force(1), add(1, None)];
+    let drafts = vec![Draft::activate_version(1), add(1, None)];
     carry_out(&mut new, [entries(7, drafts), SNAPSHOT]);
     block_on(new.shared.tasks.ended());
     let mut old = applier_of::<1>(Arc::clone(&storage));
@@ -132,7 +132,7 @@ fn snapshot_crosses_versions_in_the_form_that_is_in_force() {
     assert_eq!((old.version, total(&old)), (1, Some(22)));
 
     // Now it is in force, and the snapshot contains the new field.
-    let drafts = vec![Draft::put_in_force(2), add(1, Some(4))];
+    let drafts = vec![Draft::activate_version(2), add(1, Some(4))];
     carry_out(&mut new, [entries(9, drafts), SNAPSHOT]);
     block_on(new.shared.tasks.ended());
     let mut other = applier_of::<2>(Arc::clone(&storage));

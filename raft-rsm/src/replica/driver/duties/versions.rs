@@ -60,7 +60,7 @@ impl Versions {
             (lowest.filter(|it| *it > state.active_version), self.proposed)
         {
             // If the core refuses the entry, a later round proposes it again.
-            self.proposed = state.propose(Draft::put_in_force(version)).ok();
+            self.proposed = state.propose(Draft::activate_version(version)).ok();
         }
         if state.now >= self.ask_at {
             self.ask_at = state.after(ASK_AGAIN);
