@@ -15,7 +15,7 @@ pub(crate) const ANEW_EACH_ENTRIES: u64 = 1 << 16;
 
 /// Data is collected up to this size, in bytes, before it is added to the checksum. A CRC of a few
 /// bytes costs several times as much per byte as a CRC of many bytes.
-const PENDING_BYTES: usize = 1024;
+const PENDING_BYTES: usize = 4 * 1024;
 
 /// After a long response, the buffer for the collected data keeps at most this capacity, in bytes.
 const PENDING_BYTES_MAX: usize = 64 * 1024;
@@ -99,6 +99,12 @@ impl RunningChecksum {
             pending.clear();
             pending.shrink_to(PENDING_BYTES_MAX);
         }
+    }
+
+    /// Frees the buffer. The checksum stays the same.
+    pub(crate) fn shrink(&mut self) {
+        self.restored(self.value());
+        self.pending = Vec::new();
     }
 
     /// Returns the checksum point at `index`, if there is one. Must be called once
@@ -255,5 +261,15 @@ mod tests {
         }
         let (_, capacity) = tell(&mut checksum, 4 * PENDING_BYTES_MAX);
         assert!(capacity <= PENDING_BYTES_MAX, "{capacity}");
+    }
+
+    #[test]
+    fn freed_buffer_changes_no_checksum() {
+        let mut pair = [RunningChecksum::new(1), RunningChecksum::new(1)];
+        for _ in 0..3 {
+            pair.iter_mut().for_each(|checksum| checksum.applied(&CONTEXT, b"add", &9u8));
+            pair[0].shrink();
+        }
+        assert_eq!((pair[0].value(), pair[0].pending.capacity()), (pair[1].value(), 0));
     }
 }

@@ -182,7 +182,8 @@ impl Queue {
     }
 
     pub(crate) fn shrink(&self) {
-        let Inner { work, reports, answers, .. } = &mut *lock(&self.inner);
+        let Inner { work, reports, answers, idle, .. } = &mut *lock(&self.inner);
+        idle.iter_mut().for_each(|applier| applier.checksum.shrink());
         work.shrink_to_fit();
         reports.shrink_to_fit();
         answers.shrink_to_fit();
