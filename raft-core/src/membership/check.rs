@@ -111,6 +111,13 @@ impl Node {
         let next = change.added.iter().fold(next, |next, id| next.without_member(*id));
         let next = change.replaced.iter().cloned().fold(next, |next, old| next.with_learner(old));
         if next != *current {
+            // A learner that had no incarnation must not keep the refused one. The new configuration
+            // gives it a new `Progress`.
+            let was_unnamed =
+                |id| change.replaced.iter().any(|old| old.id == id && old.incarnation.is_none());
+            if let Some(leader) = self.leader_state() {
+                leader.peers.retain(|peer| !was_unnamed(peer.id));
+            }
             self.append_configuration(next);
         }
     }
