@@ -43,6 +43,8 @@ pub(super) struct Operator {
     /// The incarnations that leaders have chosen for requests that named none, apart from refused
     /// requests. A leader takes the process that answers, which may run without the node's disk.
     chosen: BTreeSet<Incarnation>,
+    /// The addresses that requests have given to nodes, apart from refused requests.
+    addresses: BTreeSet<(NodeId, String)>,
 }
 
 impl<M: StateMachine> Nemesis<M> {
@@ -99,7 +101,10 @@ impl<M: StateMachine> Nemesis<M> {
 
     async fn ask(&self, replica: Replica<M>, wish: MembershipChange) -> bool {
         let change_timeout = self.change_timeout(&replica);
-        let (what, unnamed) = (describe(&wish), unnamed_node(&wish));
+        let (what, added) = (describe(&wish), added_member(&wish));
+        let unnamed = added.filter(|member| member.incarnation.is_none()).map(|member| member.id);
+        let address = added.map(|member| (member.id, member.address.clone()));
+        let new_address = address.filter(|it| self.operator().addresses.insert(it.clone()));
         let result = replica.change_membership(wish).await;
         let outcome = match &result {
             Ok(_) => OperationOutcome::Done,
@@ -113,6 +118,9 @@ impl<M: StateMachine> Nemesis<M> {
         if let Some(id) = unnamed.filter(|_| outcome != OperationOutcome::Refused) {
             let chosen = replica.status().configuration.member(id).and_then(|it| it.incarnation);
             self.operator().chosen.extend(chosen);
+        }
+        if let Some(address) = new_address.filter(|_| outcome == OperationOutcome::Refused) {
+            self.operator().addresses.remove(&address);
         }
         let said = match &result {
             Ok(configuration) => trace::members(configuration),
@@ -325,7 +333,9 @@ impl<M: StateMachine> Nemesis<M> {
     /// address or incarnation. The manual says to add such a node again.
     fn corrected(&self, learner: &Member) -> Option<Member> {
         if let Some(address) = self.cluster.address_of_waiting(learner.id) {
-            let is_wrong = !learner.address.is_empty() && learner.address != address;
+            let was_given =
+                self.operator().addresses.contains(&(learner.id, learner.address.clone()));
+            let is_wrong = was_given && !learner.address.is_empty() && learner.address != address;
             return is_wrong.then(|| Member { address, ..learner.clone() });
         }
         let own = self.cluster.status(learner.id)?.incarnation;
@@ -409,12 +419,11 @@ fn order(last: EntryId) -> (u64, u64) {
     (last.term.0, last.index.0)
 }
 
-/// Returns the node that `change` adds without naming its incarnation.
-fn unnamed_node(change: &MembershipChange) -> Option<NodeId> {
+fn added_member(change: &MembershipChange) -> Option<&Member> {
     let (MembershipChange::AddVoter(member) | MembershipChange::AddLearner(member)) = change else {
         return None;
     };
-    member.incarnation.is_none().then_some(member.id)
+    Some(member)
 }
 
 fn describe(change: &MembershipChange) -> String {
