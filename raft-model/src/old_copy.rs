@@ -74,8 +74,8 @@ impl State {
     }
 }
 
-/// Returns whether a server that has just acknowledged entries would vote for a candidate with a
-/// complete log.
+/// Checks that a follower that has just acknowledged entries would also vote for a candidate with a
+/// complete log. Returns true for any other server.
 pub(crate) fn votes_if_it_counts(server: &Server, done: &Done) -> bool {
     let acknowledges = |envelope: &Envelope| {
         matches!(envelope.message, Message::AppendResponse(AppendOutcome::Accepted { .. }))

@@ -76,8 +76,8 @@ pub struct Status {
     /// They have an earlier version, or do not answer.
     #[serde(with = "crate::Since::<2>")]
     pub version_waits_for: Vec<NodeId>,
-    /// If the node has lost entries: the last entry that its log had before. The node
-    /// cannot lead until a leader has replaced the data. The value is then `None` again.
+    /// The last entry that the log had before the node lost entries, or `None`. The node cannot lead
+    /// until a leader has replaced the lost entries, which resets this field.
     #[serde(with = "crate::Since::<2>")]
     pub lost: Option<EntryId>,
     /// The members whose disks were rolled back: they have started from an old copy. The list has

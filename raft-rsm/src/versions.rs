@@ -18,8 +18,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The version of a machine that declares none, and of all data without a version.
 pub(crate) const FIRST: u32 = 1;
 
-/// The version in force in a cluster until all members have told the leader their version. Programs
-/// that know no versions take part in such a cluster.
+/// The active version until all members have reported their versions to the leader. Until then,
+/// programs without support for versions can be members.
 pub(crate) const UNKNOWN: u32 = 0;
 
 #[derive(Copy, Clone)]
@@ -28,11 +28,11 @@ struct Form {
     written: u32,
     /// The version in which values are read.
     read: u32,
-    /// The greatest version of a field that was left out although it had a value.
+    /// The highest version among the fields that had a value, but were too new for `written`.
     needed: u32,
 }
 
-/// The form in which user code serializes values on its own: all fields are present.
+/// The default form, which has all fields. It applies when user code serializes a value itself.
 const COMPLETE: Form = Form { written: u32::MAX, read: u32::MAX, needed: 0 };
 
 thread_local! {

@@ -83,8 +83,8 @@ impl History {
         revision: Revision,
         (oldest, recent): (Revision, Vec<(Revision, Arc<str>)>),
     ) -> History {
-        // After a recovery, `oldest` is later than the last change, and the history must start
-        // there.
+        // After a disaster recovery, `oldest` is greater than the revision of the last change. The
+        // history then starts at `oldest`.
         let revision = revision.max(Revision(oldest.0.saturating_sub(1)));
         let mut history = History { oldest, ..History::since(revision) };
         for (revision, key) in recent {

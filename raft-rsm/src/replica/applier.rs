@@ -211,6 +211,12 @@ impl Applier {
         self.shared.queue.answer(answer, self.pace >= QUICK);
     }
 
+    fn shrink(&mut self) {
+        self.checksum.shrink();
+        self.waiting.shrink_to_fit();
+        self.response = Vec::new();
+    }
+
     fn summary(&mut self) -> Summary {
         self.due = self.machine.due();
         let Applier { time, due, version, .. } = *self;

@@ -66,7 +66,7 @@ use self::proposals::Proposals;
 use self::state::State;
 use crate::error::StopReason;
 use crate::options::Options;
-use crate::replica::applier::{Applier, Bookmark, Report, Shared};
+use crate::replica::applier::{Answer, Applier, Bookmark, Report, Shared};
 use crate::replica::intake::{Batch, Pending};
 use crate::replica::machine::Machine;
 use crate::transport::Packet;
@@ -90,8 +90,8 @@ pub(crate) struct Stored {
     pub(crate) was_member: bool,
 }
 
-/// The event loop of one replica. [`Driver::run`] is one small future that never blocks, so one task
-/// can poll many drivers.
+/// The event loop of one replica. [`Driver::run`] is one small future, so one task can poll many
+/// drivers. It blocks only while it runs the machine itself (`Options::apply_inline_max`).
 pub(crate) struct Driver {
     state: State,
     io: Io,
@@ -214,7 +214,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Frees the memory of all lists that is not in use. So an idle replica stays small after a burst.
+    /// Frees the unused memory of lists and buffers. So an idle replica stays small after a burst.
     fn shrink(&mut self) {
         self.shrink_at = self.state.after(SHRINK_EACH);
         (self.batch, self.reports, self.effects) = Default::default();
@@ -254,7 +254,13 @@ impl Driver {
 
     /// Sends the applier's answers to their callers, and returns their number.
     fn answer_callers(&mut self) -> usize {
-        self.applying.take_answers().map(|answer| self.callers.answer(answer)).count()
+        let answers = self.applying.take_answers();
+        if !answers.is_empty() {
+            // A caller may send its next request at once, so its place must be free before.
+            let queries = answers.iter().filter(|it| matches!(it, Answer::Query(..))).count();
+            self.io.handle().intake.release(queries, answers.len() - queries);
+        }
+        answers.drain(..).map(|answer| self.callers.answer(answer)).count()
     }
 
     /// Answers all callers, and refuses new requests. This does not wait for the tasks in progress.

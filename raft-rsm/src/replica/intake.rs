@@ -236,7 +236,16 @@ impl Intake {
 
     /// Frees the unused memory of the queues.
     pub(crate) fn shrink(&self) {
-        lock(&self.inner).batch.shrink_to(0);
+        let mut inner = lock(&self.inner);
+        inner.batch.shrink_to(0);
+        inner.payloads = BytesMut::new();
+    }
+
+    /// Frees the places of requests that the driver answers before its next [`Intake::poll_take`].
+    pub(crate) fn release(&self, queries: usize, others: usize) {
+        let pending = &mut lock(&self.inner).pending;
+        pending.queries.count = pending.queries.count.saturating_sub(queries);
+        pending.others = pending.others.saturating_sub(others);
     }
 
     /// Closes the queues, and returns the inputs that were left in them.

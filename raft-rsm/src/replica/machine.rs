@@ -205,8 +205,8 @@ pub(crate) trait Gate: Send + Sync {
         client: Option<&Principal>,
     ) -> Result<u32, Objection>;
 
-    /// Returns the decoded query, and its size that counts toward the limit for queries, in bytes.
-    /// `query` has the form of `versions.body`.
+    /// Decodes `query`, which is serialized in the version `versions.body`. Also returns the number of
+    /// bytes that count toward the limit for queries.
     fn decode_query(
         &self,
         versions: RequestVersions,

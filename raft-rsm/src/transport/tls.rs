@@ -270,9 +270,7 @@ impl Security for Tls {
     }
 
     fn count(&self, cause: Cause) {
-        if let Some(count) = lock(&self.shared.status).refused.get_mut(cause.name()) {
-            *count += 1;
-        }
+        *lock(&self.shared.status).refused.entry(cause.name().to_owned()).or_default() += 1;
     }
 
     fn report(&self, denial: &Denial, from: Option<SocketAddr>) {

@@ -42,8 +42,9 @@ impl Own<'_> {
         for (cluster, status) in self.running(round) {
             let member = status.configuration.member(self.id);
             if member.is_some_and(|member| member.incarnation == Some(self.incarnation)) {
-                // A later configuration may be uncommitted, so no log may begin with it. Without
-                // the first one, the node gets its members from the leader.
+                // The log may begin only with the cluster's first configuration, because a later one
+                // may be uncommitted. If the node cannot rebuild the first one, it starts without
+                // members, and gets them from the leader.
                 let voters = status.configuration.voters();
                 let first =
                     self.listed(|id| voters.iter().find(|voter| voter.id == id)?.incarnation);

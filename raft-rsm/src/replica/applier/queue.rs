@@ -169,8 +169,8 @@ impl Queue {
         mem::swap(&mut lock(&self.inner).answers, empty);
     }
 
-    /// Moves the queued reports to `reports`. Is ready if there are any. Otherwise the task is woken
-    /// by the next reports or answers.
+    /// Moves the queued reports to `reports`. Is ready if there are any. Otherwise the next report or
+    /// urgent answer wakes the task. Earlier answers do not, so the driver must take them afterwards.
     pub(crate) fn poll_reports(&self, cx: &mut Context<'_>, reports: &mut Vec<Report>) -> Poll<()> {
         let mut inner = lock(&self.inner);
         if inner.reports.is_empty() {
@@ -183,7 +183,7 @@ impl Queue {
 
     pub(crate) fn shrink(&self) {
         let Inner { work, reports, answers, idle, .. } = &mut *lock(&self.inner);
-        idle.iter_mut().for_each(|applier| applier.checksum.shrink());
+        idle.iter_mut().for_each(|applier| applier.shrink());
         work.shrink_to_fit();
         reports.shrink_to_fit();
         answers.shrink_to_fit();

@@ -58,9 +58,10 @@ impl ApplySchedule {
         Some((applier, is_short.then(|| state.after(inline_max.saturating_mul(2)))))
     }
 
-    pub(super) fn take_answers(&mut self) -> impl Iterator<Item = Answer> {
+    /// The caller must empty the list.
+    pub(super) fn take_answers(&mut self) -> &mut Vec<Answer> {
         self.queue.take_answers(&mut self.answers);
-        self.answers.drain(..)
+        &mut self.answers
     }
 
     pub(super) fn shrink(&mut self) {

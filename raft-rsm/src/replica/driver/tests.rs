@@ -78,9 +78,10 @@ struct Harness {
 }
 
 impl Harness {
-    /// Returns a leader that has applied its log.
+    /// Returns a leader that has applied its log, and accepts two proposals at a time.
     fn new() -> Harness {
-        let (world, options) = (Arc::<World>::default(), Options::new(NodeId(1)));
+        let options = Options { requests_pending_max: 2, ..Options::new(NodeId(1)) };
+        let world = Arc::<World>::default();
         let voters = Configuration::new([NodeId(1)], []);
         let node = Node::new(options.core.clone(), Restored::first_start(voters.clone())).unwrap();
         let parts = Parts {
@@ -196,6 +197,18 @@ fn status_shows_an_entry_before_its_caller_is_answered() {
     assert!(harness.driver.poll(&mut Context::from_waker(Waker::noop())).is_pending());
     assert!(receipts.iter_mut().all(|receipt| receipt.result().is_some()));
     assert_eq!(harness.driver.io.handle().status().applied, harness.driver.state.node.last().index);
+}
+
+#[test]
+fn answered_caller_is_not_refused_for_its_own_request() {
+    let mut harness = Harness::new();
+    let mut receipts = [harness.propose(), harness.propose()];
+    assert_eq!(harness.propose().error(), Some(ProposeError::Busy));
+    harness.run_blocking_work();
+    // The driver answers both callers, and yields to them.
+    assert!(harness.driver.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    assert!(receipts.iter_mut().all(|receipt| receipt.result().is_some()));
+    assert_eq!(harness.propose().error(), None);
 }
 
 #[test]

@@ -197,9 +197,8 @@ async fn admit_run(
 ) -> Result<Option<Connected>, Refused> {
     let Dialler::Peer { node, incarnation, address } = dialler.clone() else { return Ok(None) };
     let Endpoint { runs, context, .. } = endpoint;
-    // Both frames are written at once, so they nearly always arrive together. A program without run
-    // ids sends nothing before the answer. So this node waits for the id only if another connection
-    // of this peer has one.
+    // A peer sends its run id together with its hello, but an old program sends none. So this node
+    // waits for the id only if another connection of this peer has sent one.
     let is_contested = runs.holder(node, incarnation).flatten().is_some();
     let wait = if is_contested { context.limits.connect_timeout } else { Duration::ZERO };
     let run = reader.next_within(wait).await.ok().and_then(|frame| RunId::of_frame(&frame));

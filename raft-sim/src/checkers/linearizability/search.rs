@@ -368,10 +368,9 @@ impl<'t, 'h, M: Model> Search<'t, 'h, M> {
         false
     }
 
-    /// Extends a prefix by all steps that need no decision, and then adds it to the search. These
-    /// steps add the operations of `may_fit` that leave the state unchanged, and pass each answer
-    /// whose operation is already in the order. Returns true if no answer is left, which means that
-    /// the order is complete.
+    /// Extends a prefix while there is no choice, and then queues it. It adds the operations of
+    /// `may_fit` that keep the state, and skips the answers whose operation is already in the order.
+    /// Returns true if the order is complete.
     fn enter(&mut self, mut prefix: Prefix, mut may_fit: Fits) -> bool {
         loop {
             if prefix.position as usize == self.timeline.answers.len() {

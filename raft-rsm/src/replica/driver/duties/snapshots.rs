@@ -226,8 +226,8 @@ impl Snapshots {
         }
     }
 
-    /// Records that the applier has restored the snapshot up to `last`. If the state contained the
-    /// snapshot already, `image_bytes` is 0 or the size of a stub.
+    /// Records that the applier has restored the snapshot up to `last`. If the applier did not need to
+    /// read the image, `image_bytes` is 0, or [`STUB_BYTES`] if the stored snapshot is a stub.
     pub(crate) fn restored(&mut self, last: EntryId, image_bytes: u64, state: &State) {
         self.stored(last, image_bytes);
         self.compaction.restored(image_bytes, state.log_bytes);

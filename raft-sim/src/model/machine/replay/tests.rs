@@ -42,8 +42,8 @@ impl StateMachine for Clock {
     }
 }
 
-/// A log with the commands 7 and 8, and an entry that only advances the time. The entry at index
-/// `i` is first applied after `2 * i` seconds, and its log time is one second more.
+/// Three entries: the commands 7 and 8, and a tick entry. Entry `i` is first applied at `2 * i`
+/// seconds, and has the log time `2 * i + 1` seconds.
 fn log() -> Vec<(u32, Told<Bytes>)> {
     let entry = |(index, command): (u64, Option<u8>)| Told {
         context: Context {
