@@ -155,16 +155,16 @@ fn cancelled_change_restores_the_replaced_learner() {
 
 #[test]
 fn cancelled_change_leaves_a_silent_learner_unnamed() {
-    // Node 7 does not run, so the leader has never learned its incarnation.
-    let mut cluster = cluster(3, &[]);
-    let before = configuration("1 2 3").with_learner(Member::new(NodeId(7), ""));
+    // Node 9 does not run, so the leader has never learned its incarnation.
+    let mut cluster = cluster(3, &[9]);
+    let before = configuration("1 2 3").with_learner(Member::new(NodeId(9), ""));
     begin(&mut cluster, &before);
     let before = outcome(&mut cluster).unwrap();
-    begin(&mut cluster, &before.with_voter(incarnated(7, 5)));
+    begin(&mut cluster, &before.with_voter(incarnated(9, 5)));
     cluster.at(1).node.hold_change(true);
     cluster.run(500);
-    assert_eq!(cluster.at(2).node.configuration().learners(), [incarnated(7, 5)]);
+    assert_eq!(cluster.at(2).node.configuration().learners(), [incarnated(9, 5)]);
     assert!(cluster.at(1).node.cancel_change());
     cluster.run(500);
-    assert_eq!(cluster.at(2).node.configuration().learners(), [Member::new(NodeId(7), "")]);
+    assert_eq!(cluster.at(2).node.configuration().learners(), [Member::new(NodeId(9), "")]);
 }
