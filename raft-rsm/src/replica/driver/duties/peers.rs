@@ -221,9 +221,9 @@ mod tests {
     /// Returns a node that has asked its two peers, and whose calls have failed.
     fn unanswered(verify_start: bool) -> (Peers, State) {
         let mut state = follower();
-        state.options.verify_start = verify_start;
+        (state.options.verify_start, state.is_founded) = (verify_start, false);
         let mut peers = Peers::new(Vec::new(), false, &mut state);
-        assert!(!state.is_founded, "the first configuration names no incarnations");
+        assert!(state.is_founded, "the first configuration names the incarnations");
         peers.run(&mut state);
         let asks = state.actions.drain(..).filter(|it| matches!(it, Action::AskStatus { .. }));
         assert_eq!(asks.count(), 2);
