@@ -22,6 +22,7 @@ mod view;
 
 use std::time::Duration;
 
+pub(crate) use self::budgets::Longest;
 pub use self::budgets::{Budgets, BudgetsChecker};
 pub use self::durability::Durability;
 pub use self::election_safety::ElectionSafety;
@@ -90,6 +91,10 @@ pub trait Checker: Send + 'static {
 /// operation is allowed to take.
 #[must_use]
 pub fn all(budgets: Budgets, operation_max: Duration) -> Vec<Box<dyn Checker>> {
+    all_with(BudgetsChecker::new(budgets), operation_max)
+}
+
+pub(crate) fn all_with(budgets: BudgetsChecker, operation_max: Duration) -> Vec<Box<dyn Checker>> {
     vec![
         Box::new(ElectionSafety::default()),
         Box::new(LeaderAppendOnly::default()),
@@ -98,7 +103,7 @@ pub fn all(budgets: Budgets, operation_max: Duration) -> Vec<Box<dyn Checker>> {
         Box::new(StateMachineSafety::default()),
         Box::new(Durability::default()),
         Box::new(ExactlyOnce::default()),
-        Box::new(BudgetsChecker::new(budgets)),
+        Box::new(budgets),
         Box::new(Liveness::new(operation_max)),
     ]
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::Duration;
 
 use crate::checkers::linearizability::Applications;
-use crate::checkers::{Checker, View};
+use crate::checkers::{Checker, Longest, View};
 use crate::event::{Digest, Event, Fnv, Listener};
 use crate::report::{Counting, Counts};
 use crate::timeline::Timeline;
@@ -35,6 +35,7 @@ struct Inner {
     events: u64,
     counts: Counts,
     counting: Counting,
+    longest: Longest,
     checkers: Vec<Box<dyn Checker>>,
     /// The state of the cluster after the events so far, for the checkers.
     view: View,
@@ -54,6 +55,7 @@ impl Recorder {
             events: 0,
             counts: Counts::default(),
             counting: Counting::default(),
+            longest: Longest::default(),
             checkers,
             view: View::default(),
             applications: Applications::default(),
@@ -134,6 +136,10 @@ impl Recorder {
         self.lock().counts.clone()
     }
 
+    pub(crate) fn longest(&self) -> Longest {
+        self.lock().longest
+    }
+
     /// Returns the commands in the order in which they were applied.
     #[must_use]
     pub fn applications(&self) -> Applications {
@@ -178,6 +184,7 @@ impl Listener for Recorder {
         inner.digest.write_u64(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
         event.write_to(&mut inner.digest);
         inner.counts.count(&event);
+        inner.longest.observe(&event);
         inner.counting.count(&mut inner.counts, &inner.view, &event);
         if let Some(trace) = &inner.trace {
             trace(&format!("{} {}", trace::time(now), trace::line(&event)));

@@ -65,15 +65,37 @@ pub struct BudgetsChecker {
     /// it sent in this term within the last second.
     heartbeats: BTreeMap<(NodeId, NodeId), (Term, VecDeque<Duration>)>,
     causes: Causes,
+    longest: Longest,
+    is_healed: bool,
+}
+
+/// The longest contents of an entry in a run. A single such entry may exceed a limit.
+#[derive(Copy, Clone, Debug, Default)]
+pub(crate) struct Longest {
     /// The size of the longest configuration so far, in bytes.
     configuration_bytes: usize,
     /// The length of the longest request so far, in bytes. A command is not longer than its
     /// request.
     command_bytes: usize,
-    is_healed: bool,
+}
+
+impl Longest {
+    pub(crate) fn observe(&mut self, event: &Event) {
+        if let Event::Asked { bytes, .. } = event {
+            self.command_bytes = self.command_bytes.max(*bytes);
+        } else if let Event::Configured { configuration, .. } = event {
+            self.configuration_bytes =
+                self.configuration_bytes.max(configuration_bytes(configuration));
+        }
+    }
 }
 
 impl BudgetsChecker {
+    /// Creates the checker of a restored cluster, whose log has the entries of an earlier run.
+    pub(crate) fn after_restore(budgets: Budgets, longest: Longest) -> BudgetsChecker {
+        BudgetsChecker { longest, ..BudgetsChecker::new(budgets) }
+    }
+
     /// Creates a checker of these limits.
     #[must_use]
     pub fn new(budgets: Budgets) -> BudgetsChecker {
@@ -81,22 +103,21 @@ impl BudgetsChecker {
             budgets,
             heartbeats: BTreeMap::new(),
             causes: Causes::default(),
-            configuration_bytes: 0,
-            command_bytes: 0,
+            longest: Longest::default(),
             is_healed: false,
         }
     }
 
     /// The size of an entry with the longest command or configuration, in bytes.
     fn longest_bytes(&self) -> usize {
-        self.command_bytes.max(self.configuration_bytes).saturating_add(ENTRY_BYTES)
+        self.longest.command_bytes.max(self.longest.configuration_bytes).saturating_add(ENTRY_BYTES)
     }
 
     fn tail(&self, node: NodeId, tail_bytes: u64) -> Result<(), String> {
         // A leader accepts a configuration even if its log in memory is full. It also accepts the
         // next configuration before the first is durable. So the limit leaves room for two
         // configurations.
-        let configurations = match self.configuration_bytes {
+        let configurations = match self.longest.configuration_bytes {
             0 => 0,
             bytes => bytes.saturating_add(ENTRY_BYTES) as u64 * 2,
         };
@@ -113,7 +134,7 @@ impl BudgetsChecker {
     fn packet(&self, packet: &Packet, bytes: usize) -> Result<(), String> {
         let max = self.budgets.packet_bytes_max.max(self.longest_bytes());
         // A packet with a part of a snapshot also contains the configuration.
-        let max = max.saturating_add(self.configuration_bytes).saturating_add(PACKET_BYTES);
+        let max = max.saturating_add(self.longest.configuration_bytes).saturating_add(PACKET_BYTES);
         if bytes > max {
             let from = packet.from();
             return Err(format!("node {from} sent a packet of {bytes} bytes, the limit is {max}"));
@@ -229,16 +250,8 @@ impl Checker for BudgetsChecker {
 
     fn observe(&mut self, now: Duration, _: &View, event: &Event) -> Result<(), String> {
         self.causes.observe(now, event);
+        self.longest.observe(event);
         match event {
-            Event::Asked { bytes, .. } => {
-                self.command_bytes = self.command_bytes.max(*bytes);
-                Ok(())
-            }
-            Event::Configured { configuration, .. } => {
-                let bytes = configuration_bytes(configuration);
-                self.configuration_bytes = self.configuration_bytes.max(bytes);
-                Ok(())
-            }
             Event::Healed => {
                 self.is_healed = true;
                 Ok(())
@@ -317,6 +330,19 @@ mod tests {
         let asked = Event::Asked { call, client: 1, to, kind, bytes: 100_000 };
         let packet = sent_bytes(1, 2, 1, heartbeat(None), 100_200);
         assert_eq!(check_events(BudgetsChecker::new(BUDGETS), &[asked, packet]), Ok(()));
+    }
+
+    #[test]
+    fn restored_cluster_may_send_a_long_command_of_the_first_run() {
+        let (kind, to) = (RequestKind::Query(Consistency::Stale), NodeId(1));
+        let mut longest = Longest::default();
+        longest.observe(&Event::Asked { call: CallId(1), client: 1, to, kind, bytes: 100_000 });
+        let check = |bytes| {
+            let packet = sent_bytes(1, 2, 1, heartbeat(None), bytes);
+            check_events(BudgetsChecker::after_restore(BUDGETS, longest), &[packet])
+        };
+        assert_eq!(check(100_200), Ok(()));
+        assert_caught(check(101_000), "a packet of 101000 bytes");
     }
 
     #[test]

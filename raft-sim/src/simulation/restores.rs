@@ -27,7 +27,7 @@ use self::lineage::Lineage;
 use super::limits::budgets;
 use super::story::catch_up;
 use super::{Failure, OPERATION_MAX, OVERTIME_MAX, RECOVERED_WITHIN, Run};
-use crate::checkers::{self, LEADER_WITHIN};
+use crate::checkers::{self, BudgetsChecker, LEADER_WITHIN, Longest};
 use crate::cluster::Cluster;
 use crate::event::{Event, Listener};
 use crate::executor::WORLD;
@@ -64,6 +64,8 @@ pub(super) struct Restores<M> {
     backups: Arc<Mutex<Vec<(usize, Backup)>>>,
     /// The lineage of each cluster that has ended.
     lineages: Vec<Lineage>,
+    /// The longest entries of the first cluster, once it has ended.
+    longest: Longest,
 }
 
 impl<M: StateMachine> Restores<M> {
@@ -81,7 +83,15 @@ impl<M: StateMachine> Restores<M> {
         }
         let (machine, faults) = (Arc::clone(machine), faults.clone());
         let (backups, lineages) = (Arc::default(), Vec::new());
-        let restores = Restores { machine, faults, trace, random, backups, lineages };
+        let restores = Restores {
+            machine,
+            faults,
+            trace,
+            random,
+            backups,
+            lineages,
+            longest: Longest::default(),
+        };
         restores.start_backups(run, plan);
         Some(restores)
     }
@@ -124,6 +134,7 @@ impl<M: StateMachine> Restores<M> {
     /// Restores up to three clusters, one after the other. Call it when `run` has ended.
     pub(super) fn carry_out(mut self, run: &Run<M>, plan: &Plan) {
         self.lineages.push(Lineage::first(run.cluster.log()));
+        self.longest = run.recorder.longest();
         let mut elapsed = run.executor.now();
         for number in 0..=self.random.index(3) {
             let backups = self.backups.lock().unwrap_or_else(PoisonError::into_inner).clone();
@@ -159,7 +170,8 @@ impl<M: StateMachine> Restores<M> {
         let plan = self.plan(first, node);
         let wall_time = WALL_ORIGIN + *elapsed;
         let mut lineage = self.lineages[place].restored(backup, wall_time);
-        let checkers = checkers::all(budgets(&plan.setups), OPERATION_MAX);
+        let budgets = BudgetsChecker::after_restore(budgets(&plan.setups), self.longest);
+        let checkers = checkers::all_with(budgets, OPERATION_MAX);
         let checkers = checkers.into_iter().map(|checker| lineage.adapt(checker, backup)).collect();
         let trace = self.trace.clone().map(|trace| -> TraceTo {
             let number = self.lineages.len();
