@@ -35,7 +35,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(1);
 const FORKED: &str = "an operator: this node has led on an old copy of its data";
 const VERIFIES: &str = "other nodes to verify its start";
 
-/// What this node knows about the other nodes. Only a node with a connector can ask them.
+/// This node's knowledge of the other nodes. Only a node with a connector can ask them.
 pub(crate) struct Peers {
     history: History,
     sole_voter: SoleVoter,
