@@ -2,7 +2,6 @@
 
 use std::any::TypeId;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use raft_rsm::raft_core::{Lease, NodeId};
 use raft_rsm::transport::TcpLimits;
@@ -86,9 +85,7 @@ pub(crate) fn tune<M: StateMachine>(options: &mut raft_rsm::Options, limits: Lim
     // commands of every kind.
     options.core.limits.command_bytes_max = limits.command_bytes_max();
     if TypeId::of::<M>() == TypeId::of::<Store>() {
-        // These two optimizations are safe here: the store never blocks, and it promises no order
-        // among concurrent writes.
-        options.apply_inline_max = Duration::from_millis(1);
+        // This is safe because the store promises no order among concurrent writes.
         options.large_command_bytes = Some(128 * 1024);
     }
 }

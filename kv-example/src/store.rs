@@ -402,6 +402,10 @@ impl StateMachine for Store {
         if command.conditions().all(is_plain) { 1 } else { VERSION }
     }
 
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, context: &Context, command: Command) -> Response {
         let at = Revision(context.index.0);
         match command {

@@ -120,6 +120,10 @@ impl StateMachine for Coordinator {
         Some("mapreduce-example")
     }
 
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, context: &Context, command: Command) -> Response {
         let state = &mut self.state;
         // A node has already called `advance` with this context, so this call changes nothing

@@ -233,6 +233,10 @@ impl StateMachine for Counter {
     type Query = ();
     type Answer = u64;
 
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, _: &Context, add: u64) -> u64 {
         self.0 += add;
         self.0

@@ -62,9 +62,10 @@ pub struct Options {
     /// nodes. Raise the value if your state machine has such commands.
     pub apply_stall_max: Duration,
     /// The node applies commands and answers queries in its own task if it expects them to take less
-    /// than this time. This saves two switches of threads. Default: 0, which always uses another thread.
+    /// than this time. This saves two switches of threads. Default: 0, which means 1 ms for a machine that
+    /// [never blocks](crate::StateMachine::never_blocks). Other machines then always use another thread.
     ///
-    /// Set this option, for example to 1 ms, only if your state machine never blocks: it must not wait
+    /// Any other value applies to every machine. So set it only if your machine does not wait
     /// for a disk, a channel or a future. While the machine runs in the task, the node sends no
     /// heartbeats and ends no requests. It reads the clock after every eight commands or queries, and
     /// continues on another thread after twice this time. Snapshots always use another thread.

@@ -88,6 +88,19 @@ pub trait StateMachine: Send + 'static {
         versions::FIRST
     }
 
+    /// Returns whether applying and querying never wait for a disk, a channel, a future or a lock that
+    /// is held for long. Default: `false`. The node calls this method once, when it starts.
+    ///
+    /// With `true`, the node applies commands and answers queries in its own task, which saves two
+    /// switches of threads. Work that the node expects to take 1 ms or more still runs on another thread
+    /// ([`crate::Options::apply_inline_max`]), and so do snapshots, restores and saves.
+    ///
+    /// If such a machine blocks after all, the node sends no heartbeats and ends no requests meanwhile,
+    /// and occupies a thread of the runtime. The nodes of a cluster may differ in this value.
+    fn never_blocks(&self) -> bool {
+        false
+    }
+
     /// Applies one committed command.
     ///
     /// Every node calls this for every command, and again after a restart for commands that are not

@@ -69,6 +69,10 @@ impl StateMachine for Queue {
         Some("example-jobs")
     }
 
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, context: &Context, command: Command) -> Self::Response {
         match command {
             Command::Add(_) if self.jobs.len() >= JOBS_MAX => Err("the queue is full".into()),

@@ -90,6 +90,11 @@ impl StateMachine for Store {
         Some("example-kv")
     }
 
+    /// The state is in memory, so the node may call the machine in its own task, which is faster.
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
     /// Every node applies the same commands in the same order. So this method must use only the
     /// state, the context and the command: no clock, no random number, no I/O.
     fn apply(&mut self, context: &Context, command: Command) -> Self::Response {

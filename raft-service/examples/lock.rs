@@ -88,6 +88,10 @@ impl StateMachine for Locks {
         Some("example-lock")
     }
 
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, context: &Context, command: Command) -> Response {
         match command {
             Command::Acquire { .. } if self.0.len() >= LEASES_MAX => Response::TooManyLeases,

@@ -47,6 +47,10 @@ impl StateMachine for Inventory {
     type Query = String;
     type Answer = Option<u64>;
 
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, _: &Context, command: Command) -> Option<u64> {
         match command {
             Command::Remove { item } => self.items.remove(&item),

@@ -80,6 +80,9 @@ pub struct NodeSetup {
     /// How long the state machine takes to apply one batch of commands. Each time is drawn from
     /// this range. The times are virtual times, so the drift of the node's clock does not change
     /// them.
+    ///
+    /// Work in the node's own task takes no time. If this range ends at 1 ms or earlier, a node learns
+    /// at half of its starts that its machine [never blocks](StateMachine::never_blocks).
     pub apply_time: Range<Duration>,
     /// Whether the node is a spare one: it starts without a configuration and waits to be added as
     /// a member.
@@ -306,6 +309,10 @@ impl<M: StateMachine> Cluster<M> {
     /// machine that was in force at each entry.
     pub(crate) fn log(&self) -> Vec<(u32, Told<Bytes>)> {
         self.shared.ledger.log()
+    }
+
+    pub(crate) fn applied_inline(&self) -> u64 {
+        self.shared.ledger.inline()
     }
 
     /// Looks for two state machines that received the same entry with different contexts, for

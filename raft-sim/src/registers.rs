@@ -69,6 +69,10 @@ impl StateMachine for Registers {
         2
     }
 
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, context: &Context, write: Write) -> Written {
         let Write { register, version, value } = write;
         let current = self.registers.get(&register).map_or(0, |register| register.version);

@@ -68,7 +68,8 @@ pub struct Counts {
     /// Faults that took effect, by kind.
     pub faults: BTreeMap<String, u64>,
     /// The counts of the workload: see [`Workload::counts`](crate::Workload::counts). The simulator
-    /// adds the hand-overs by priority, and the starts of a leader's work.
+    /// adds the hand-overs by priority, the starts of a leader's work, and the commands that nodes
+    /// applied in their own tasks.
     pub workload: BTreeMap<String, u64>,
     /// Counters of the network, for all nodes together.
     pub network: NetworkCounters,

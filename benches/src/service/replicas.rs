@@ -19,7 +19,7 @@ use super::network::{Network, id_of, node_of};
 use crate::Counter;
 
 pub(super) struct Replicas {
-    pub(super) nodes: Vec<Raft<Counter>>,
+    pub(super) nodes: Vec<Raft<Machine>>,
     network: Arc<Network<Arc<dyn Inbox>>>,
 }
 
@@ -36,21 +36,26 @@ pub(super) fn options(settings: Settings) -> Result<Options> {
     options.core.limits.kept_entries_max = (settings.log_entries_max / 4).try_into()?;
     options.core.limits.kept_bytes_max = usize::MAX;
     options.request_timeout = Duration::from_secs(30);
-    if settings.applies_inline {
-        options.apply_inline_max = Duration::from_millis(1);
-    }
     Ok(options)
 }
 
 impl Replicas {
     pub(super) async fn on(storages: &[Arc<MemoryStorage>], options: Options) -> Result<Replicas> {
+        Replicas::with(Machine::default(), storages, options).await
+    }
+
+    async fn with(
+        machine: Machine,
+        storages: &[Arc<MemoryStorage>],
+        options: Options,
+    ) -> Result<Replicas> {
         let runtime = Arc::new(TokioRuntime::current()?);
         let mut replicas = Replicas { nodes: Vec::new(), network: Arc::new(Network::new()) };
         for (node, storage) in storages.iter().cloned().enumerate() {
             let mut options = options.clone();
             options.core.id = NodeId(id_of(node));
             let port = Arc::new(Port { network: Arc::clone(&replicas.network), node });
-            let raft = Raft::start(options, Counter::default(), storage, port, runtime.clone());
+            let raft = Raft::start(options, machine, storage, port, runtime.clone());
             replicas.nodes.push(raft.await?);
         }
         replicas.campaign();
@@ -93,7 +98,8 @@ impl Replicas {
 
 impl Cluster for Replicas {
     async fn start(settings: Settings) -> Result<Replicas> {
-        Replicas::on(&storages(3), options(settings)?).await
+        let machine = Machine { never_blocks: settings.applies_inline, ..Machine::default() };
+        Replicas::with(machine, &storages(3), options(settings)?).await
     }
 
     /// The format of entries is private, so a cluster with a single voter writes the log.
@@ -129,27 +135,37 @@ impl Cluster for Replicas {
     }
 }
 
-impl StateMachine for Counter {
+#[derive(Copy, Clone, Default)]
+pub(super) struct Machine {
+    counter: Counter,
+    never_blocks: bool,
+}
+
+impl StateMachine for Machine {
     type Command = Bytes;
     type Response = u64;
     type Query = ();
     type Answer = (u64, u64);
 
+    fn never_blocks(&self) -> bool {
+        self.never_blocks
+    }
+
     fn apply(&mut self, _: &Context, command: Bytes) -> u64 {
-        self.count(&command)
+        self.counter.count(&command)
     }
 
     fn query(&self, (): ()) -> (u64, u64) {
-        (self.commands, self.check)
+        (self.counter.commands, self.counter.check)
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = self.to_image();
+        let image = self.counter.to_image();
         Box::new(move |writer: &mut dyn Write| writer.write_all(&image))
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        *self = Counter::from_image(image)?;
+        self.counter = Counter::from_image(image)?;
         Ok(())
     }
 }

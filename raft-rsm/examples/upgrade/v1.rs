@@ -32,6 +32,10 @@ impl StateMachine for Queue {
     type Query = ();
     type Answer = Vec<Job>;
 
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, _: &Context, command: Command) -> Option<Job> {
         match command {
             Command::Add { name } => {

@@ -51,6 +51,10 @@ impl StateMachine for Queue {
         }
     }
 
+    fn never_blocks(&self) -> bool {
+        true
+    }
+
     fn apply(&mut self, _: &Context, command: Command) -> Option<Job> {
         match command {
             Command::Add { name, priority } => {

@@ -1,5 +1,5 @@
 //! Runs the state machine. The driver starts the [`Applier`] on another thread, so that a slow
-//! command delays no heartbeat. With `Options::apply_inline_max`, the driver runs short work in its
+//! command delays no heartbeat. With `StateMachine::never_blocks`, the driver runs short work in its
 //! own task.
 //!
 //! The applier does one piece of work after the other, so the machine needs no lock. It knows no

@@ -74,6 +74,9 @@ use crate::transport::Packet;
 /// The driver lets other tasks run after this many rounds, even if it always has inputs.
 const ROUNDS_IN_A_ROW_MAX: u32 = 16;
 
+/// [`Options::apply_inline_max`] for a machine that never blocks, unless the option is set.
+const INLINE_MAX: Duration = Duration::from_millis(1);
+
 /// The time between two calls of [`Driver::shrink`].
 const SHRINK_EACH: Duration = Duration::from_secs(1);
 
@@ -91,7 +94,7 @@ pub(crate) struct Stored {
 }
 
 /// The event loop of one replica. [`Driver::run`] is one small future, so one task can poll many
-/// drivers. It blocks only while it runs the machine itself (`Options::apply_inline_max`).
+/// drivers. It blocks only while it runs the machine itself (`StateMachine::never_blocks`).
 pub(crate) struct Driver {
     state: State,
     io: Io,
@@ -115,12 +118,15 @@ impl Driver {
     /// Creates the driver of `node`. `machine` has the version `own_version` at this node.
     pub(crate) fn new(
         node: Node,
-        options: Options,
+        mut options: Options,
         machine: Box<dyn Machine>,
         own_version: u32,
         stored: Stored,
         io: Io,
     ) -> Box<Driver> {
+        if machine.never_blocks() && options.apply_inline_max.is_zero() {
+            options.apply_inline_max = INLINE_MAX;
+        }
         let mut state = State::new(node, options, own_version, io.now());
         let listed = io.parts.connector.as_ref().map(|connector| connector.nodes());
         let duties =

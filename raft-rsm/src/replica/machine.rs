@@ -99,6 +99,7 @@ pub(crate) fn check_decodable<C: DeserializeOwned + 'static>(
 /// the same name.
 pub(crate) trait Machine: Any + Send {
     fn version(&self) -> u32;
+    fn never_blocks(&self) -> bool;
     fn advance(&mut self, context: &Context);
     fn recovered(&mut self, context: &Context);
     fn due(&self) -> Option<Duration>;
@@ -124,6 +125,10 @@ pub(crate) trait Machine: Any + Send {
 impl<M: StateMachine> Machine for M {
     fn version(&self) -> u32 {
         <M as StateMachine>::version()
+    }
+
+    fn never_blocks(&self) -> bool {
+        StateMachine::never_blocks(self)
     }
 
     fn advance(&mut self, context: &Context) {

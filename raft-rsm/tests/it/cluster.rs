@@ -65,6 +65,7 @@ pub(crate) use on_both_runtimes;
 pub(crate) struct Counter {
     value: u64,
     padding: Vec<u8>,
+    never_blocks: bool,
     probe: Arc<Probe>,
 }
 
@@ -142,6 +143,10 @@ impl StateMachine for Counter {
     type Response = u64;
     type Query = ();
     type Answer = u64;
+
+    fn never_blocks(&self) -> bool {
+        self.never_blocks
+    }
 
     fn apply(&mut self, context: &Context, command: Command) -> u64 {
         self.probe.pass(|held| held.commands);
@@ -318,6 +323,8 @@ pub(crate) struct Cluster {
     pub(crate) network: MemoryNetwork,
     pub(crate) replicas: BTreeMap<NodeId, Replica>,
     change: fn(&mut Options),
+    /// Whether the machines that start from now on declare that they never block.
+    pub(crate) never_blocks: bool,
 }
 
 impl Cluster {
@@ -339,6 +346,7 @@ impl Cluster {
             network,
             replicas: BTreeMap::new(),
             change,
+            never_blocks: false,
         };
         let ids = (1..=count).map(NodeId);
         let configuration = Configuration::new(ids.clone(), []);
@@ -361,7 +369,8 @@ impl Cluster {
         let (writes, reads) = (Hang::default(), Hang::default());
         let storage = Arc::new(Flaky { inner: storage, fails, forgets, writes, reads });
         let probe = Arc::new(Probe::default());
-        let machine = Counter::with(Arc::clone(&probe));
+        let machine =
+            Counter { never_blocks: self.never_blocks, ..Counter::with(Arc::clone(&probe)) };
         let transport = self.network.transport(id);
         let started = Raft::start(
             options,

@@ -14,6 +14,7 @@ on_both_runtimes! {
     follower_applies_delayed_entries_for_a_query
     responses_before_a_panic_reach_their_callers
     panic_in_the_drivers_task_stops_the_node
+    only_machine_that_never_blocks_runs_inline
 }
 
 type On = Arc<dyn Runtime>;
@@ -76,4 +77,17 @@ fn panic_in_the_drivers_task_stops_the_node(runtime: On) {
         matches!(&reason, StopReason::Machine { problem } if problem.contains("told to")),
         "{reason}"
     );
+}
+
+fn only_machine_that_never_blocks_runs_inline(runtime: On) {
+    let applies_inline = |cluster: &Cluster| {
+        let leader = cluster.leader();
+        cluster.block_on(cluster.raft(leader).propose(Command::Inc)).expect("applied");
+        cluster.seen(leader).thread.as_deref() != Some("raft-blocking")
+    };
+    let mut cluster = Cluster::new(1, runtime);
+    assert!(!(0..20).any(|_| applies_inline(&cluster)));
+    cluster.never_blocks = true;
+    cluster.crash_and_restart_all();
+    cluster.eventually("a command in the driver's task", || applies_inline(&cluster));
 }

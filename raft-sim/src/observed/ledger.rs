@@ -37,13 +37,15 @@ struct Inner {
     /// force.
     entries: BTreeMap<LogIndex, (u32, Told<Bytes>)>,
     difference: Option<String>,
+    /// The number of commands that the nodes have applied in their own tasks.
+    inline: u64,
 }
 
 impl Ledger {
     /// Records that a state machine received the entry with this context.
     pub(super) fn advanced(&self, context: &Context, now: Duration) {
         let mut inner = self.lock();
-        let Inner { entries, difference } = &mut *inner;
+        let Inner { entries, difference, .. } = &mut *inner;
         let first = Told { context: *context, at: now, command: None };
         let (version, entry) = entries.entry(context.index).or_insert((context.version(), first));
         if entry.context != *context || *version != context.version() {
@@ -65,6 +67,14 @@ impl Ledger {
         if let Some((_, entry)) = self.lock().entries.get_mut(&context.index) {
             entry.command = Some((command.into(), response));
         }
+    }
+
+    pub(super) fn count_inline(&self) {
+        self.lock().inline += 1;
+    }
+
+    pub(crate) fn inline(&self) -> u64 {
+        self.lock().inline
     }
 
     /// Returns the index of the first command that a state machine has applied.

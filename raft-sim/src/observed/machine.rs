@@ -14,6 +14,9 @@ use crate::model::machine::save;
 
 const RESTART: &str = "restart from a bookmark";
 
+/// The name under which a node spawns its own task.
+const DRIVER_TASK: &str = "raft";
+
 /// A user's state machine that reports to an [`Observer`] what it applies and restores. The inner
 /// machine is shared, so that the simulator can read its state between two steps.
 #[derive(Debug)]
@@ -22,13 +25,19 @@ pub struct ObservedMachine<M> {
     observer: Observer,
     /// If `None`, the node treats the state machine as one that keeps its state in memory.
     database: Option<Database>,
+    /// If `false`, the node does not learn that the state machine never blocks.
+    may_run_inline: bool,
 }
 
 impl<M> ObservedMachine<M> {
     /// Wraps `machine`.
     #[must_use]
     pub fn new(machine: Arc<Mutex<M>>, observer: Observer) -> ObservedMachine<M> {
-        ObservedMachine { machine, observer, database: None }
+        ObservedMachine { machine, observer, database: None, may_run_inline: true }
+    }
+
+    pub(crate) fn may_run_inline(self, may_run_inline: bool) -> ObservedMachine<M> {
+        ObservedMachine { may_run_inline, ..self }
     }
 
     fn machine(&self) -> MutexGuard<'_, M> {
@@ -73,10 +82,17 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         M::since(command)
     }
 
+    fn never_blocks(&self) -> bool {
+        self.may_run_inline && self.machine().never_blocks()
+    }
+
     fn apply(&mut self, context: &Context, command: M::Command) -> M::Response {
         // The digest covers the command in the encoding that the client has sent.
         let digest = Digest::of(&encode_command(&command).unwrap_or_default());
         let ledger = &self.observer.ledger;
+        if self.observer.executor.last_run().is_some_and(|(_, name)| &*name == DRIVER_TASK) {
+            ledger.count_inline();
+        }
         let needs_command = ledger.needs_command(context);
         let encoded = needs_command.then(|| postcard::to_allocvec(&command).ok()).flatten();
         let response = self.machine().apply(context, command);

@@ -120,6 +120,8 @@ fn swarm(seeds: Range<u64>) {
         let happened = counts.workload.get(kind).copied();
         assert!(happened >= Some(5), "{kind}: {happened:?}");
     }
+    let inline = counts.workload["commands applied inline"];
+    assert!((counts.applied / 10..counts.applied * 9 / 10).contains(&inline), "inline: {inline}");
     let reads = |kind: &str| counts.reads.get(kind).copied().unwrap_or(0);
     for kind in [
         "linearizable by a leader",

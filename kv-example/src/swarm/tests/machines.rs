@@ -59,6 +59,10 @@ impl StateMachine for Faulty {
         self.store.advance(&context);
     }
 
+    fn never_blocks(&self) -> bool {
+        self.store.never_blocks()
+    }
+
     fn due(&self) -> Option<Duration> {
         self.store.due()
     }
