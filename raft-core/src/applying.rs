@@ -5,9 +5,15 @@
 
 use alloc::collections::VecDeque;
 
+use crate::node::RoleState;
 use crate::{
     Applies, Effects, Entries, Entry, Fetch, FetchId, Fetched, LogIndex, Node, SnapshotMeta,
 };
+
+/// A leader applies early only while its entries that are not durable fill at most a quarter of
+/// [`crate::Limits::tail_bytes_max`]. Beyond that, its callers wait for its disk. Otherwise they
+/// would outrun a slow disk until the tail is full, and the leader would refuse their proposals.
+const EARLY_TAIL_PART: usize = 4;
 
 /// The progress of the state machine: the committed entries that it was given, and those that it
 /// has yet to apply.
@@ -79,18 +85,50 @@ impl Applying {
 }
 
 impl Node {
-    /// Passes entries to the state machine, but only if they are committed *and durable at this
-    /// node*. Otherwise the driver could take a snapshot that covers an entry that is missing from
-    /// the node's own disk.
+    /// Sets whether this node, while it leads, applies committed entries before they are durable on
+    /// its own disk. Default: `false`.
+    ///
+    /// Such entries are durable at a majority of the voters, so a slow disk at the leader then delays
+    /// no response. But the state machine can be ahead of the log that the node finds after a crash.
+    /// So **the driver must not store a state with entries after [`Node::durable`]**, neither as a
+    /// snapshot nor in a database. The node ignores [`crate::Input::SnapshotTaken`] for such a state.
+    ///
+    /// Under steady load, the disk may never catch up. To store the state, turn the setting off, wait
+    /// until [`Node::durable`] has reached [`Node::handed_out`], begin the snapshot, and turn it on again.
+    ///
+    /// The leader still waits for its disk until the first entry of its term is durable, and while the
+    /// entries that are not durable exceed a quarter of [`crate::Limits::tail_bytes_max`].
+    #[doc(alias = "max_apply_unpersisted_log_limit")]
+    pub fn set_early_apply(&mut self, is_on: bool) {
+        self.has_news |= is_on && !self.early_apply;
+        self.early_apply = is_on;
+    }
+
+    /// Passes committed entries to the state machine, if they are durable at this node or may be
+    /// applied early.
     pub(crate) fn drain_applies(&mut self, effects: &mut Effects) {
         if self.applying.restore.is_some() {
             effects.restore = self.applying.restore.take();
         }
         let first = self.applying.handed_out.next();
-        let last = self.commit.min(self.disk.durable());
+        let mut last = self.commit;
+        if last > self.disk.durable() && !self.may_apply_early() {
+            last = self.disk.durable();
+        }
         if first <= last {
             self.hand_out(first, last, effects);
         }
+    }
+
+    fn may_apply_early(&self) -> bool {
+        let RoleState::Leader(leader) = &self.role else { return false };
+        let durable = self.disk.durable();
+        // Before the leader's first entry is durable, a received snapshot may still wait for the write
+        // that replaces the log. The state machine must get that snapshot before any later entry.
+        self.early_apply
+            && durable >= leader.first
+            && self.log.bytes_from(durable.next())
+                <= self.options.limits.tail_bytes_max / EARLY_TAIL_PART
     }
 
     #[inline(never)]

@@ -132,7 +132,8 @@ impl core::fmt::Display for Vote {
     }
 }
 
-/// Committed entries for the state machine, without a gap. They are durable at this node.
+/// Committed entries for the state machine, without a gap. They are durable at this node, unless
+/// the driver has called [`crate::Node::set_early_apply`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Applies {
     /// The entries, in order; never empty.

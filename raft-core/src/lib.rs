@@ -18,6 +18,7 @@
 //! | start the election timer | the first [`Input::Tick`] starts it; [`Node::next_tick`] returns when the next tick is due |
 //! | append a command to the log | [`Node::propose`] |
 //! | learn which entries are committed | [`Effects::applies`] |
+//! | answer a command without waiting for the leader's own disk | [`Node::set_early_apply`] |
 //! | read without a log entry | [`Node::read_index`]; with a [`Lease`] also [`Node::read_by_lease`] |
 //! | change members | [`Node::change_membership_checked`] with a [`Configuration`] |
 //! | transfer leadership | [`Node::transfer_leadership`] |
@@ -51,7 +52,8 @@
 //!    driver must carry out a write atomically.
 //! 4. [`Effects::applies`] contains an entry only when it is committed and durable at this node.
 //!    The driver takes snapshots of applied entries, so a snapshot never covers an entry that is
-//!    missing from the node's own disk.
+//!    missing from the node's own disk. A driver that calls [`Node::set_early_apply`] must ensure
+//!    this itself.
 //! 5. The driver reports a received snapshot with [`Input::SnapshotReceived`] when the snapshot's
 //!    file is durable. The next write replaces the log by an empty one that starts after the
 //!    snapshot. When that write is durable, the node acknowledges the snapshot to the leader and

@@ -30,13 +30,16 @@ struct Run {
     /// Never empty.
     entries: Entries,
     cost_bytes: usize,
+    /// The sum of `cost_bytes` of the earlier runs. It wraps around, because only differences matter.
+    offset_bytes: usize,
 }
 
 impl Run {
     #[inline(always)]
-    fn new(entries: Entries, cost_bytes: usize) -> Option<Run> {
+    fn new(entries: Entries, cost_bytes: usize, offset_bytes: usize) -> Option<Run> {
         let first = entries.first()?.id.index;
-        Some(Run { first, last: LogIndex(first.0 + entries.len() as u64 - 1), entries, cost_bytes })
+        let last = LogIndex(first.0 + entries.len() as u64 - 1);
+        Some(Run { first, last, entries, cost_bytes, offset_bytes })
     }
 
     /// Returns the position within this run of the entry at the log index `index`, which must not
@@ -126,10 +129,20 @@ impl Log {
 
     #[inline]
     fn push_run(&mut self, entries: Entries, bytes: usize) {
-        if let Some(run) = Run::new(entries, bytes) {
+        if let Some(run) = Run::new(entries, bytes, self.end_offset_bytes()) {
             self.tail_bytes += bytes;
             self.runs.push_back(run);
         }
+    }
+
+    fn end_offset_bytes(&self) -> usize {
+        self.runs.back().map_or(0, |run| run.offset_bytes.wrapping_add(run.cost_bytes))
+    }
+
+    /// Returns the size of the run with the entry at `first` and of all later runs. This entry must
+    /// be in a run.
+    pub(crate) fn bytes_from(&self, first: LogIndex) -> usize {
+        self.end_offset_bytes().wrapping_sub(self.runs[self.run_with(first)].offset_bytes)
     }
 
     /// Removes the entry at `first` and all after it.

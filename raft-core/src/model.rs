@@ -125,6 +125,7 @@ impl Hash for Node {
             first_numbers: _,
             clock,
             clock_counts_suspension: _,
+            early_apply: _,
             term,
             vote,
             log,

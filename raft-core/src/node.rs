@@ -69,6 +69,8 @@ pub struct Node {
     pub(crate) clock: Option<Duration>,
     /// See [`Node::set_clock_counts_suspension`].
     pub(crate) clock_counts_suspension: bool,
+    /// See [`Node::set_early_apply`].
+    pub(crate) early_apply: bool,
     pub(crate) term: Term,
     pub(crate) vote: Option<Vote>,
     pub(crate) log: Log,
@@ -165,6 +167,7 @@ impl Node {
             first_numbers,
             clock: None,
             clock_counts_suspension: false,
+            early_apply: false,
             term: hard_state.term,
             vote: hard_state.vote,
             log: Log::new(terms),

@@ -28,7 +28,7 @@ pub struct Options {
     /// How long a leader waits for one write to become durable before it steps down. Default: 5 s.
     /// It must not be shorter than `election_timeout`.
     ///
-    /// A leader with a blocked disk can apply nothing, but its heartbeats keep the other nodes from
+    /// A leader with a blocked disk soon stops applying, but its heartbeats keep the other nodes from
     /// electing a new leader. The value should be well above the time that a healthy disk needs to
     /// write [`Limits::write_bytes_max`] bytes. When a write takes longer than `election_timeout`,
     /// the leader transfers leadership to a peer with a faster disk, if there is one. The only

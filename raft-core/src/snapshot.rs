@@ -13,7 +13,9 @@ impl Node {
             // The node already has a snapshot that covers these entries.
             return;
         }
-        if index > self.applying.handed_out || !self.log.terms().contains(meta.last) {
+        // A compaction beyond `durable` would remove entries that the disk has not received yet.
+        let end = self.applying.handed_out.min(self.disk.durable());
+        if index > end || !self.log.terms().contains(meta.last) {
             self.counters.snapshots_refused += 1;
             return;
         }

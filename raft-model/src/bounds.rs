@@ -24,12 +24,16 @@ pub struct Bounds {
     pub proposals: u8,
     /// How many crashes can happen. A crashed server restarts at once.
     pub crashes: u8,
+    /// The servers that can crash, and that can take snapshots.
+    pub crashing: &'static [u64],
     /// Whether server 2 can restart once from an old copy of its disk, while server 1 leads term 1.
     /// The check then starts in a prepared state: server 1 is elected, and has committed a command
     /// or the change of members, which the copy lacks.
     pub old_copy: bool,
     /// How many snapshots can reach server 2 after it has restarted from the old copy.
     pub snapshots: u8,
+    /// How many snapshots the servers can take of their own state machines. Each compacts a log.
+    pub compactions: u8,
     /// How many linearizable reads the leaders can begin.
     pub reads: u8,
     /// How many rounds of heartbeats the leaders can send.
@@ -63,8 +67,10 @@ impl Bounds {
         term_max: 2,
         proposals: 0,
         crashes: 0,
+        crashing: &[1, 2, 3],
         old_copy: false,
         snapshots: 0,
+        compactions: 0,
         reads: 0,
         heartbeats: 0,
         pre_vote: false,
@@ -76,6 +82,19 @@ impl Bounds {
 
     /// Like [`Bounds::SMALL`], with fast disks.
     const FAST: Bounds = Bounds { slow_disks: false, ..Bounds::SMALL };
+
+    /// Bounds in which the leader can apply a command before its own disk has it.
+    const EARLY_APPLY: Bounds = Bounds {
+        name: "early-apply",
+        about: "one term, slow disks, a command; the leader takes a snapshot and crashes",
+        candidates: &[1],
+        crashing: &[1],
+        term_max: 1,
+        proposals: 1,
+        crashes: 1,
+        compactions: 1,
+        ..Bounds::SMALL
+    };
 
     /// Bounds in which server 3 can win term 2 with the vote of server 2, and server 2 then forgets
     /// that vote.
@@ -121,6 +140,13 @@ impl Bounds {
             about: "two terms, slow disks, a command",
             proposals: 1,
             ..Bounds::SMALL
+        },
+        Bounds::EARLY_APPLY,
+        Bounds {
+            name: "compaction",
+            about: "one term, slow disks, a command, a snapshot, a crash",
+            crashing: &[1, 2, 3],
+            ..Bounds::EARLY_APPLY
         },
         Bounds { name: "terms", about: "three terms", term_max: 3, ..Bounds::FAST },
         Bounds {

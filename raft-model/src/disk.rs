@@ -5,19 +5,24 @@ use raft_core::{
     SnapshotMeta, Term, TermRuns, Write,
 };
 
-/// The content of one disk: the whole log and the hard state.
+/// The content of one disk: the whole log, even after a compaction, and the hard state.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct Disk {
     pub(crate) hard_state: HardState,
     pub(crate) entries: Vec<Entry>,
-    /// The entries that a received snapshot covers. The disk keeps the entries in place of a
-    /// snapshot, so that the checks always see whole logs.
+    /// The entries that the snapshot covers. The disk keeps the entries in place of a snapshot, so
+    /// that the checks always see whole logs.
     pub(crate) snapshot: Vec<Entry>,
+    /// The snapshot that the server has taken of its own state machine.
+    pub(crate) taken: Option<SnapshotMeta>,
+    /// The start of the compacted log. A restarted node does not get the entries up to there.
+    start: Option<SnapshotMeta>,
 }
 
 impl Disk {
     pub(crate) fn empty() -> Disk {
-        Disk { hard_state: HardState::default(), entries: Vec::new(), snapshot: Vec::new() }
+        let (entries, snapshot) = (Vec::new(), Vec::new());
+        Disk { hard_state: HardState::default(), entries, snapshot, taken: None, start: None }
     }
 
     pub(crate) fn term(&self) -> Term {
@@ -32,6 +37,16 @@ impl Disk {
         self.entry(id.index).is_some_and(|entry| entry.id == id)
     }
 
+    /// Returns the last index in the server's own snapshot, or 0.
+    pub(crate) fn taken_index(&self) -> LogIndex {
+        self.taken.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index)
+    }
+
+    /// Returns the entries up to `last`.
+    pub(crate) fn entries_to(&self, last: LogIndex) -> Vec<Entry> {
+        self.entries.iter().take_while(|entry| entry.id.index <= last).cloned().collect()
+    }
+
     pub(crate) fn terms(&self) -> Vec<Term> {
         self.entries.iter().map(|entry| entry.id.term).collect()
     }
@@ -40,10 +55,14 @@ impl Disk {
     /// disk.
     #[must_use]
     pub(crate) fn write(&mut self, write: &Write) -> bool {
-        let mut is_sound = write.compact.is_none();
+        let mut is_sound = true;
         if let Some(reset) = &write.reset {
             self.entries.clone_from(&self.snapshot);
             is_sound &= self.entries.last().is_some_and(|entry| entry.id == reset.last);
+        }
+        if let Some(start) = &write.compact {
+            is_sound &= self.holds(start.last) && start.last.index <= self.taken_index();
+            self.start = Some(start.clone());
         }
         if let Some(first) = write.entries.first() {
             let kept = usize::try_from(first.id.index.0.saturating_sub(1)).unwrap_or(usize::MAX);
@@ -65,21 +84,24 @@ impl Disk {
     /// Returns the state from which a node restarts. `first` is the initial configuration of the
     /// cluster.
     pub(crate) fn restored(&self, first: &Configuration) -> Restored {
-        let mut terms = TermRuns::new(EntryId::ZERO);
-        for entry in &self.entries {
+        let start = self.start.clone();
+        let start = start.unwrap_or_else(|| SnapshotMeta::new(EntryId::ZERO, first.clone()));
+        let mut terms = TermRuns::new(start.last);
+        let kept = self.entries.iter().filter(|entry| entry.id.index > start.last.index);
+        for entry in kept.clone() {
             terms.push(entry.id.term);
         }
-        let configurations = self.entries.iter().filter_map(|entry| match &entry.payload {
+        let configurations = kept.filter_map(|entry| match &entry.payload {
             Payload::Configuration(configuration) => Some((entry.id.index, configuration.clone())),
             Payload::Empty | Payload::Command(_) => None,
         });
         Restored {
             incarnation: Incarnation(0),
             hard_state: self.hard_state,
-            start: SnapshotMeta::new(EntryId::ZERO, first.clone()),
-            terms,
             configurations: configurations.collect(),
-            snapshot: None,
+            start,
+            terms,
+            snapshot: self.taken.clone(),
         }
     }
 }

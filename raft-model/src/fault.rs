@@ -23,6 +23,8 @@ pub enum Fault {
     /// Followers only receive a commit index. To them, this fault looks the same as a leader with a
     /// wrong commit rule, so no switch in the core is needed.
     CountsOldTerms,
+    /// A leader stores a snapshot with entries that it has applied before they were on its disk.
+    SnapshotsEarly,
 }
 
 impl Fault {
@@ -34,7 +36,7 @@ impl Fault {
                 disk.entries.clear();
                 disk.hard_state.commit = LogIndex::ZERO;
             }
-            Fault::ForgetsConfiguration | Fault::CountsOldTerms => {}
+            Fault::ForgetsConfiguration | Fault::CountsOldTerms | Fault::SnapshotsEarly => {}
         }
     }
 
@@ -42,7 +44,10 @@ impl Fault {
     pub(crate) fn lies(self, node: &Node) -> Vec<Envelope> {
         match self {
             Fault::CountsOldTerms => count_old_terms(node),
-            Fault::ForgetsVote | Fault::ForgetsEntries | Fault::ForgetsConfiguration => Vec::new(),
+            Fault::ForgetsVote
+            | Fault::ForgetsEntries
+            | Fault::ForgetsConfiguration
+            | Fault::SnapshotsEarly => Vec::new(),
         }
     }
 }

@@ -74,7 +74,7 @@
 //!
 //! # What no bounds cover
 //!
-//! - compaction, and snapshots other than one that is sent to a node on an old copy of its disk
+//! - the transfer of a snapshot, except to a node on an old copy of its disk
 //! - leases, and reads at followers
 //! - a node on an old copy of its disk, if its leader does not notice the rollback
 //! - leadership transfer on request (only a removed leader names its successor)

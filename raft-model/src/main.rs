@@ -28,7 +28,7 @@ struct Arguments {
     #[arg(long)]
     list: bool,
 
-    /// Inject a fault, to test the checker: vote, entries, configuration or old-terms
+    /// Inject a fault, to test the checker: vote, entries, configuration, old-terms or snapshot
     #[arg(long, value_name = "ERROR")]
     plant: Option<String>,
 
@@ -135,8 +135,9 @@ fn fault(name: &str) -> Result<Fault, String> {
         "entries" => Ok(Fault::ForgetsEntries),
         "configuration" => Ok(Fault::ForgetsConfiguration),
         "old-terms" => Ok(Fault::CountsOldTerms),
+        "snapshot" => Ok(Fault::SnapshotsEarly),
         other => Err(format!(
-            "unknown fault {other:?}: expected vote, entries, configuration or old-terms"
+            "unknown fault {other:?}: expected vote, entries, configuration, old-terms or snapshot"
         )),
     }
 }

@@ -53,6 +53,8 @@ pub enum Action {
     Restore(NodeId),
     /// A server gets a snapshot of the entries that the leader of term 1 has committed.
     Snapshot(NodeId),
+    /// A server takes a snapshot of its state machine, and compacts its log.
+    Compact(NodeId),
     /// A client begins a linearizable read at a leader.
     Read(NodeId),
 }
@@ -75,6 +77,7 @@ impl fmt::Debug for Action {
             Action::Change(id) => write!(f, "{id} receives a request to change the members"),
             Action::Restore(id) => write!(f, "{id} starts from an old copy, and hears {LEADER}"),
             Action::Snapshot(id) => write!(f, "{id} receives a snapshot from {LEADER}"),
+            Action::Compact(id) => write!(f, "{id} takes a snapshot"),
             Action::Read(id) => write!(f, "{id} begins a read"),
         }
     }
@@ -117,8 +120,12 @@ impl Cluster {
         if server.write.is_some() {
             actions.push(Action::Persist(id));
         }
-        if left.crashes > 0 {
+        let may_crash = self.bounds.crashing.contains(&id.0);
+        if may_crash && left.crashes > 0 {
             actions.push(Action::Crash(id));
+        }
+        if may_crash && left.compactions > 0 && node.handed_out() > server.disk.taken_index() {
+            actions.push(Action::Compact(id));
         }
         if id == COPIED && state.may_restore_copy() {
             actions.push(Action::Restore(id));
@@ -180,6 +187,7 @@ impl Cluster {
             | Action::Persist(_)
             | Action::Crash(_)
             | Action::Propose(_)
+            | Action::Compact(_)
             | Action::Change(_) => self.begin_alone(state, action, done)?,
         }
         Some(())
@@ -214,6 +222,9 @@ impl Cluster {
                     None => state.broken.expect(Claim::NoPanic, false),
                 }
             }
+            Action::Compact(_) => {
+                server.take_snapshot(self.fault == Some(Fault::SnapshotsEarly))?
+            }
             Action::Propose(_) => drop(node.propose(Bytes::new()).ok()?),
             Action::Change(_) => node.change_membership(&bounds.target()?).ok()?,
             Action::Learn(..) | Action::Restore(_) | Action::Snapshot(_) | Action::Read(_) => {}
@@ -230,6 +241,7 @@ impl Left {
             Action::Heartbeat(_) => self.heartbeats -= 1,
             Action::Crash(_) => self.crashes -= 1,
             Action::Snapshot(_) => self.snapshots -= 1,
+            Action::Compact(_) => self.compactions -= 1,
             Action::Read(_) => self.reads -= 1,
             Action::Deliver(_)
             | Action::Learn(..)
@@ -265,6 +277,7 @@ impl Action {
             | Action::Change(id)
             | Action::Restore(id)
             | Action::Snapshot(id)
+            | Action::Compact(id)
             | Action::Read(id) => *id,
         }
     }

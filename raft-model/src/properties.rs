@@ -31,8 +31,8 @@ pub enum Claim {
     /// For each vote or acknowledgement in flight, the disk of the sender holds the vote or the
     /// entries.
     Promise,
-    /// A write never reverts a term, a vote or a commit index, and never leaves a gap in the log. A
-    /// node applies only entries that are on its own disk.
+    /// A write never reverts a term, a vote or a commit index, and never leaves a gap in the log.
+    /// Only a leader applies entries that are not on its own disk, and its snapshot never has them.
     Disk,
     /// A node never panics, and can always restart from its disk.
     NoPanic,
@@ -103,7 +103,8 @@ impl Broken {
 pub(crate) fn judge(state: &mut State, id: NodeId, before: &Arc<Server>, done: &Done) {
     let Some(server) = state.server(id).cloned() else { return };
     let mut broken = state.broken;
-    broken.expect(Claim::Disk, !done.overwrote && !done.applied_early);
+    broken.expect(Claim::Disk, !done.overwrote && !done.follower_applied_early);
+    broken.expect(Claim::Disk, server.disk.taken.iter().all(|meta| server.disk.holds(meta.last)));
     if server.leads_in(server.node.term()) {
         judge_leader(state, &server, before, &mut broken);
     }
@@ -166,7 +167,7 @@ fn commit_to(
 /// Returns whether a server applies the committed entries in order and without a gap.
 fn applies_are_sound(state: &State, before: &Server, done: &Done) -> bool {
     let first = match done.restarted {
-        true => LogIndex(1),
+        true => before.disk.taken_index().next(),
         false => before.node.handed_out().next(),
     };
     let committed = state.past.committed.iter().map(|(entry, _)| *entry);

@@ -35,9 +35,9 @@ pub(crate) struct Done {
     /// Whether a write contradicted the content of the disk, for example by a second vote in one
     /// term.
     pub(crate) overwrote: bool,
-    /// Whether the node applied an entry that was not on its disk.
-    pub(crate) applied_early: bool,
-    /// Whether the server has restarted, and therefore applies its log from the first entry on.
+    /// Whether the node applied an entry that was not on its disk, although it did not lead.
+    pub(crate) follower_applied_early: bool,
+    /// Whether the server has restarted, and therefore applies its log from its snapshot on.
     pub(crate) restarted: bool,
     /// The indexes at which the node has confirmed reads.
     pub(crate) reads: Vec<LogIndex>,
@@ -63,6 +63,7 @@ impl Server {
             restored.configurations.clear();
         }
         let mut node = Node::new(options(bounds, id), restored).ok()?;
+        node.set_early_apply(true);
         node.step(Input::Tick(Duration::ZERO));
         Some(Server { node, disk, write: None, terms: Vec::new(), print: 0 })
     }
@@ -81,7 +82,8 @@ impl Server {
             done.reads.extend(effects.reads.iter().filter_map(|read| read.index.ok()));
             if let Some(applies) = effects.applies.take() {
                 for entry in &applies.entries {
-                    done.applied_early |= self.disk.entry(entry.id.index) != Some(entry);
+                    let is_early = self.disk.entry(entry.id.index) != Some(entry);
+                    done.follower_applied_early |= is_early && self.node.role() != Role::Leader;
                     done.applied.push(entry.clone());
                 }
                 let last = applies.entries.last().map_or(LogIndex::ZERO, |entry| entry.id.index);
@@ -142,10 +144,21 @@ impl Server {
     /// Gives the node a snapshot of the entries that `leader` has committed.
     pub(crate) fn receive_snapshot(&mut self, leader: &Server) -> Option<()> {
         let last = leader.disk.entry(leader.node.commit())?.id;
-        let covered = leader.disk.entries.iter().take_while(|entry| entry.id.index <= last.index);
-        self.disk.snapshot = covered.cloned().collect();
+        self.disk.snapshot = leader.disk.entries_to(last.index);
         let meta = SnapshotMeta::new(last, leader.node.configuration().clone());
         self.node.step(Input::SnapshotReceived(meta));
+        Some(())
+    }
+
+    /// Offers the node a snapshot of all applied entries. The disk stores it if the node accepts it,
+    /// or if `is_careless`. That is the fault [`crate::Fault::SnapshotsEarly`].
+    pub(crate) fn take_snapshot(&mut self, is_careless: bool) -> Option<()> {
+        let index = self.node.handed_out();
+        let last = EntryId::new(self.node.terms().term(index)?, index);
+        let meta = SnapshotMeta::new(last, self.node.committed_configuration().clone());
+        self.node.step(Input::SnapshotTaken(meta.clone()));
+        (is_careless || self.node.status().snapshot == last).then_some(())?;
+        (self.disk.snapshot, self.disk.taken) = (self.disk.entries_to(index), Some(meta));
         Some(())
     }
 
@@ -168,6 +181,7 @@ fn options(bounds: &Bounds, id: NodeId) -> Options {
     options.pre_vote = bounds.pre_vote;
     options.check_quorum = bounds.check_quorum;
     options.limits.message_entries_max = bounds.message_entries_max;
+    options.limits.kept_entries_max = 0;
     options
 }
 

@@ -49,6 +49,7 @@ pub(crate) struct Left {
     pub(crate) heartbeats: u8,
     pub(crate) changes: u8,
     pub(crate) snapshots: u8,
+    pub(crate) compactions: u8,
     pub(crate) reads: u8,
 }
 
@@ -69,6 +70,7 @@ impl State {
             heartbeats: bounds.heartbeats,
             changes: u8::from(bounds.change_to.is_some()),
             snapshots: bounds.snapshots,
+            compactions: bounds.compactions,
             reads: bounds.reads,
         };
         let (network, past, broken) = (Network::default(), Past::default(), Broken::default());

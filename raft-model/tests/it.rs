@@ -52,6 +52,11 @@ fn checker_finds_no_violation_with_a_crash() {
 }
 
 #[test]
+fn checker_finds_no_violation_with_early_applies() {
+    assert!(exhaust("early-apply") > 20_000);
+}
+
+#[test]
 fn checker_finds_no_violation_with_an_old_copy() {
     assert!(exhaust("old-copy-join") > 20_000);
 }
@@ -119,6 +124,14 @@ fn checker_finds_forgotten_configuration() {
     let bounds = Bounds { crashes: 1, ..bounds("alone") };
     let story = find(Fault::ForgetsConfiguration, Claim::LeaderCompleteness, bounds);
     assert!(story.iter().any(|action| matches!(action, Action::Change(_))), "{story:#?}");
+}
+
+/// This also shows that the bounds reach a leader that has applied more than its disk holds.
+#[test]
+fn checker_finds_snapshot_ahead_of_the_log() {
+    let bounds = Bounds { crashes: 0, ..bounds("early-apply") };
+    let story = find(Fault::SnapshotsEarly, Claim::Disk, bounds);
+    assert_eq!(story.last(), Some(&Action::Compact(NodeId(1))), "{story:#?}");
 }
 
 #[test]

@@ -84,6 +84,8 @@ happened! {
     messages,
     elections,
     applied,
+    /// Entries that a leader has applied before they were on its own disk.
+    applied_early,
     restored,
     compacted,
     fetched,
@@ -117,6 +119,11 @@ happened! {
 const NETWORK_MAX: usize = 400;
 
 impl Server {
+    /// Two of three processes apply early while they lead.
+    fn applies_early(&self, id: NodeId) -> bool {
+        !(id.0 + self.lives).is_multiple_of(3)
+    }
+
     /// A server with a node that is not started yet.
     fn new(disk: Disk, lives: u64) -> Server {
         Server {
@@ -192,6 +199,7 @@ impl Cluster {
         options.seed = id.0 * 1_000 + server.lives;
         let mut node = Node::new(options, server.disk.restored()).expect("the disk is consistent");
         node.set_clock_counts_suspension(true);
+        node.set_early_apply(server.applies_early(id));
         server.state = MachineState { applied: LogIndex::ZERO, check: 0 };
         node.step(Input::Tick(now));
         server.ticked = now;
@@ -301,7 +309,8 @@ impl Cluster {
         }
     }
 
-    /// Takes a snapshot of the state machine at its last applied index.
+    /// Takes a snapshot of the state machine at its last applied index. If the disk lacks that
+    /// entry, the snapshot is not stored, and the node must ignore it.
     pub(crate) fn take_snapshot(&mut self, id: NodeId, drain: bool) {
         let checker = &self.checker;
         let server = self.servers.get_mut(&id).unwrap();
@@ -312,10 +321,13 @@ impl Cluster {
         let meta = SnapshotMeta::new(entry.id, server.configuration.clone());
         checker.check_meta(&meta);
         let newest = server.disk.snapshot.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index);
-        if index > newest {
+        let is_early = index > newest && !server.disk.holds(meta.last);
+        if index > newest && !is_early {
             server.disk.save_snapshot(&meta, server.state);
         }
         self.step(id, Input::SnapshotTaken(meta), drain);
+        let known = self.servers[&id].node.as_ref().unwrap().status().snapshot;
+        assert!(!is_early || known.index < index, "a snapshot is ahead of the durable log");
     }
 
     /// Ends the oldest snapshot transfer.
@@ -379,6 +391,7 @@ impl Cluster {
 
     pub(crate) fn drain(&mut self, id: NodeId) {
         let server = self.servers.get_mut(&id).unwrap();
+        let applies_early = server.applies_early(id);
         let Some(node) = &mut server.node else { return };
         let (mut effects, role) = (Effects::default(), node.role());
         let was_joint = role == Role::Leader && node.configuration().is_joint();
@@ -410,10 +423,13 @@ impl Cluster {
         if let Some(applies) = effects.applies {
             self.happened.applied += applies.entries.len() as u64;
             for entry in &applies.entries {
-                assert!(
-                    server.disk.holds(entry.id),
-                    "the entry is applied before it is durable on this node"
-                );
+                if !server.disk.holds(entry.id) {
+                    assert!(
+                        applies_early && node.role() == Role::Leader && entry.id.term == term,
+                        "the entry is applied before it is durable on this node"
+                    );
+                    self.happened.applied_early += 1;
+                }
                 server.state = self.checker.apply(server.state, entry, term);
             }
             server.configuration = applies.configuration;
