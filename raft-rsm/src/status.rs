@@ -33,7 +33,8 @@ pub struct Status {
     pub applied: LogIndex,
     /// The last entry of the log.
     pub last: EntryId,
-    /// The index up to which the log is durable at this node.
+    /// The index up to which the log is durable at this node. It can be below [`Status::applied`],
+    /// because a leader applies an entry as soon as any majority has it.
     pub durable: LogIndex,
     /// The size of the log on disk, in bytes.
     pub log_bytes: u64,

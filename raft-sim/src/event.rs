@@ -302,6 +302,13 @@ pub enum Event {
         /// The last entry that the snapshot contains.
         last: EntryId,
     },
+    /// A state machine began to save its state in its own database.
+    StateSaving {
+        /// The node.
+        node: NodeId,
+        /// The last entry that the state contains.
+        last: EntryId,
+    },
     /// A node sent a packet.
     Sent {
         /// The id of the packet on the network.

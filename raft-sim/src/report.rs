@@ -19,6 +19,10 @@ use crate::network::NetworkCounters;
 pub(crate) const HAND_OVER: &str = "hand-over by priority";
 pub(crate) const LEADER_WORK: &str = "work of a leader";
 
+/// Keys of [`Counts::workload`] for a state machine that is ahead of the log on its node's disk.
+const EARLY_APPLIES: &str = "entries applied early";
+const EARLY_CRASHES: &str = "crashes after an early apply";
+
 /// Counts of what happened in one run, or in many.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counts {
@@ -68,8 +72,9 @@ pub struct Counts {
     /// Faults that took effect, by kind.
     pub faults: BTreeMap<String, u64>,
     /// The counts of the workload: see [`Workload::counts`](crate::Workload::counts). The simulator
-    /// adds the hand-overs by priority, the starts of a leader's work, and the commands that nodes
-    /// applied in their own tasks.
+    /// adds the hand-overs by priority, the starts of a leader's work, the commands that nodes applied
+    /// in their own tasks, the entries that a leader applied before they were on its disk, and the
+    /// crashes in that state.
     pub workload: BTreeMap<String, u64>,
     /// Counters of the network, for all nodes together.
     pub network: NetworkCounters,
@@ -156,6 +161,20 @@ impl Counting {
                     (true, true) | (false, false) => {}
                 }
             }
+            Event::Progress { node, applied, .. } => {
+                let Some(node) = before.node(*node) else { return };
+                let known = node.applied.max(node.stored.durable.log.end());
+                if *applied > known {
+                    *counts.workload.entry(EARLY_APPLIES.to_owned()).or_default() +=
+                        applied.0 - known.0;
+                }
+            }
+            Event::Crashed { node, .. } => {
+                let node = before.node(*node).filter(|node| node.is_running);
+                if node.is_some_and(|node| node.applied > node.stored.durable.log.end()) {
+                    *counts.workload.entry(EARLY_CRASHES.to_owned()).or_default() += 1;
+                }
+            }
             _ => {}
         }
     }
@@ -211,6 +230,7 @@ impl Counts {
             Event::HandingOver { why: HandOver::Asked, .. }
             | Event::Configured { .. }
             | Event::Repairing { .. }
+            | Event::StateSaving { .. }
             | Event::OldCopy { .. }
             | Event::Resumed { .. }
             | Event::Role { .. }

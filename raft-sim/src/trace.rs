@@ -78,6 +78,7 @@ pub fn line(event: &Event) -> String {
         Event::SnapshotStored { node, last } => {
             format!("node {node}: stored a snapshot up to {last}")
         }
+        Event::StateSaving { node, last } => format!("node {node}: saves its state up to {last}"),
         Event::Sent { parcel, packet, bytes, .. } => {
             let (from, to) = (packet.from(), packet.to());
             format!("node {from} -> node {to} #{}: {} ({bytes} bytes)", parcel.0, describe(packet))

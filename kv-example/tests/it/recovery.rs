@@ -15,8 +15,8 @@ fn survivor_starts_new_cluster_that_grows_to_three() {
         cluster.run(&["put", &format!("k{number:02}"), &number.to_string()]).ok();
     }
     let before = cluster.run(&["scan"]).ok();
-    // An acknowledged write is only certain to be on a majority of the nodes. The leader has all
-    // such writes, so the test chooses it as the survivor.
+    // An acknowledged write is only certain to be on a majority of the nodes. A leader that has
+    // stopped cleanly has all such writes, so the test chooses it as the survivor.
     let survivor = cluster.leader();
     let lost: Vec<usize> = (1..=3).filter(|id| *id != survivor).collect();
     lost.iter().for_each(|id| cluster.kill(*id));
@@ -28,6 +28,8 @@ fn survivor_starts_new_cluster_that_grows_to_three() {
         run(&[&["recover", "--data", &data, "--members", members], flags].concat())
     };
     recover(&alone, &["--yes"]).fails(2, &["another process"]);
+    cluster.node(survivor).signal("TERM");
+    assert_eq!(cluster.node(survivor).wait(), 0);
     cluster.kill(survivor);
     recover("9=a:1", &["--yes"]).fails(2, &["not among --members"]);
     let ran = recover(&alone, &[]);

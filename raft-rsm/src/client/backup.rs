@@ -53,8 +53,11 @@ impl<M: StateMachine> Client<M> {
     /// absent. The client needs the role [operator](crate::Access::Operator).
     ///
     /// The backup and the result are the same as those of [`Inspection::back_up`] on the node's machine:
-    /// it has all entries that were durable at the node when the call began, so the leader is the best
-    /// source. On Unix, only its owner can read it. If the state is only in the machine's
+    /// it has all entries that were durable at the node when the call began. The leader is the best
+    /// source: it first waits until its disk has all commands that it has answered, for at most
+    /// [`raft_core::Options::write_stall_max`].
+    ///
+    /// On Unix, only its owner can read the backup. If the state is only in the machine's
     /// [own database](StateMachine::saved_bookmark), the node takes a snapshot first.
     ///
     /// `progress` gets the bytes that have arrived, and the bytes in all. The copy needs a few megabytes

@@ -13,15 +13,16 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::channel::mpsc;
 use futures::future::select;
+use raft_core::Role;
 
 use crate::codec::protocol::{self, BackupRequest, Begun, Chunk, Failure};
 use crate::replica::handle::Handle;
 use crate::runtime::{blocking, within};
 use crate::storage::backup::Source;
 use crate::storage::fs::FileSystem;
-use crate::sync::{Watcher, lock};
+use crate::sync::{Watch, Watcher, lock};
 use crate::transport::Reply;
-use crate::{Options, Runtime, Storage, with_causes};
+use crate::{Options, Runtime, Status, Storage, with_causes};
 
 /// The most backups at the same time. Each may keep removed files on the disk.
 const BACKUPS_MAX: usize = 4;
@@ -30,12 +31,16 @@ const READS_MAX: usize = 16;
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// A backup ends after this time without a request.
 const IDLE_MAX: Duration = Duration::from_secs(60);
+/// The time between two checks whether the disk has caught up. The status announces no single write.
+const CHECK_DISK_EACH: Duration = Duration::from_millis(5);
 
 type Read = (Chunk, Reply);
 
 pub(crate) struct Backups {
     data_dir: Option<(Arc<dyn FileSystem>, PathBuf)>,
     chunk_bytes_max: usize,
+    /// How long a backup waits for the node's own disk.
+    write_stall_max: Duration,
     /// The queue to the task of each backup.
     open: Mutex<BTreeMap<u64, mpsc::Sender<Read>>>,
 }
@@ -44,7 +49,8 @@ impl Backups {
     pub(crate) fn new(storage: &dyn Storage, options: &Options) -> Backups {
         // The options guarantee that the transport carries a chunk of a snapshot.
         let chunk_bytes_max = options.snapshot_chunk_bytes.min(CHUNK_BYTES_MAX);
-        Backups { data_dir: storage.data_dir(), chunk_bytes_max, open: Mutex::default() }
+        let (data_dir, write_stall_max) = (storage.data_dir(), options.core.write_stall_max);
+        Backups { data_dir, chunk_bytes_max, write_stall_max, open: Mutex::default() }
     }
 
     pub(crate) fn serve(&self, request: BackupRequest, reply: Reply, handle: &Handle) {
@@ -82,9 +88,11 @@ impl Backups {
         drop(open);
         let node = handle.published.read(|status| status.id);
         tracing::info!(%node, "sends a backup to a client");
-        let chunk_bytes_max = self.chunk_bytes_max;
+        let Backups { chunk_bytes_max, write_stall_max, .. } = *self;
+        let published = Arc::clone(&handle.published);
         let (for_task, stopped) = (Arc::clone(&runtime), Watcher::new(&handle.published));
         let task = async move {
+            within(&*for_task, write_stall_max, answered_are_durable(&published, &*for_task)).await;
             let opened = blocking(&*for_task, "backup", move || Source::open(&fs, &dir)).await;
             match opened {
                 Ok(Ok(source)) => {
@@ -121,6 +129,17 @@ impl Backups {
             ),
             None => {}
         }
+    }
+}
+
+/// Waits until the node's disk has the commands that the node has answered so far. A leader answers a
+/// command as soon as a majority has it, and that majority need not include the leader.
+async fn answered_are_durable(published: &Watch<Status>, runtime: &dyn Runtime) {
+    // A leader's answers can be ahead of `Status::applied`.
+    let answered = published
+        .read(|status| if status.role == Role::Leader { status.commit } else { status.applied });
+    while published.read(|status| status.durable) < answered {
+        runtime.sleep(CHECK_DISK_EACH).await;
     }
 }
 

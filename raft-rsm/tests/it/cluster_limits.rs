@@ -51,12 +51,12 @@ fn leader_with_a_hung_disk_is_replaced(runtime: On) {
     // This is several times the election timeout of 300 milliseconds.
     assert!(took < Duration::from_secs(2), "it took {took:?}");
     let new = cluster.leader_of(&others);
-    cluster.block_on(cluster.raft(new).propose(Command::Inc)).expect("applied");
-    // While its disk hangs, the old leader cannot apply the pending commands, so their callers get
-    // errors.
-    for answer in cluster.as_time_flies(pending).expect("answered") {
-        assert!(answer.is_err());
-    }
+    let later = cluster.block_on(cluster.raft(new).propose(Command::Inc)).expect("applied");
+    // All callers get an answer while the disk hangs. A command that the followers have committed in
+    // time succeeds, and the new leader has it.
+    let answers = cluster.as_time_flies(pending).expect("answered");
+    let values: Vec<_> = answers.iter().flatten().copied().collect();
+    assert!(values.iter().copied().eq((2..later).take(values.len())), "{answers:?} before {later}");
     cluster.replicas[&old].storage.writes.release();
     let value = cluster.seen(new).value;
     cluster.all_show(value);

@@ -1,11 +1,13 @@
 //! Durability: a restarted node finds the term, vote, commit index and entries that its disk had
 //! acknowledged (Raft paper, Fig. 2). Between two restarts, the node's term and commit index never
-//! decrease.
+//! decrease. Only a leader applies entries that are not on its disk, and no node stores a state with
+//! such entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raft_rsm::raft_core::{LogIndex, NodeId, Term};
+use raft_rsm::raft_core::{EntryId, LogIndex, NodeId, Role, Term};
+use raft_rsm::transport::Packet;
 
 use super::stored::Found;
 use super::{Checker, View};
@@ -16,6 +18,39 @@ use crate::event::Event;
 pub struct Durability {
     /// The latest term and commit index of each node. A start resets the commit index to 0.
     nodes: BTreeMap<NodeId, (Term, LogIndex)>,
+    /// The terms that each node has led since its start.
+    led: BTreeSet<(NodeId, Term)>,
+    /// The last entries of the snapshots that were sent to each node. A node stores such a snapshot
+    /// before it replaces its log.
+    sent: BTreeSet<(NodeId, EntryId)>,
+}
+
+impl Durability {
+    /// Checks that a node is ahead of its disk only with the entries of a term that it has led.
+    fn applied(&self, view: &View, node: NodeId, applied: LogIndex) -> Result<(), String> {
+        let Some(known) = view.node(node) else { return Ok(()) };
+        let durable = known.stored.durable.log.last();
+        if applied > durable.index && !self.led.contains(&(node, durable.term)) {
+            return Err(format!(
+                "node {node} applied {applied}, but its log is durable only up to {durable}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks a snapshot or a saved state that ends with `last`.
+    fn stores(&self, view: &View, node: NodeId, last: EntryId) -> Result<(), String> {
+        let Some(known) = view.node(node) else { return Ok(()) };
+        let log = &known.stored.durable.log;
+        let is_held = last.index < log.start.index || log.id(last.index) == Some(last);
+        if !is_held && !self.sent.contains(&(node, last)) {
+            return Err(format!(
+                "node {node} stores its state up to {last}, but its log is durable only up to {}",
+                log.last()
+            ));
+        }
+        Ok(())
+    }
 }
 
 impl Checker for Durability {
@@ -27,6 +62,7 @@ impl Checker for Durability {
         match event {
             Event::Started { node, hard_state, .. } => {
                 self.nodes.insert(*node, (hard_state.term, LogIndex::ZERO));
+                self.led.retain(|(leader, _)| leader != node);
                 let stored = before.node(*node).map(|node| &node.stored);
                 let Some((stored, found)) = stored.zip(Found::of(event)) else { return Ok(()) };
                 let problem = |problem| format!("node {node} restarted, and {problem}");
@@ -50,7 +86,10 @@ impl Checker for Durability {
                     None => Ok(()),
                 }
             }
-            Event::Role { node, term, .. } => {
+            Event::Role { node, role, term, .. } => {
+                if *role == Role::Leader {
+                    self.led.insert((*node, *term));
+                }
                 let (before, _) = self.nodes.entry(*node).or_default();
                 let old = std::mem::replace(before, *term);
                 if *term < old {
@@ -58,7 +97,8 @@ impl Checker for Durability {
                 }
                 Ok(())
             }
-            Event::Progress { node, commit, .. } => {
+            Event::Progress { node, commit, applied, .. } => {
+                self.applied(before, *node, *applied)?;
                 let (_, before) = self.nodes.entry(*node).or_default();
                 let old = std::mem::replace(before, *commit);
                 if *commit < old {
@@ -68,6 +108,15 @@ impl Checker for Durability {
                 }
                 Ok(())
             }
+            Event::Sent { packet, .. } => {
+                if let Packet::SnapshotChunk(chunk) = &**packet {
+                    self.sent.insert((chunk.to, chunk.meta.last));
+                }
+                Ok(())
+            }
+            Event::SnapshotStored { node, last } | Event::StateSaving { node, last } => {
+                self.stores(before, *node, *last)
+            }
             _ => Ok(()),
         }
     }
@@ -75,11 +124,11 @@ impl Checker for Durability {
 
 #[cfg(test)]
 mod tests {
-    use raft_rsm::raft_core::{EntryId, HardState};
+    use raft_rsm::raft_core::HardState;
 
     use super::super::fixtures::{
-        assert_caught, check_events, commits, crashed, entry, follows, hard_state, node, started,
-        started_with, summary, writes, writes_state, written,
+        assert_caught, check_events, commits, crashed, entry, follows, hard_state, leads, node,
+        started, started_with, summary, writes, writes_state, written,
     };
     use super::*;
 
@@ -162,6 +211,26 @@ mod tests {
         assert_caught(check(&terms), "went back from 4 to 3");
         let commits = [commits(1, 2, last), commits(1, 1, last)];
         assert_caught(check(&commits), "commit index of node 1 went back from 2 to 1");
+    }
+
+    #[test]
+    fn durability_lets_only_a_leader_apply_ahead_of_its_disk() {
+        let story = |role: Event| {
+            let first = [role, writes(1, 3, &[summary(3, 3)]), written(1, 3)];
+            check(&[&first[..], &[commits(1, 4, entry(3, 4))]].concat())
+        };
+        assert_eq!(story(leads(1, 3, entry(3, 3))), Ok(()));
+        assert_caught(story(follows(1, 3, entry(3, 3))), "node 1 applied 4");
+    }
+
+    #[test]
+    fn durability_reports_stored_state_ahead_of_the_log() {
+        let (node, last) = (node(1), entry(3, 3));
+        for stores in [Event::SnapshotStored { node, last }, Event::StateSaving { node, last }] {
+            let began = writes(1, 3, &[summary(3, 3)]);
+            assert_caught(check(&[began.clone(), stores.clone()]), "stores its state up to");
+            assert_eq!(check(&[began, written(1, 3), stores]), Ok(()));
+        }
     }
 
     #[test]

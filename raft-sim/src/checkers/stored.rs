@@ -86,11 +86,8 @@ impl Stored {
     /// Returns the last entry that a crash must leave on the disk: the less up-to-date of the log's
     /// ends before and after the write in progress.
     pub(super) fn least_last(&self) -> EntryId {
-        let last = |state: &State| {
-            state.log.entries.values().next_back().map_or(state.log.start, |entry| entry.id)
-        };
-        let written = self.writing.iter().map(|writing| last(&self.durable.with(writing)));
-        written.fold(last(&self.durable), EntryId::min)
+        let written = self.writing.iter().map(|writing| self.durable.with(writing).log.last());
+        written.fold(self.durable.log.last(), EntryId::min)
     }
 
     /// Checks that the disk holds the acknowledged state, with or without the write that the crash
@@ -203,6 +200,11 @@ impl Log {
             return Some(self.start);
         }
         self.entries.get(&index).map(|entry| entry.id)
+    }
+
+    /// The last entry, or `start` if there are no entries.
+    pub(super) fn last(&self) -> EntryId {
+        self.entries.values().next_back().map_or(self.start, |entry| entry.id)
     }
 
     /// The index of the last entry, or of `start` if there are no entries.

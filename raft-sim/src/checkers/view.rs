@@ -166,6 +166,7 @@ impl View {
             | Event::Applied { .. }
             | Event::Restored { .. }
             | Event::SnapshotStored { .. }
+            | Event::StateSaving { .. }
             | Event::Sent { .. }
             | Event::Delivered { .. }
             | Event::Lost { .. }
@@ -189,7 +190,12 @@ impl View {
             return;
         }
         let log = &node.stored.log;
-        for (index, entry) in log.entries.range(self.learned.next()..=node.applied) {
+        let (unknown, own_last) = (self.learned.next()..=node.applied, log.last());
+        // A leader applies entries of its term before it writes them. Other nodes have them.
+        let others = self.nodes.values().filter(|_| node.applied > own_last.index);
+        let early = others.flat_map(|other| other.stored.log.entries.range(unknown.clone()));
+        let early = early.filter(|(_, entry)| entry.id.term == own_last.term);
+        for (index, entry) in log.entries.range(unknown.clone()).chain(early) {
             let new = Committed { entry: *entry, known_in: node.term };
             self.committed.entry(*index).or_insert(new);
         }

@@ -146,6 +146,10 @@ impl Event {
                 head(to, 13, *node);
                 id(to, *last);
             }
+            Event::StateSaving { node, last } => {
+                head(to, 29, *node);
+                id(to, *last);
+            }
             Event::Sent { parcel, packet, bytes, digest } => {
                 head(to, 14, packet.from());
                 to.write_u64(packet.to().0);

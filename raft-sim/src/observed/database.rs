@@ -61,8 +61,13 @@ impl Database {
 
     /// Returns the last entry that the saved state contained when the database was opened.
     pub(super) fn last(&self) -> Option<EntryId> {
-        // A bookmark begins with a checksum.
-        let after_checksum = self.bookmark.get(size_of::<u32>()..)?;
-        Some(postcard::take_from_bytes::<SnapshotMeta>(after_checksum).ok()?.0.last)
+        last_of(&self.bookmark)
     }
+}
+
+/// Returns the entry that a bookmark names.
+pub(super) fn last_of(bookmark: &[u8]) -> Option<EntryId> {
+    // A bookmark begins with a checksum.
+    let after_checksum = bookmark.get(size_of::<u32>()..)?;
+    Some(postcard::take_from_bytes::<SnapshotMeta>(after_checksum).ok()?.0.last)
 }

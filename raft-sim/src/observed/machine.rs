@@ -8,6 +8,7 @@ use raft_rsm::raft_core::{EntryId, LogIndex};
 use raft_rsm::wire::encode_command;
 use raft_rsm::{Admission, Context, SnapshotView, StateMachine};
 
+use super::database::last_of;
 use super::{Database, Observer};
 use crate::event::{Digest, Event};
 use crate::model::machine::save;
@@ -163,6 +164,9 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
 
     fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()> {
         let database = self.database.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        if let Some(last) = last_of(bookmark) {
+            self.observer.emit(Event::StateSaving { node: self.observer.node, last });
+        }
         database.save(&mut *self.machine(), bookmark)
     }
 }

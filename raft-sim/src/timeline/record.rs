@@ -182,6 +182,7 @@ impl Fact {
             | Event::Readmitted { .. }
             | Event::Operated { .. }
             | Event::SnapshotStored { .. }
+            | Event::StateSaving { .. }
             | Event::OldCopy { is_restored: false, .. } => Fact::Other,
         }
     }
@@ -228,6 +229,7 @@ fn site(event: &Event) -> Option<Site> {
         | Event::Applied { node, .. }
         | Event::Restored { node, .. }
         | Event::SnapshotStored { node, .. }
+        | Event::StateSaving { node, .. }
         | Event::Repairing { node, .. }
         | Event::OldCopy { node, .. }
         | Event::Delivered { to: node, .. }

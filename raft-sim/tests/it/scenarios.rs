@@ -9,6 +9,7 @@
 //! | `catch_up.rs` | the status of followers that are behind, and the warnings about them |
 //! | `counter.rs`, `rsm.rs` | a replicated counter and its clients |
 //! | `databases.rs` | the saves and snapshots of a machine with a database |
+//! | `early_apply.rs` | a leader whose disk is slower than those of its followers |
 //! | `sectors.rs` | a power failure that destroys the last sector of a log |
 //! | `slow_links.rs` | a catch-up by snapshot and by log, at the speed of the link |
 //! | `failover.rs`, `idle.rs` | the time without a leader, and the traffic of an idle cluster |
@@ -23,6 +24,7 @@
 mod catch_up;
 mod counter;
 mod databases;
+mod early_apply;
 mod election;
 mod failover;
 mod figure8;

@@ -152,6 +152,9 @@ impl Duties {
             self.catch_ups.run(state, &self.transfers, &self.snapshots, chunks),
         ];
         self.deadline = deadlines.into_iter().min();
+        // Under steady load, the disk catches up with the applier only if the applier waits.
+        let waits_for_disk = self.snapshots.waits_for_disk() || self.leadership.shuts_down();
+        state.node.set_early_apply(!waits_for_disk);
     }
 
     /// Updates the routes. This follows each drain of the core, because a drain can append a

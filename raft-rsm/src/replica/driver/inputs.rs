@@ -246,7 +246,7 @@ impl Driver {
         if state.node.leader() != Some(chunk.from) && !state.is_member(chunk.from) {
             state.refused.packets_senseless += 1;
         } else if chunk.meta.last.index <= state.node.handed_out() {
-            // All entries in the snapshot are committed and durable on this node, so it does not
+            // All entries in the snapshot are committed and in this node's log, so it does not
             // need the snapshot.
             self.io.send(Packet::SnapshotResponse(SnapshotResponse {
                 from: chunk.to,

@@ -154,6 +154,12 @@ impl State {
         self.queued < self.node.commit().min(self.node.durable())
     }
 
+    /// Whether the applier has got entries that are not durable at this node. A leader applies entries
+    /// as soon as other nodes have committed them. The node must not store such a state.
+    pub(super) fn is_ahead_of_disk(&self) -> bool {
+        self.queued > self.node.durable()
+    }
+
     pub(super) fn is_member(&self, id: NodeId) -> bool {
         self.node.configuration().contains(id)
     }

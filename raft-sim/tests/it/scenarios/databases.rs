@@ -6,6 +6,7 @@ use std::io;
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::{Context, SnapshotView, StateMachine, Status};
 use raft_sim::NodeSetup;
+use raft_sim::disk::Speed;
 
 use super::harness::{Harness, MS, SECOND, run};
 
@@ -154,6 +155,26 @@ fn saves_go_on_while_a_whole_snapshot_exists() {
         harness.start(leader);
         harness.sleep(SECOND * 2).await;
         assert_eq!(harness.cluster.inspect(leader, |tally| tally.count), Some(105));
+    });
+}
+
+/// The durability checker reports a save that is ahead of the log. The leader saves with stubs at
+/// first, and without them while the requested snapshot exists.
+#[test]
+fn leader_with_a_slow_disk_saves_only_durable_entries() {
+    tally(u32::MAX, |harness| async move {
+        let leader = harness.one_leader().await;
+        harness.cluster.disk(leader).set_speed(Speed { latency: MS * 50..MS * 60, factor: 1 });
+        let saved = || harness.cluster.inspect(leader, |tally| tally.saved).unwrap();
+        for _ in 0..2 {
+            let before = saved();
+            for _ in 0..40 {
+                let command = format!("{:COMMAND_BYTES$}", harness.fresh());
+                harness.cluster.propose(leader, command).await.unwrap();
+            }
+            assert!(saved() >= before + 20, "{} after {before}", saved());
+            harness.cluster.replica(leader).unwrap().snapshot().await.unwrap();
+        }
     });
 }
 

@@ -74,7 +74,7 @@ fn paused_leader_is_replaced_within_election_timeouts() {
     assert!(median <= (expected + ROUND_TRIPS) * 105 / 100, "{median:?}");
 }
 
-/// A leader with a stuck disk still sends heartbeats but cannot commit. Followers do not time out,
+/// A leader with a stuck disk still sends heartbeats but cannot write. Followers do not time out,
 /// so the leader itself must transfer its leadership.
 #[test]
 fn leader_with_stuck_disk_is_replaced_in_time() {

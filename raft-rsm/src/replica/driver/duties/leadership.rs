@@ -15,7 +15,7 @@ use crate::replica::responder::TransferCaller;
 pub(crate) struct LeadershipTransfer {
     /// The transfer that a caller has requested.
     transfer: Option<Transfer>,
-    /// The latest time at which the node stops. Set only while a leader shuts down.
+    /// The latest time at which the node stops. Set only during a shutdown.
     leaving_until: Option<Duration>,
 }
 
@@ -58,19 +58,26 @@ impl LeadershipTransfer {
     }
 
     /// Begins the shutdown. A leader first transfers its leadership, for at most one election
-    /// timeout, and keeps answering callers during this time. Any other node stops at once.
+    /// timeout, and keeps answering callers during this time. In the same time, a node writes the
+    /// entries that it has applied early. Any other node stops at once.
     pub(crate) fn shut_down(
         &mut self,
         preferred: Option<NodeId>,
         state: &mut State,
     ) -> Result<(), StopReason> {
         if self.leaving_until.is_none() {
-            if state.node.transferring().is_none() && begin(None, preferred, state).is_err() {
+            let transfers =
+                state.node.transferring().is_some() || begin(None, preferred, state).is_ok();
+            if !transfers && !state.is_ahead_of_disk() {
                 return Err(StopReason::Shutdown);
             }
             self.leaving_until = Some(state.after(state.election_timeout()));
         }
         Ok(())
+    }
+
+    pub(super) fn shuts_down(&self) -> bool {
+        self.leaving_until.is_some()
     }
 
     pub(super) fn next_deadline(&self) -> Duration {
@@ -97,7 +104,8 @@ impl LeadershipTransfer {
         }
         let Some(until) = self.leaving_until else { return Ok(()) };
         let has_handed_over = !state.leads() && !callers.wait_for_entries();
-        match until <= state.now || has_handed_over || has_failed(state) {
+        let is_done = (has_handed_over || has_failed(state)) && !state.is_ahead_of_disk();
+        match until <= state.now || is_done {
             true => Err(StopReason::Shutdown),
             false => Ok(()),
         }

@@ -3,6 +3,9 @@
 //! A snapshot begins when a caller has asked for one, or when the log has grown enough
 //! (`snapshots/compaction.rs`). For a machine with a database of its own, `snapshots/database.rs`
 //! chooses between a whole snapshot, a stub and a mere save. One snapshot is built at a time.
+//!
+//! A leader's state can be ahead of its disk. A snapshot or a save then waits until the log on disk
+//! has all applied entries. Otherwise a crash could leave a database that is ahead of the log.
 
 mod compaction;
 mod database;
@@ -53,6 +56,9 @@ pub(crate) struct Snapshots {
     try_at: Duration,
     /// The last entry of the snapshot that the applier must restore, and since when.
     restoring: Option<(EntryId, Duration)>,
+    /// Whether a snapshot or a save has become due while the state was ahead of the disk, and the disk
+    /// has not caught up since.
+    waits_for_disk: bool,
 }
 
 impl Snapshots {
@@ -70,6 +76,7 @@ impl Snapshots {
             unfit_bytes: 0,
             try_at: Duration::ZERO,
             restoring: None,
+            waits_for_disk: false,
         }
     }
 
@@ -81,9 +88,13 @@ impl Snapshots {
         disk: &DiskSpace,
         transfers: &Transfers,
     ) -> Duration {
+        self.waits_for_disk &= state.is_ahead_of_disk();
         let mut work = self.begin(state, callers, disk, transfers);
+        let wants_save = self.database.as_ref().is_some_and(Database::wants_save);
+        if work.is_none() && wants_save && self.may_store(state) {
+            work = Some(Work::Save);
+        }
         if let Some(database) = &mut self.database {
-            work = work.or_else(|| database.wants_save().then_some(Work::Save));
             if work.is_some() {
                 database.saving();
             }
@@ -136,8 +147,12 @@ impl Snapshots {
             (is_due, self.paused_until) = (false, state.after(FULL_PAUSE));
         }
         self.builds_stub = !is_due && !is_requested;
+        let is_wanted = !self.builds_stub || self.database.as_ref()?.wants_stub(&node);
+        if !is_wanted || !self.may_store(state) {
+            return None;
+        }
         let work = if self.builds_stub {
-            self.database.as_mut().filter(|database| database.wants_stub(&node))?.replacing(now);
+            self.database.as_mut()?.replacing(now);
             Work::Stub
         } else {
             self.try_at = state.after(TRY_EACH);
@@ -147,6 +162,17 @@ impl Snapshots {
         self.compaction.building(&log);
         self.building_since = now;
         Some(work)
+    }
+
+    /// Returns whether the applier may store the state that it has after its queued work. If not,
+    /// begins to wait for the disk.
+    fn may_store(&mut self, state: &State) -> bool {
+        self.waits_for_disk = state.is_ahead_of_disk();
+        !self.waits_for_disk
+    }
+
+    pub(super) fn waits_for_disk(&self) -> bool {
+        self.waits_for_disk
     }
 
     /// Records that the snapshot in progress is durable.
