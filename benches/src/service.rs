@@ -8,14 +8,21 @@
 //! | `contestant` | the interfaces, settings and checks that all implementations share |
 //! | `replicas` | this library in one process |
 //! | `kv` | this library in three processes |
+//! | `http` | the same processes with clients that use HTTP |
+//! | `threads_node` | a server with the same store on plain threads, optionally with a slow disk |
+//! | `bare_log` | the least that a replicated log can do, in three processes |
 //! | `peers` | the other implementations, with the feature `peers` |
-//! | `load` | concurrent clients |
+//! | `load` | concurrent clients, in a closed or an open loop |
 //! | `network` | a network of function calls |
+//! | `delay` | a long link between processes |
 //! | `process` | the runtime, signals, CPU time and server processes |
 
+mod bare_log;
 mod compare;
 mod contestant;
+mod delay;
 mod growth;
+mod http;
 mod kv;
 mod layers;
 mod load;
@@ -24,6 +31,7 @@ mod network;
 mod peers;
 mod process;
 mod replicas;
+mod threads_node;
 
 pub use self::compare::compare;
 pub use self::growth::growth;

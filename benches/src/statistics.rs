@@ -10,17 +10,23 @@ const STUDENT_T: [f64; 20] = [
 ];
 
 /// Interpolates between the two nearest values. Returns NaN for an empty series.
-pub(crate) fn percentile(values: &[f64], percent: usize) -> f64 {
+pub(crate) fn percentile(values: &[f64], percent: f64) -> f64 {
     let Some(last) = values.len().checked_sub(1) else { return f64::NAN };
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let position = last * percent;
-    let (below, above) = (sorted[position / 100], sorted[position.div_ceil(100)]);
-    below + (above - below) * (position % 100) as f64 / 100.0
+    let position = last as f64 * percent / 100.0;
+    #[expect(clippy::cast_possible_truncation, reason = "the position is at most `last`")]
+    let [below, above] = [position.floor(), position.ceil()].map(|at| sorted[at as usize]);
+    below + (above - below) * position.fract()
 }
 
 pub(crate) fn median(values: &[f64]) -> f64 {
-    percentile(values, 50)
+    percentile(values, 50.0)
+}
+
+/// Returns the 95 % confidence interval of the geometric mean. A single value has none.
+pub(crate) fn interval(values: &[f64]) -> Option<(f64, f64)> {
+    Ratio::paired(values, &vec![1.0; values.len()]).interval
 }
 
 #[derive(Copy, Clone, Debug)]
@@ -72,7 +78,8 @@ mod tests {
     fn percentile_sorts_and_interpolates() {
         assert_eq!(median(&[9.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(&[9.0, 1.0, 2.0, 4.0]), 3.0);
-        assert_eq!([0, 99, 100].map(|at| percentile(&[100.0, 0.0], at)), [0.0, 99.0, 100.0]);
+        let percentiles = [0.0, 99.9, 100.0].map(|at| percentile(&[1000.0, 0.0], at).round());
+        assert_eq!(percentiles, [0.0, 999.0, 1000.0]);
         assert!(median(&[]).is_nan());
     }
 
@@ -80,6 +87,13 @@ mod tests {
     fn ratio_has_student_interval_of_logarithms() {
         // The binary logarithms are 0, 1 and 2, so the bounds are 2^(1 ± 4.303 / √3).
         assert_eq!(Ratio::paired(&[1.0, 2.0, 4.0], &[1.0; 3]).to_string(), "2.00 (0.36 to 11.19)");
+    }
+
+    #[test]
+    fn interval_surrounds_geometric_mean() {
+        let (low, high) = interval(&[100.0, 200.0, 400.0]).unwrap();
+        assert_eq!((low.round(), high.round()), (36.0, 1119.0));
+        assert_eq!(interval(&[100.0]), None);
     }
 
     #[test]

@@ -3,7 +3,8 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    let Err(error) = benches::service::compare() else { return ExitCode::SUCCESS };
-    eprintln!("compare: {error:#}");
-    ExitCode::from(2)
+    benches::service::compare().unwrap_or_else(|error| {
+        eprintln!("compare: {error:#}");
+        ExitCode::from(2)
+    })
 }

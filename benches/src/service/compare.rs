@@ -2,19 +2,25 @@
 
 mod case;
 mod child;
+mod durable;
 mod measure;
 mod report;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum, value_parser};
+use kv_example::store::Store;
+use raft_service::{Node, Service};
 
 use self::case::{Case, Contestant, Scenario, name};
-use self::report::Series;
+use self::measure::Measurement;
+use self::report::{Series, rounded};
+use super::bare_log::BareNode;
+use super::threads_node::ThreadsNode;
 use super::{kv, process};
 
 const EXAMPLES: &str = "\
@@ -22,18 +28,24 @@ Examples:
   cargo build --release -p kv-example
   cargo run --release -p benches --features peers --bin compare
   compare runtime --only this,openraft-0.9 --clients 1,64 --rounds 15
-  TMPDIR=/mnt/ssd compare durable --etcd ./etcd --json";
+  TMPDIR=/mnt/ssd compare durable --clients 1,64,1000 --etcd ./etcd --json
+  compare open-loop --rates 1000,4000 --seconds 5    # enough operations for p99.9
+  compare measure this-http durable 256 256 1        # one measurement, as for a profiler";
 
 /// Compares this library with other implementations of consensus.
 ///
 /// In each round, the contestants run one after the other, each in a new process. Their order
 /// rotates. Every run ends with a check of the nodes' states. Use an idle machine.
 ///
-/// A ratio above 1 always favours this library. It is the geometric mean of the ratios of the
-/// rounds, with a 95 % confidence interval. The verdict is "ahead" if the interval lies above 1,
-/// "behind" if it lies below 1, and "level" otherwise. More rounds narrow the interval.
+/// A ratio above 1 always favours this library, also for times. It is the geometric mean of the
+/// ratios of the rounds, with a 95 % confidence interval. The verdict is "ahead" if the interval lies
+/// above 1, "behind" if it lies below 1, and "level" otherwise. More rounds narrow the interval.
+/// The variants of this library are also compared with `this`. `better-openraft` is the version of
+/// openraft with the better median. The column "interval" is that of the contestant's own mean.
 ///
-/// Servers keep their data in TMPDIR, which should be on a disk and not in memory.
+/// Servers keep their data in TMPDIR, which should be on a disk and not in memory. Their clients
+/// run in one process, and share 32 connections. With HTTP and the bare log, each client has its
+/// own. At a fixed rate, a latency counts from the planned start of the operation.
 #[derive(Parser)]
 #[command(name = "compare", after_help = EXAMPLES)]
 struct Arguments {
@@ -42,19 +54,24 @@ struct Arguments {
     /// How often each contestant is measured. An interval needs at least 2 rounds
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u16).range(1..))]
     rounds: u16,
-    /// The length of one measurement of throughput. `durable` measures twice as long
+    /// The length of one measurement of throughput. From `durable` on, it is twice as long
     #[arg(long, default_value = "0.5", value_parser = process::parse_seconds)]
     seconds: Duration,
-    /// The contestants, separated by commas. Ratios need `this`. Default: all
+    /// The contestants, separated by commas. Ratios need a variant of `this`. Default: all
     #[arg(long, value_delimiter = ',', value_name = "CONTESTANTS")]
     only: Vec<Contestant>,
-    /// Other numbers of clients for `runtime` and `durable`, separated by commas
+    /// Other numbers of clients for `runtime`, `durable`, `large-values` and `disk-bytes`,
+    /// separated by commas
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
     clients: Vec<u16>,
+    /// Other numbers of operations per second for `slow-disk`, `long-link` and `open-loop`, separated
+    /// by commas
+    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
+    rates: Vec<u16>,
     /// Print one JSON object for each row, with the results of all rounds
     #[arg(long)]
     json: bool,
-    /// The program etcd. Default: the one on the PATH, if any
+    /// The program etcd, 3.5 or later. Default: the one on the PATH, if any
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
     /// The program kv-example. Default: the one beside this program
@@ -66,19 +83,46 @@ struct Arguments {
 ///
 /// # Errors
 /// A required program is missing, or a measurement has failed.
-pub fn compare() -> Result<()> {
-    if std::env::args_os().nth(1).is_some_and(|first| first == "measure") {
-        let figures = measure::Measurement::parse_from(std::env::args_os().skip(1)).run()?;
-        return Ok(writeln!(std::io::stdout(), "{}", serde_json::to_string(&figures)?)?);
+pub fn compare() -> Result<ExitCode> {
+    let rest = std::env::args_os().skip(1);
+    // `compare` starts itself with these subcommands: for each measurement, and as a server.
+    match std::env::args_os().nth(1).unwrap_or_default().to_str() {
+        Some("measure") => measure_once(&Measurement::parse_from(rest))?,
+        Some("node") => return Ok(Service::new(Node::new(Store::default())).run()),
+        Some("threads-node") => ThreadsNode::parse_from(rest).run()?,
+        Some("bare-node") => BareNode::parse_from(rest).run()?,
+        _ => process::block_on(Arguments::parse().run())?,
     }
-    process::block_on(Arguments::parse().run())
+    Ok(ExitCode::SUCCESS)
+}
+
+fn measure_once(measurement: &Measurement) -> Result<()> {
+    let figures = measurement.run()?;
+    for (figure, unit) in figures.iter().zip(measurement.case.scenario.units()) {
+        eprintln!("{:>8} {}", rounded(*figure), unit.name);
+    }
+    Ok(writeln!(std::io::stdout(), "{}", serde_json::to_string(&figures)?)?)
+}
+
+/// Returns the program of a contestant's servers: `given`, or else the default.
+fn server(contestant: Contestant, given: Option<&Path>) -> Result<PathBuf> {
+    match (contestant, given) {
+        _ if contestant.runs_kv_example() => kv::program(given),
+        (_, Some(given)) => Ok(given.to_owned()),
+        (Contestant::Etcd, None) => Ok("etcd".into()),
+        (_, None) => Ok(std::env::current_exe()?),
+    }
 }
 
 impl Arguments {
     async fn run(self) -> Result<()> {
         let mut failures = 0;
-        for (scenario, contestants) in self.plan()? {
-            for case in scenario.cases(&self.clients) {
+        let plan = self.plan()?;
+        if plan.iter().any(|(_, contestants)| contestants.contains(&Contestant::Etcd)) {
+            report_etcd(&server(Contestant::Etcd, self.etcd.as_deref())?);
+        }
+        for (scenario, contestants) in plan {
+            for case in scenario.cases(&self.clients, &self.rates) {
                 let series = self.in_turn(case, &contestants).await?;
                 failures += contestants.len() - series.len();
                 if !series.is_empty() {
@@ -116,33 +160,37 @@ impl Arguments {
     }
 
     fn obstacle(&self, scenario: Scenario, contestant: Contestant) -> Result<Option<&str>> {
-        if !contestant.is_ours() && !cfg!(feature = "peers") {
+        if !contestant.is_ours() && contestant != Contestant::BareLog && !cfg!(feature = "peers") {
             return Ok(Some("this program was built without `--features peers`"));
         }
         if scenario == Scenario::Instructions && version(Path::new("valgrind")).is_none() {
             return Ok(Some("valgrind is not installed"));
         }
-        if let (Some(etcd), Contestant::Etcd) = (self.server(scenario, contestant)?, contestant) {
-            let Some(version) = version(&etcd) else {
-                ensure!(self.etcd.is_none(), "cannot run `{} --version`", etcd.display());
-                return Ok(Some("etcd is not on the PATH; name it with --etcd"));
-            };
-            eprintln!("{version}");
+        if scenario == Scenario::DiskBytes && process::device_written_bytes().is_err() {
+            return Ok(Some("the system counts no writes for the device of TMPDIR"));
+        }
+        if let (Some(etcd), Contestant::Etcd) = (self.server(scenario, contestant)?, contestant)
+            && version(&etcd).is_none()
+        {
+            ensure!(self.etcd.is_none(), "cannot run `{} --version`", etcd.display());
+            return Ok(Some("etcd is not on the PATH; name it with --etcd"));
         }
         Ok(None)
     }
 
     fn server(&self, scenario: Scenario, contestant: Contestant) -> Result<Option<PathBuf>> {
-        if contestant == Contestant::Etcd {
-            return Ok(Some(self.etcd.clone().unwrap_or_else(|| "etcd".into())));
-        }
-        (scenario == Scenario::Durable).then(|| kv::program(self.kv_example.as_deref())).transpose()
+        let given = if contestant.runs_kv_example() {
+            self.kv_example.as_deref()
+        } else {
+            self.etcd.as_deref().filter(|_| contestant == Contestant::Etcd)
+        };
+        scenario.has_servers().then(|| server(contestant, given)).transpose()
     }
 
     /// Measures the contestants one after the other. A contestant that fails once gets no results,
     /// and the others continue.
     async fn in_turn(&self, case: Case, contestants: &[Contestant]) -> Result<Vec<Series>> {
-        let rounds = if case.scenario == Scenario::Instructions { 1 } else { self.rounds.into() };
+        let rounds = usize::from(self.rounds.min(case.scenario.rounds_max().unwrap_or(u16::MAX)));
         let mut all: Vec<_> =
             contestants.iter().map(|&contestant| Series { contestant, rounds: vec![] }).collect();
         for round in 0..rounds {
@@ -161,6 +209,16 @@ impl Arguments {
         }
         all.retain(|series| series.rounds.len() == rounds);
         Ok(all)
+    }
+}
+
+fn report_etcd(program: &Path) {
+    let version = version(program).unwrap_or_default();
+    eprintln!("{version}");
+    let numbers = version.rsplit(' ').next().unwrap_or_default().split('.');
+    let numbers: Vec<u32> = numbers.map_while(|number| number.parse().ok()).collect();
+    if numbers < vec![3, 5] {
+        eprintln!("warning: etcd before 3.5 is slower, so the ratios overstate the lead");
     }
 }
 

@@ -1,17 +1,19 @@
 //! The traits through which the scenarios drive an implementation, and the settings that all
 //! implementations share.
 
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 
-use super::load::{self, KEYS, Load};
+use super::process::Servers;
 use crate::{COMPACT_ENTRIES, CoreCluster, Counter};
 
 /// The size of a command in the scenarios that do not measure throughput.
 pub(super) const SMALL_BYTES: usize = 16;
+
+/// The number of connections that the clients of a `Database` share.
+pub(super) const CONNECTIONS: usize = 32;
 
 #[derive(Copy, Clone)]
 pub(crate) struct Settings {
@@ -100,19 +102,13 @@ pub(crate) trait Cluster: Sized + Send + Sync + 'static {
 /// Three processes of a key/value store on the loopback interface, with their logs on disk.
 pub(crate) trait Database: Sized {
     type Connection: Connection;
+    /// Whether a connection carries several requests at once. Otherwise each client needs its own.
+    const SHARES_CONNECTIONS: bool = true;
 
-    /// Returns when the cluster has a leader.
-    async fn start(program: &Path) -> Result<Self>;
+    fn servers(&self) -> &Servers;
     async fn connect(&self) -> Result<Self::Connection>;
-    /// Reads a key from the local state of `node`, without asking the leader.
-    async fn get_at(&self, node: usize, key: String) -> Result<Bytes>;
-
-    /// Opens 32 connections, and writes all keys through them.
-    async fn connect_and_fill(&self) -> Result<Vec<Self::Connection>> {
-        let connections = futures::future::try_join_all((0..32).map(|_| self.connect())).await?;
-        Load::counted(512, KEYS).over(&connections, load::put).await.without_failures()?;
-        Ok(connections)
-    }
+    /// Reads keys from the local state of `node`, without asking the leader.
+    async fn copy_at(&self, node: usize, keys: &[String]) -> Result<Vec<Bytes>>;
 }
 
 /// A client's connection to a `Database`. Clones share the socket.

@@ -1,4 +1,4 @@
-//! This library in three processes: the program `kv-example` with its default options.
+//! This library in three processes: the store of `kv-example` with its default options.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -6,22 +6,42 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use futures::future::try_join_all;
 use kv_example::clerk::Clerk;
-use kv_example::connect::{free_ports, within};
+use kv_example::connect::within;
 use kv_example::store::{Answer, Command, Query, Response};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::transport::{TcpLimits, Tls, TokioConnector};
 use raft_rsm::{Client, Cluster, NodeId, Role, Status};
 
-use super::contestant::{Connection, Database, eventually};
+use super::contestant::{CONNECTIONS, Connection, Database, eventually};
+use super::delay::reachable;
+use super::load::{self, KEYS, Load};
 use super::network::id_of;
-use super::process::Servers;
+use super::process::{Servers, free_addresses};
 
 pub(super) struct Kv {
     pub(super) servers: Servers,
+    /// The addresses on which the nodes listen.
     pub(super) members: Cluster,
+    /// The nodes use these addresses with [`Setup::serves_http`].
+    pub(super) http_addresses: Vec<String>,
     pub(super) tls: Option<Tls>,
     observer: Clerk,
+}
+
+/// The differences from three nodes with the default options.
+#[derive(Copy, Clone, Default)]
+pub(super) struct Setup<'a> {
+    /// An empty folder for certificates. With it, the cluster uses TLS.
+    pub(super) certs: Option<&'a Path>,
+    pub(super) serves_http: bool,
+    /// Whether the nodes are `compare threads-node`.
+    pub(super) runs_on_threads: bool,
+    /// The time that is added to a round trip between two nodes.
+    pub(super) round_trip: Option<Duration>,
+    /// The time that is added to each sync of the first leader. This needs `runs_on_threads`.
+    pub(super) leader_sync_delay: Option<Duration>,
 }
 
 /// Returns the path of `kv-example`. By default, it is in the directory of this program.
@@ -59,31 +79,63 @@ async fn leader(observer: &Clerk) -> Result<Status> {
     .await
 }
 
+fn cluster(addresses: &[String]) -> Result<Cluster> {
+    let members = addresses.iter().enumerate().map(|(node, at)| format!("{}={at}", id_of(node)));
+    Ok(members.collect::<Vec<_>>().join(",").parse()?)
+}
+
 impl Kv {
-    /// Starts the cluster. If `certs` names an empty folder for certificates, the cluster uses TLS.
-    pub(super) async fn start_with(
-        program: &Path,
-        certs: Option<&Path>,
-        options: &[&str],
-    ) -> Result<Kv> {
-        let members = free_ports(3)?;
+    pub(super) async fn start(program: &Path) -> Result<Kv> {
+        Kv::start_with(program, Setup::default()).await
+    }
+
+    /// Returns when the cluster has a leader. `program` is `kv-example` or `compare`.
+    pub(super) async fn start_with(program: &Path, setup: Setup<'_>) -> Result<Kv> {
+        let Setup { certs, serves_http, runs_on_threads, round_trip, leader_sync_delay } = setup;
+        let mut listen = free_addresses(6)?;
+        let http_addresses = listen.split_off(3);
+        let advertised = reachable(&listen, round_trip)?;
+        let (members, peers) = (cluster(&listen)?, cluster(&advertised)?.to_string());
         if let Some(certs) = certs {
             let made = std::process::Command::new(program)
-                .args(["certs", "--cluster", &members.to_string(), "--out"])
+                .args(["certs", "--cluster", &peers, "--out"])
                 .arg(certs)
                 .output()?;
             ensure!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         }
         let mut servers = Servers::start(program, |command, node, data| {
-            command.args(["node", "--init", "--id", &id_of(node).to_string()]).args(options);
-            command.args(["--cluster", &members.to_string(), "--data"]).arg(data);
+            command.args(if runs_on_threads { &["threads-node"][..] } else { &["node", "--init"] });
+            command.args(["--id", &id_of(node).to_string(), "--cluster", &peers]);
+            command.args(["--listen", &listen[node], "--advertise", &advertised[node]]);
+            command.arg("--data").arg(data);
+            if serves_http {
+                command.args(["--http", &http_addresses[node]]);
+            }
+            if let (Some(delay), 0) = (leader_sync_delay, node) {
+                command.args(["--sync-delay", &delay.as_secs_f64().to_string()]);
+            }
             let own = certs.map(|certs| certs.join(format!("node{}", id_of(node))));
             command.env(kv_example::tls::VARIABLE, own.unwrap_or_default());
         })?;
         let tls = certs.map(|certs| Tls::open(certs.join("write"))).transpose()?;
         let observer = clerk(&members, tls.clone())?;
-        servers.watch(leader(&observer)).await?;
-        Ok(Kv { servers, members, tls, observer })
+        let elected = eventually(async || {
+            let slow_node = NodeId(id_of(0));
+            if leader(&observer).await?.id != slow_node && leader_sync_delay.is_some() {
+                observer.client().transfer_leadership(Some(slow_node)).await?;
+                bail!("the node with the slow disk does not lead");
+            }
+            Ok(())
+        });
+        servers.watch(elected).await?;
+        Ok(Kv { servers, members, http_addresses, tls, observer })
+    }
+
+    /// Opens the usual number of connections, and writes all keys through them.
+    pub(super) async fn connect_and_fill(&self) -> Result<Vec<Clerk>> {
+        let connections = try_join_all((0..CONNECTIONS).map(|_| self.connect())).await?;
+        Load::counted(512, KEYS).over(&connections, load::put).await.without_failures()?;
+        Ok(connections)
     }
 
     pub(super) async fn leader(&self) -> Result<Status> {
@@ -102,19 +154,22 @@ impl Kv {
 impl Database for Kv {
     type Connection = Clerk;
 
-    async fn start(program: &Path) -> Result<Kv> {
-        Kv::start_with(program, None, &[]).await
+    fn servers(&self) -> &Servers {
+        &self.servers
     }
 
     async fn connect(&self) -> Result<Clerk> {
         clerk(&self.members, self.tls.clone())
     }
 
-    async fn get_at(&self, node: usize, key: String) -> Result<Bytes> {
-        let query = Query::Get { key };
-        let answer = self.observer.client().query_at(NodeId(id_of(node)), &query).await?;
-        let Answer::Value(Some(found)) = answer else { bail!("a key is missing") };
-        Ok(found.value)
+    async fn copy_at(&self, node: usize, keys: &[String]) -> Result<Vec<Bytes>> {
+        let read = async |key| {
+            let query = Query::Get { key };
+            let answer = self.observer.client().query_at(NodeId(id_of(node)), &query).await?;
+            let Answer::Value(Some(found)) = answer else { bail!("a key is missing") };
+            Ok(found.value)
+        };
+        try_join_all(keys.iter().cloned().map(read)).await
     }
 }
 

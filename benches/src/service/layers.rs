@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use anyhow::Result;
 
-use super::contestant::{Cluster, Database, Settings};
+use super::contestant::{Cluster, Settings};
 use super::kv::{self, Kv};
 use super::load::{self, Load, PAYLOAD_BYTES};
 use super::process::runtime;

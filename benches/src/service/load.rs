@@ -1,6 +1,7 @@
-//! Concurrent clients. Each client waits for the answer to one operation before it sends the next.
+//! Concurrent clients. In a `Load`, each client waits for the answer to one operation before it
+//! sends the next. In an open loop, the operations start at a fixed rate.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use anyhow::{Error, Result, ensure};
@@ -56,6 +57,15 @@ impl Tally {
             Some(error) => Err(error.context(format!("{} operations failed", self.failed))),
             None => Ok(self),
         }
+    }
+
+    /// Returns the operations per second of a timed load.
+    pub(super) fn rate(&self) -> Result<f64> {
+        ensure!(
+            self.per_second > 0.0,
+            "no operation ended during the measurement; raise --seconds"
+        );
+        Ok(self.per_second)
     }
 }
 
@@ -150,14 +160,98 @@ impl Load {
         };
         self.run(task).await
     }
+
+    /// Does the same as [`Load::over`], and also returns the latency of every operation, in
+    /// milliseconds.
+    pub(super) async fn with_latencies<C, F>(
+        self,
+        connections: &[C],
+        operation: impl Fn(C, u64) -> F + Clone + Send + Sync + 'static,
+    ) -> (Tally, Vec<f64>)
+    where
+        C: Connection,
+        F: Future<Output = Result<()>> + Send,
+    {
+        let (sender, latencies) = mpsc::channel();
+        let timed = move |connection, number| {
+            let (sender, began) = (sender.clone(), Instant::now());
+            let operation = operation(connection, number);
+            async move {
+                let result = operation.await;
+                sender.send(began.elapsed().as_secs_f64() * 1e3)?;
+                result
+            }
+        };
+        (self.over(connections, timed).await, latencies.try_iter().collect())
+    }
+}
+
+/// Starts `rate` operations per second, and returns their latencies in milliseconds. The load warms
+/// up for a quarter of `window`, and is then measured for `window`.
+///
+/// A latency begins at the planned start of its operation. So a stall of the servers or of this
+/// process counts for every operation that it delays.
+pub(super) async fn open_loop<C, F>(
+    rate: usize,
+    window: Duration,
+    connections: &[C],
+    operation: impl Fn(C, u64) -> F + Send + 'static,
+) -> Result<Vec<f64>>
+where
+    C: Connection,
+    F: Future<Output = Result<()>> + Send + 'static,
+{
+    let connections = connections.to_vec();
+    // A thread keeps the pace, because tokio's timers are up to a millisecond late.
+    let pace = move || {
+        let (began, mut tasks) = (Instant::now(), JoinSet::new());
+        for (number, connection) in (0..).zip(connections.iter().cycle()) {
+            let planned = Duration::from_secs_f64(number as f64 / rate as f64);
+            if planned > window + window / 4 {
+                break;
+            }
+            std::thread::sleep(planned.saturating_sub(began.elapsed()));
+            let operation = operation(connection.clone(), number);
+            tasks.spawn(async move {
+                operation.await?;
+                let millis = began.elapsed().saturating_sub(planned).as_secs_f64() * 1e3;
+                Ok((planned >= window / 4).then_some(millis))
+            });
+        }
+        tasks
+    };
+    let results = tokio::task::spawn_blocking(pace).await?.join_all().await;
+    let millis: Vec<f64> =
+        results.into_iter().filter_map(Result::transpose).collect::<Result<_>>()?;
+    ensure!(!millis.is_empty(), "no operation began during the measurement; raise --seconds");
+    Ok(millis)
+}
+
+/// The number of keys that a load cycles through, and the size of their values.
+#[derive(Copy, Clone)]
+pub(super) struct Values {
+    pub(super) keys: u64,
+    pub(super) bytes: usize,
+}
+
+impl Values {
+    const DEFAULT: Values = Values { keys: KEYS, bytes: PAYLOAD_BYTES };
+
+    pub(super) async fn put(self, connection: impl Connection, number: u64) -> Result<()> {
+        connection.put(key(number % self.keys), payload(number, self.bytes)).await
+    }
+
+    pub(super) async fn get(self, connection: impl Connection, number: u64) -> Result<()> {
+        let value = connection.get(key(number % self.keys)).await?;
+        ensure!(value.len() == self.bytes, "a get returned {} bytes", value.len());
+        Ok(())
+    }
 }
 
 pub(super) async fn put(connection: impl Connection, number: u64) -> Result<()> {
-    connection.put(key(number % KEYS), payload(number, PAYLOAD_BYTES)).await
+    Values::DEFAULT.put(connection, number).await
 }
 
 pub(super) async fn get(connection: impl Connection, number: u64) -> Result<()> {
-    let value = connection.get(key(number % KEYS)).await?;
-    ensure!(value.len() == PAYLOAD_BYTES, "a get returned {} bytes", value.len());
-    Ok(())
+    Values::DEFAULT.get(connection, number).await
 }

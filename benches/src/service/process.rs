@@ -1,13 +1,17 @@
 //! The resources of the measuring process, and the servers that it starts.
 
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use kv_example::connect::free_ports;
+use rustix::fs::{major, minor};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use tempfile::TempDir;
+use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -49,6 +53,39 @@ pub(super) fn cpu_seconds() -> f64 {
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
 }
 
+/// Returns the bytes that all processes have written to the device of the temporary directory.
+///
+/// The counters in `/proc/PID/io` would not do: they count a whole page of the cache for each
+/// change, and such a page can have a megabyte.
+pub(super) fn device_written_bytes() -> Result<u64> {
+    const SECTOR_BYTES: u64 = 512;
+    rustix::fs::sync();
+    let device = rustix::fs::stat(std::env::temp_dir())?.st_dev;
+    let path = format!("/sys/dev/block/{}:{}/stat", major(device), minor(device));
+    let counters = fs::read_to_string(&path).context(format!("cannot read {path}"))?;
+    let sectors = counters.split_whitespace().nth(6).context(format!("{path} is incomplete"))?;
+    Ok(sectors.parse::<u64>()? * SECTOR_BYTES)
+}
+
+/// Raises the limit of open files, and returns it.
+pub(super) fn allow_open_files() -> Result<Option<u64>> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
+        .context("cannot raise the limit of open files")?;
+    Ok(maximum)
+}
+
+/// Returns different addresses on the loopback interface that are not in use.
+pub(super) fn free_addresses(count: u64) -> Result<Vec<String>> {
+    Ok(free_ports(count)?.addresses().map(|(_, address)| address.to_owned()).collect())
+}
+
+pub(super) async fn connect(address: &str) -> Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
 pub(super) fn parse_seconds(text: &str) -> Result<Duration> {
     match text.parse() {
         Ok(seconds @ 0.01..=3600.0) => Ok(Duration::from_secs_f64(seconds)),
@@ -57,7 +94,7 @@ pub(super) fn parse_seconds(text: &str) -> Result<Duration> {
 }
 
 /// Three server processes. Dropping this value kills them and removes their files.
-pub(super) struct Servers {
+pub(crate) struct Servers {
     children: Vec<Child>,
     dir: TempDir,
 }
@@ -72,7 +109,7 @@ impl Servers {
         let mut servers = Servers { children: Vec::new(), dir: tempfile::tempdir()? };
         for node in 0..3 {
             let mut command = Command::new(program);
-            arguments(&mut command, node, &servers.dir.path().join(node.to_string()));
+            arguments(&mut command, node, &servers.data(node));
             // The servers use the default allocator settings, as in production.
             for (name, _) in MALLOC_VARIABLES {
                 command.env_remove(name);
@@ -82,6 +119,10 @@ impl Servers {
             servers.children.push(child.context(format!("cannot start {}", program.display()))?);
         }
         Ok(servers)
+    }
+
+    pub(super) fn data(&self, node: usize) -> PathBuf {
+        self.dir.path().join(node.to_string())
     }
 
     /// Waits for `work`, but fails as soon as a server ends.
@@ -102,10 +143,29 @@ impl Servers {
     }
 
     pub(super) fn resident_bytes(&self, node: usize) -> Result<u64> {
-        let path = format!("/proc/{}/status", self.children[node].id());
-        let status = fs::read_to_string(&path).context(format!("cannot read {path}"))?;
+        let status = self.read_proc(node, "status")?;
         let kib = status.split_whitespace().skip_while(|word| *word != "VmRSS:").nth(1);
         Ok(kib.context("the server has ended")?.parse::<u64>()? * 1024)
+    }
+
+    /// Returns the CPU time of all servers together.
+    pub(super) fn cpu_seconds(&self) -> Result<f64> {
+        const TICKS_PER_SECOND: f64 = 100.0;
+        let mut ticks = 0;
+        for node in 0..self.children.len() {
+            let stat = self.read_proc(node, "stat")?;
+            let (_, after_name) = stat.rsplit_once(')').context("the server has ended")?;
+            // These are the fields `utime` and `stime`.
+            for field in after_name.split_whitespace().skip(11).take(2) {
+                ticks += field.parse::<u64>()?;
+            }
+        }
+        Ok(ticks as f64 / TICKS_PER_SECOND)
+    }
+
+    fn read_proc(&self, node: usize, file: &str) -> Result<String> {
+        let path = format!("/proc/{}/{file}", self.children[node].id());
+        fs::read_to_string(&path).context(format!("cannot read {path}"))
     }
 }
 

@@ -1,11 +1,19 @@
 //! The list of scenarios, with their parameters and contestants.
 
 use std::fmt;
+use std::time::Duration;
 
+use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
 
 use crate::service::contestant::SMALL_BYTES;
 use crate::service::load::PAYLOAD_BYTES;
+
+/// The time that `slow-disk` adds to each sync of the leader.
+pub(super) const DISK_DELAY: Duration = Duration::from_millis(20);
+/// The round trip between two nodes in `long-link`.
+pub(super) const ROUND_TRIP: Duration = Duration::from_millis(30);
+const LARGE_BYTES: usize = 4096;
 
 #[derive(Copy, Clone, PartialEq, Eq, ValueEnum)]
 pub(super) enum Scenario {
@@ -13,7 +21,7 @@ pub(super) enum Scenario {
     Core,
     /// The same under callgrind, in a single round
     Instructions,
-    /// Three nodes and 1 to 4096 clients share two tokio workers, with logs in memory
+    /// Three nodes and 1, 64 or 1024 clients share two tokio workers, with logs in memory
     Runtime,
     /// One node applies a log of 1,000,000 entries in memory
     Restart,
@@ -21,16 +29,36 @@ pub(super) enum Scenario {
     Election,
     /// The same, but the leader's connections close. Only this library takes part
     ElectionClosed,
-    /// Three processes sync to disk, and serve 1 to 1000 clients on 32 connections
+    /// Three processes sync to disk, and 256 clients put and get 10,000 keys. The scenarios below
+    /// use such processes too
     Durable,
+    /// One client waits for each put
+    LonePut,
+    /// 64 clients put values of 4 KiB
+    LargeValues,
+    /// 64 clients put new keys with 4 KiB: 256 MiB times --seconds, at most 1 GiB. Counts all writes
+    /// to the device of TMPDIR, on Linux, in at most 3 rounds
+    DiskBytes,
+    /// 500 puts per second, while each sync of the leader takes 20 ms longer
+    SlowDisk,
+    /// 500 gets per second, with a round trip of 30 ms between the nodes, and none to the clients
+    LongLink,
+    /// 2000 puts and then gets per second, whether or not the earlier ones have ended
+    OpenLoop,
 }
 
 #[derive(Copy, Clone, PartialEq, Eq, ValueEnum)]
 pub(super) enum Contestant {
-    /// This library, in all scenarios
+    /// This library. From `durable` on, the program kv-example with its native client
     This,
-    /// This library with the option `apply_inline_max`, in `runtime`
+    /// This library with a state machine that declares that it never blocks, in `runtime`
     ThisInline,
+    /// kv-example over HTTP/1.1, in `durable`
+    ThisHttp,
+    /// The store of kv-example on raft-service, with the default options and allocator, in `durable`
+    ThisService,
+    /// The same store with raft-rsm's `serve` on plain threads, in `durable` and `slow-disk`
+    ThisThreads,
     /// Version 0.7 with a minimal driver, from `core` to `election`
     RaftRs,
     /// Version 0.2 with the same driver, from `core` to `election`
@@ -41,22 +69,44 @@ pub(super) enum Contestant {
     /// An alpha version, from `runtime` to `election`
     #[value(name = "openraft-0.10")]
     Openraft010,
-    /// In `durable`
+    /// Always over gRPC, from `durable` on. It also keeps a history and a B-tree on disk
     Etcd,
+    /// The least that a replicated log can do: send, write, sync, and acknowledge by majority. In
+    /// `lone-put` and `large-values`
+    BareLog,
 }
 
 impl Contestant {
     pub(super) fn is_ours(self) -> bool {
-        matches!(self, Contestant::This | Contestant::ThisInline)
+        use Contestant::{This, ThisHttp, ThisInline, ThisService, ThisThreads};
+        matches!(self, This | ThisInline | ThisHttp | ThisService | ThisThreads)
+    }
+
+    pub(super) fn runs_kv_example(self) -> bool {
+        matches!(self, Contestant::This | Contestant::ThisHttp)
     }
 }
 
 #[derive(Copy, Clone, Args)]
 pub(super) struct Case {
     pub(super) scenario: Scenario,
-    /// The number of clients, or of entries in a batch.
+    /// The number of clients, of entries in a batch, or of operations per second
     pub(super) concurrency: usize,
+    /// The size of a command or a value
     pub(super) payload_bytes: usize,
+}
+
+impl Case {
+    pub(super) fn unsupported<T>(self, contestant: Contestant) -> Result<T> {
+        bail!("{} cannot run {}", name(contestant), name(self.scenario))
+    }
+}
+
+/// The meaning of one figure of a measurement.
+#[derive(Copy, Clone)]
+pub(super) struct Unit {
+    pub(super) name: &'static str,
+    pub(super) more_is_better: bool,
 }
 
 /// Returns the name of `value` on the command line.
@@ -65,19 +115,39 @@ pub(super) fn name(value: impl ValueEnum) -> String {
 }
 
 impl Scenario {
+    pub(super) fn has_servers(self) -> bool {
+        matches!(self, Self::Durable | Self::LonePut | Self::LargeValues | Self::DiskBytes)
+            || self.has_fixed_rate()
+    }
+
+    pub(super) fn has_fixed_rate(self) -> bool {
+        matches!(self, Self::SlowDisk | Self::LongLink | Self::OpenLoop)
+    }
+
+    /// Counts vary less than times, so they need fewer rounds.
+    pub(super) fn rounds_max(self) -> Option<u16> {
+        let of_counts = [(Self::Instructions, 1), (Self::DiskBytes, 3)];
+        of_counts.into_iter().find(|(scenario, _)| *scenario == self).map(|(_, rounds)| rounds)
+    }
+
     pub(super) fn contestants(self) -> &'static [Contestant] {
-        use Contestant::{Etcd, Omnipaxos, Openraft09, Openraft010, RaftRs, This, ThisInline};
+        use Contestant::*;
         match self {
             Self::Core | Self::Instructions => &[This, RaftRs, Omnipaxos],
             Self::Runtime => &[This, Openraft09, ThisInline, RaftRs, Omnipaxos, Openraft010],
             Self::Restart | Self::Election => &[This, Openraft09, RaftRs, Omnipaxos, Openraft010],
             Self::ElectionClosed => &[This],
-            Self::Durable => &[This, Etcd],
+            Self::Durable => &[This, ThisService, Etcd, ThisHttp, ThisThreads],
+            Self::LonePut | Self::LargeValues => &[This, BareLog, Etcd],
+            Self::SlowDisk => &[ThisThreads],
+            Self::DiskBytes | Self::LongLink | Self::OpenLoop => &[This, Etcd],
         }
     }
 
-    pub(super) fn cases(self, clients: &[u16]) -> Vec<Case> {
-        let clients_or = |default| if clients.is_empty() { default } else { clients };
+    /// Returns the cases. `clients` and `rates` replace the defaults unless they are empty.
+    pub(super) fn cases(self, clients: &[u16], rates: &[u16]) -> Vec<Case> {
+        let given = if self.has_fixed_rate() { rates } else { clients };
+        let given_or = |default| if given.is_empty() { default } else { given };
         let cases = |counts: &[u16], payload_bytes| -> Vec<Case> {
             let case =
                 |&count| Case { scenario: self, concurrency: usize::from(count), payload_bytes };
@@ -86,41 +156,65 @@ impl Scenario {
         match self {
             Self::Core | Self::Instructions => cases(&[1, 64, 1024], PAYLOAD_BYTES),
             Self::Runtime => [
-                cases(clients_or(&[1, 64, 256, 1024, 4096]), PAYLOAD_BYTES),
-                cases(clients_or(&[64, 1024]), 4096),
+                cases(given_or(&[1, 64, 1024]), PAYLOAD_BYTES),
+                cases(given_or(&[64, 1024]), LARGE_BYTES),
             ]
             .concat(),
             Self::Restart | Self::Election | Self::ElectionClosed => cases(&[1], SMALL_BYTES),
-            Self::Durable => cases(clients_or(&[1, 64, 256, 1000]), PAYLOAD_BYTES),
+            Self::Durable => cases(given_or(&[256]), PAYLOAD_BYTES),
+            Self::LonePut => cases(&[1], PAYLOAD_BYTES),
+            Self::LargeValues | Self::DiskBytes => cases(given_or(&[64]), LARGE_BYTES),
+            Self::SlowDisk | Self::LongLink => cases(given_or(&[500]), PAYLOAD_BYTES),
+            Self::OpenLoop => cases(given_or(&[2000]), PAYLOAD_BYTES),
         }
     }
 
     /// A measurement returns one figure for each unit.
-    pub(super) fn units(self) -> &'static [&'static str] {
+    pub(super) fn units(self) -> Vec<Unit> {
+        let more = |name| Unit { name, more_is_better: true };
+        let less = |name| Unit { name, more_is_better: false };
+        let (puts, put_cpu) = (more("puts per second"), less("µs of the servers' CPU per put"));
         match self {
-            Self::Core => &["entries per CPU second"],
-            Self::Instructions => &["instructions per entry"],
-            Self::Runtime => &["writes per second"],
-            Self::Restart => &["ms until all entries are applied"],
-            Self::Election | Self::ElectionClosed => &["ms until the next write"],
-            Self::Durable => &["puts per second", "linearizable gets per second"],
+            Self::Core => vec![more("entries per CPU second")],
+            Self::Instructions => vec![less("instructions per entry")],
+            Self::Runtime => vec![more("writes per second")],
+            Self::Restart => vec![less("ms until all entries are applied")],
+            Self::Election | Self::ElectionClosed => vec![less("ms until the next write")],
+            Self::Durable => vec![
+                puts,
+                more("linearizable gets per second"),
+                put_cpu,
+                less("µs of the servers' CPU per get"),
+            ],
+            Self::LonePut => vec![less("µs for the median put"), put_cpu],
+            Self::LargeValues => vec![puts, put_cpu],
+            Self::DiskBytes => vec![less("bytes to a node's disk per byte of the values")],
+            Self::SlowDisk => vec![less("times the disk's delay for the median put")],
+            Self::LongLink => vec![less("round trips for the median get")],
+            Self::OpenLoop => vec![
+                less("ms for a put, p50"),
+                less("ms for a put, p99"),
+                less("ms for a put, p99.9"),
+                less("ms for a get, p50"),
+                less("ms for a get, p99"),
+                less("ms for a get, p99.9"),
+            ],
         }
-    }
-
-    pub(super) fn more_is_better(self) -> bool {
-        matches!(self, Self::Core | Self::Runtime | Self::Durable)
     }
 }
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use Scenario::*;
         let Case { scenario, concurrency, payload_bytes } = *self;
         write!(f, "{}, {payload_bytes} bytes", name(scenario))?;
         match scenario {
-            Scenario::Core | Scenario::Instructions => write!(f, ", batches of {concurrency}"),
-            Scenario::Runtime | Scenario::Durable if concurrency == 1 => write!(f, ", 1 client"),
-            Scenario::Runtime | Scenario::Durable => write!(f, ", {concurrency} clients"),
-            Scenario::Restart | Scenario::Election | Scenario::ElectionClosed => Ok(()),
+            Core | Instructions => write!(f, ", batches of {concurrency}"),
+            Runtime | Durable | LonePut | LargeValues | DiskBytes => {
+                write!(f, ", {concurrency} client{}", if concurrency == 1 { "" } else { "s" })
+            }
+            SlowDisk | LongLink | OpenLoop => write!(f, ", {concurrency} per second"),
+            Restart | Election | ElectionClosed => Ok(()),
         }
     }
 }

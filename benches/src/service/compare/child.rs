@@ -30,7 +30,8 @@ pub(super) async fn measure(
     let limit = Duration::from_secs(120) + 5 * window;
     if case.scenario != Scenario::Instructions {
         let output = run(Command::new(program).args(arguments).args(server), limit).await?;
-        return Ok(serde_json::from_slice(&output.stdout)?);
+        let figures: Vec<Option<f64>> = serde_json::from_slice(&output.stdout)?;
+        return Ok(figures.into_iter().map(|figure| figure.unwrap_or(f64::NAN)).collect());
     }
 
     let instructions = async |entries: u32| -> Result<f64> {

@@ -4,33 +4,37 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, ensure};
 use clap::Parser;
 use futures::future::{TryFutureExt, select_ok, try_join_all};
 use tokio::time::{sleep, timeout};
 
-use super::case::{Case, Contestant, Scenario, name};
+use super::case::{Case, Contestant, Scenario};
+use super::{durable, server};
 use crate::CoreCluster;
 use crate::service::contestant::{
-    Cluster, Connection, Cores, Database, SMALL_BYTES, Settings, check_counters, eventually,
+    Cluster, Cores, SMALL_BYTES, Settings, check_counters, eventually,
 };
-use crate::service::kv::Kv;
-use crate::service::load::{self, KEYS, Load, Tally, key, payload};
+use crate::service::load::{Load, payload};
 #[cfg(feature = "peers")]
-use crate::service::peers::{Driven, Etcd, Lockstep, Omnipaxos, Openraft09, Openraft010, RaftRs};
+use crate::service::peers::{Driven, Lockstep, Omnipaxos, Openraft09, Openraft010, RaftRs};
 use crate::service::process::{block_on, cpu_seconds, parse_seconds};
 use crate::service::replicas::Replicas;
 use crate::statistics::median;
 
 /// Runs one measurement in this process, for example under a profiler.
+///
+/// Prints the figures as a JSON array, and with their units on stderr.
 #[derive(Parser)]
+#[command(bin_name = "compare measure")]
 pub(super) struct Measurement {
     contestant: Contestant,
     #[command(flatten)]
-    case: Case,
+    pub(super) case: Case,
+    /// The same as --seconds
     #[arg(value_name = "SECONDS", value_parser = parse_seconds)]
     window: Duration,
-    /// The program of the servers in `durable`
+    /// The program of the servers: kv-example, etcd, or else another build of this program
     server: Option<PathBuf>,
     /// Commit this many entries in `core`, and measure nothing
     #[arg(long)]
@@ -39,12 +43,15 @@ pub(super) struct Measurement {
 
 impl Measurement {
     pub(super) fn run(&self) -> Result<Vec<f64>> {
-        use Scenario::{Core, Durable, ElectionClosed, Instructions};
+        use Scenario::{Core, ElectionClosed, Instructions};
         let Case { scenario, concurrency, payload_bytes } = self.case;
         ensure!(concurrency > 0 && payload_bytes > 0, "concurrency and size must be at least 1");
+        if scenario.has_servers() {
+            let program = server(self.contestant, self.server.as_deref())?;
+            return block_on(durable::measure(self.case, self.contestant, &program, self.window));
+        }
         match (self.contestant, scenario) {
             (Contestant::This, Core | Instructions) => self.cores::<CoreCluster>(),
-            (Contestant::This, Durable) => block_on(self.durable::<Kv>()),
             (Contestant::This, ElectionClosed) => Ok(vec![block_on(elections(Replicas::kill))?]),
             (Contestant::This | Contestant::ThisInline, _) => self.cluster::<Replicas>(),
             #[cfg(feature = "peers")]
@@ -59,14 +66,8 @@ impl Measurement {
             (Contestant::Openraft09, _) => self.cluster::<Openraft09>(),
             #[cfg(feature = "peers")]
             (Contestant::Openraft010, _) => self.cluster::<Openraft010>(),
-            #[cfg(feature = "peers")]
-            (Contestant::Etcd, Durable) => block_on(self.durable::<Etcd>()),
-            _ => self.unsupported(),
+            _ => self.case.unsupported(self.contestant),
         }
-    }
-
-    fn unsupported(&self) -> Result<Vec<f64>> {
-        bail!("{} cannot run {}", name(self.contestant), name(self.case.scenario))
     }
 
     fn cores<C: Cores>(&self) -> Result<Vec<f64>> {
@@ -100,12 +101,12 @@ impl Measurement {
     }
 
     fn cluster<C: Cluster>(&self) -> Result<Vec<f64>> {
-        use Scenario::{Core, Durable, Election, ElectionClosed, Instructions, Restart, Runtime};
+        #[expect(clippy::wildcard_enum_match_arm, reason = "only these scenarios use a `Cluster`")]
         let figure = match self.case.scenario {
-            Runtime => block_on(self.writes::<C>()),
-            Restart => block_on(restart::<C>()),
-            Election => block_on(elections(C::silence)),
-            Core | Instructions | ElectionClosed | Durable => return self.unsupported(),
+            Scenario::Runtime => block_on(self.writes::<C>()),
+            Scenario::Restart => block_on(restart::<C>()),
+            Scenario::Election => block_on(elections(C::silence)),
+            _ => return self.case.unsupported(self.contestant),
         };
         Ok(vec![figure?])
     }
@@ -119,38 +120,8 @@ impl Measurement {
         let tally =
             Load::timed(clients, self.window).write(&cluster, leader, payload_bytes).await?;
         cluster.check(&[0, 1, 2], tally.succeeded).await?;
-        rate(tally)
+        tally.rate()
     }
-
-    async fn durable<D: Database>(&self) -> Result<Vec<f64>> {
-        let database = D::start(self.server.as_ref().context("SERVER is missing")?).await?;
-        let connections = database.connect_and_fill().await?;
-        let load = || Load::timed(self.case.concurrency, 2 * self.window);
-        // Each client's first put must replace one of these values, and its first get checks that
-        // it did.
-        let marked = (0..self.case.concurrency as u64)
-            .map(|number| connections[0].clone().put(key(number % KEYS), payload(0, 1)));
-        try_join_all(marked.take(64)).await?;
-        let puts = rate(load().over(&connections, load::put).await)?;
-        let gets = rate(load().over(&connections, load::get).await)?;
-        for key in (0..KEYS).step_by(200).map(key) {
-            let value = connections[0].clone().get(key.clone()).await?;
-            eventually(async || {
-                let copies = (0..3).map(|node| database.get_at(node, key.clone()));
-                let agree = try_join_all(copies).await?.iter().all(|copy| *copy == value);
-                ensure!(agree, "the nodes have different values for the key {key}");
-                Ok(())
-            })
-            .await?;
-        }
-        Ok(vec![puts, gets])
-    }
-}
-
-fn rate(tally: Tally) -> Result<f64> {
-    let rate = tally.without_failures()?.per_second;
-    ensure!(rate > 0.0, "no operation ended during the measurement; raise --seconds");
-    Ok(rate)
 }
 
 async fn restart<C: Cluster>() -> Result<f64> {

@@ -3,79 +3,147 @@
 use kv_example::output::table;
 use serde_json::json;
 
-use super::case::{Case, Contestant, Scenario, name};
-use crate::statistics::{Ratio, median};
+use super::case::{Case, Contestant, Scenario, Unit, name};
+use crate::statistics::{Ratio, interval, median};
 
 pub(super) struct Series {
     pub(super) contestant: Contestant,
-    /// For each round, one figure for each unit of the scenario.
+    /// For each round, one figure for each unit of the scenario. A figure that the system does not
+    /// report is NaN.
     pub(super) rounds: Vec<Vec<f64>>,
 }
 
-/// Compares each variant of this library with all other implementations.
-pub(super) fn format(case: Case, all: &[Series], as_json: bool) -> String {
-    let (ours, peers): (Vec<_>, Vec<_>) =
-        all.iter().partition(|series| series.contestant.is_ours());
-    if ours.is_empty() {
-        return format_one(case, None, &peers, as_json);
-    }
-    ours.into_iter().map(|ours| format_one(case, Some(ours), &peers, as_json)).collect()
+/// The figures of one contestant in one unit.
+struct Figures {
+    contestant: Contestant,
+    name: String,
+    rounds: Vec<f64>,
 }
 
-fn format_one(case: Case, ours: Option<&Series>, peers: &[&Series], as_json: bool) -> String {
-    let (mut tables, mut lines) = (String::new(), String::new());
-    for (column, unit) in case.scenario.units().iter().enumerate() {
-        let figures = |series: &Series| Vec::from_iter(series.rounds.iter().map(|row| row[column]));
+pub(super) fn format(case: Case, all: &[Series], as_json: bool) -> String {
+    let mut text = String::new();
+    for (column, unit) in case.scenario.units().into_iter().enumerate() {
+        let figures = all.iter().map(|&Series { contestant, ref rounds }| Figures {
+            contestant,
+            name: name(contestant),
+            rounds: rounds.iter().map(|round| round[column]).collect(),
+        });
+        let figures: Vec<_> =
+            figures.filter(|figures| figures.rounds.iter().all(|figure| *figure > 0.0)).collect();
+        if !figures.is_empty() {
+            let better_openraft = better_openraft(unit, &figures);
+            let comparison = Comparison { case, unit, figures, better_openraft };
+            text += &if as_json { comparison.to_json() } else { comparison.to_table() };
+        }
+    }
+    text
+}
+
+/// Chooses by the median of all rounds. A choice in each round would count noise as speed.
+fn better_openraft(unit: Unit, all: &[Figures]) -> Option<Figures> {
+    let find = |contestant| all.iter().find(|figures| figures.contestant == contestant);
+    let (old, new) = (find(Contestant::Openraft09)?, find(Contestant::Openraft010)?);
+    let has_more = median(&old.rounds) > median(&new.rounds);
+    let Figures { contestant, rounds, .. } =
+        if has_more == unit.more_is_better { old } else { new };
+    Some(Figures {
+        contestant: *contestant,
+        name: "better-openraft".into(),
+        rounds: rounds.clone(),
+    })
+}
+
+struct Comparison {
+    case: Case,
+    unit: Unit,
+    figures: Vec<Figures>,
+    better_openraft: Option<Figures>,
+}
+
+impl Comparison {
+    /// Compares a variant of this library with the other implementations, and with `this`.
+    fn ratios(&self, ours: &Figures) -> Vec<(&Figures, Ratio)> {
+        let is_rival = |other: &&Figures| {
+            let is_reference = other.contestant == Contestant::This || !other.contestant.is_ours();
+            ours.contestant.is_ours() && is_reference && other.contestant != ours.contestant
+        };
+        let rivals = self.figures.iter().chain(&self.better_openraft).filter(is_rival);
+        rivals.map(|rival| (rival, self.advantage(&ours.rounds, &rival.rounds))).collect()
+    }
+
+    fn advantage(&self, ours: &[f64], theirs: &[f64]) -> Ratio {
+        let mut ratio = match self.unit.more_is_better {
+            true => Ratio::paired(ours, theirs),
+            false => Ratio::paired(theirs, ours),
+        };
+        if self.case.scenario == Scenario::Instructions {
+            // Counts of instructions do not depend on the load of the machine.
+            ratio.interval = Some((ratio.mean, ratio.mean));
+        }
+        ratio
+    }
+
+    fn to_table(&self) -> String {
         let mut rows = Vec::new();
-        for series in ours.iter().chain(peers) {
-            let ratio = ours
-                .filter(|_| !series.contestant.is_ours())
-                .map(|ours| advantage(case.scenario, &figures(ours), &figures(series)));
-            let (median, verdict) = (median(&figures(series)), ratio.and_then(Ratio::verdict));
+        for figures in &self.figures {
+            let range = interval(&figures.rounds)
+                .map(|(low, high)| format!("{} to {}", rounded(low), rounded(high)));
+            let mut own =
+                [figures.name.clone(), rounded(median(&figures.rounds)), range.unwrap_or_default()];
+            let mut ratios: Vec<_> = (self.ratios(figures).into_iter())
+                .map(|(rival, ratio)| {
+                    [rival.name.clone(), ratio.to_string(), ratio.verdict().unwrap_or("").into()]
+                })
+                .collect();
+            ratios.resize(ratios.len().max(1), Default::default());
+            for [rival, ratio, verdict] in ratios {
+                let [name, median, range] = std::mem::take(&mut own);
+                rows.push([name, median, range, rival, ratio, verdict]);
+            }
+        }
+        let heading = ["contestant", "median", "interval", "against", "ratio", "verdict"];
+        format!("{}: {}\n{}\n", self.case, self.unit.name, table(heading, &rows))
+    }
+
+    /// Returns a line for each variant of this library, followed by a line for each of its rivals.
+    fn to_json(&self) -> String {
+        let line = |figures: &Figures, ours: Option<&Figures>, ratio: Option<Ratio>| {
             let object = json!({
-                "scenario": name(case.scenario),
-                "concurrency": case.concurrency,
-                "payload_bytes": case.payload_bytes,
-                "contestant": name(series.contestant),
-                "compared_with": ours.map(|ours| name(ours.contestant)),
-                "unit": unit,
-                "rounds": figures(series),
-                "median": median,
+                "scenario": name(self.case.scenario),
+                "concurrency": self.case.concurrency,
+                "payload_bytes": self.case.payload_bytes,
+                "contestant": figures.name,
+                "compared_with": ours.map(|ours| &ours.name),
+                "unit": self.unit.name,
+                "rounds": figures.rounds,
+                "median": median(&figures.rounds),
+                "own_interval": interval(&figures.rounds),
                 "ratio": ratio.map(|ratio| ratio.mean),
                 "interval": ratio.and_then(|ratio| ratio.interval),
-                "verdict": verdict,
+                "verdict": ratio.and_then(Ratio::verdict),
             });
-            lines += &format!("{object}\n");
-            rows.push([
-                name(series.contestant),
-                rounded(median),
-                ratio.map(|ratio| ratio.to_string()).unwrap_or_default(),
-                verdict.unwrap_or_default().to_owned(),
-            ]);
+            format!("{object}\n")
+        };
+        let mut lines = String::new();
+        for ours in self.figures.iter().filter(|figures| figures.contestant.is_ours()) {
+            lines += &line(ours, Some(ours), None);
+            for (rival, ratio) in self.ratios(ours) {
+                lines += &line(rival, Some(ours), Some(ratio));
+            }
         }
-        let table = table(["contestant", "median", "ratio", "this library is"], &rows);
-        tables += &format!("{case}: {unit}\n{table}\n");
+        if lines.is_empty() {
+            lines.extend(self.figures.iter().map(|figures| line(figures, None, None)));
+        }
+        lines
     }
-    if as_json { lines } else { tables }
 }
 
-fn advantage(scenario: Scenario, ours: &[f64], theirs: &[f64]) -> Ratio {
-    let mut ratio = match scenario.more_is_better() {
-        true => Ratio::paired(ours, theirs),
-        false => Ratio::paired(theirs, ours),
-    };
-    if scenario == Scenario::Instructions {
-        // Counts of instructions do not depend on the load of the machine.
-        ratio.interval = Some((ratio.mean, ratio.mean));
-    }
-    ratio
-}
-
-fn rounded(figure: f64) -> String {
+pub(super) fn rounded(figure: f64) -> String {
     match figure {
         1e6.. => format!("{:.2} M", figure / 1e6),
         1e5.. => format!("{:.0} k", figure / 1e3),
         1e2.. => format!("{figure:.0}"),
-        _ => format!("{figure:.1}"),
+        1e1.. => format!("{figure:.1}"),
+        _ => format!("{figure:.2}"),
     }
 }

@@ -6,17 +6,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use kv_example::output::{size, table};
-use kv_example::store::{Answer, Query};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
-use super::store::{allow_open_files, failures, with_latencies};
-use crate::service::contestant::Database;
-use crate::service::kv::{Kv, clerk};
+use super::store::failures;
+use crate::service::kv::{Kv, Setup, clerk};
 use crate::service::load::{self, Load};
 use crate::service::network::node_of;
+use crate::service::process::allow_open_files;
 use crate::statistics::{Ratio, median, percentile};
 
 /// The length of one measurement. Both variants alternate in short windows, so that changes in the
@@ -49,8 +48,10 @@ async fn in_turn(
 
 pub(super) async fn tls(program: &Path, rounds: u16) -> Result<String> {
     let certs = tempfile::tempdir()?;
-    let (plain, secure) =
-        (Kv::start(program).await?, Kv::start_with(program, Some(certs.path()), &[]).await?);
+    let (plain, secure) = (
+        Kv::start(program).await?,
+        Kv::start_with(program, Setup { certs: Some(certs.path()), ..Setup::default() }).await?,
+    );
     let clerks = [plain.connect_and_fill().await?, secure.connect_and_fill().await?];
     let puts = in_turn("durable puts", rounds, async |has_tls| {
         let tally =
@@ -81,7 +82,8 @@ async fn client_hello(kv: &Kv) -> Result<Vec<u8>> {
 pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<String> {
     allow_open_files()?;
     let certs = tempfile::tempdir()?;
-    let kv = Kv::start_with(program, Some(certs.path()), &[]).await?;
+    let kv =
+        Kv::start_with(program, Setup { certs: Some(certs.path()), ..Setup::default() }).await?;
     let hello = client_hello(&kv).await?;
     let (clerks, leader) = (kv.connect_and_fill().await?, kv.leader().await?.id);
     let address = kv.members.address(leader).context("the leader is not a member")?;
@@ -112,10 +114,10 @@ pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<Strin
             }
             anyhow::Ok(millis)
         };
-        let connected = with_latencies(Load::timed(1, window * 4 / 5), &clerks, load::put);
+        let connected = Load::timed(1, window * 4 / 5).with_latencies(&clerks, load::put);
         let (stalled, new, (tally, puts)) = tokio::join!(stall, newcomers, connected);
         let spread =
-            |millis: &[f64]| format!("{:.2} / {:.2}", median(millis), percentile(millis, 99));
+            |millis: &[f64]| format!("{:.2} / {:.2}", median(millis), percentile(millis, 99.0));
         let memory = size(kv.servers.resident_bytes(node_of(leader.0))?);
         rows.push([
             stalled?.len().to_string(),
@@ -144,15 +146,13 @@ pub(super) async fn handshakes(program: &Path, window: Duration) -> Result<Strin
 pub(super) async fn pages(program: &Path, rounds: u16) -> Result<String> {
     const REQUEST: &[u8] =
         b"GET /v1/status HTTP/1.1\r\nhost: localhost\r\naccept: text/event-stream\r\n\r\n";
-    let kv = Kv::start_with(program, None, &["--http", "127.0.0.1:0"]).await?;
+    let kv = Kv::start_with(program, Setup { serves_http: true, ..Setup::default() }).await?;
     let clerks = kv.connect_and_fill().await?;
-    let about = clerks[0].client().query_at(kv.leader().await?.id, &Query::About).await?;
-    let Answer::About(about) = about else { bail!("the leader does not describe itself") };
-    let address = about.http.context("the leader serves no HTTP")?;
+    let address = &kv.http_addresses[node_of(kv.leader().await?.id.0)];
     let puts = in_turn("durable puts", rounds, async |has_pages| {
         let mut pages = JoinSet::new();
         for _ in 0..if has_pages { 20 } else { 0 } {
-            let (mut stream, mut status) = (TcpStream::connect(&address).await?, [0; 12]);
+            let (mut stream, mut status) = (TcpStream::connect(address).await?, [0; 12]);
             stream.write_all(REQUEST).await?;
             stream.read_exact(&mut status).await?;
             ensure!(status.ends_with(b"200"), "the node refuses a stream");

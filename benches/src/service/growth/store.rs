@@ -2,31 +2,23 @@
 //! operations are counted, and do not end the measurement.
 
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use futures::future::try_join_all;
 use kv_example::clerk::Clerk;
 use kv_example::output::{size, table};
 use lock_example::fenced::FencedLock;
 use raft_rsm::runtime::TokioRuntime;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::time::sleep;
 
 use crate::service::contestant::{Connection, Database};
 use crate::service::kv::Kv;
 use crate::service::load::{self, Load, PAYLOAD_BYTES, Tally, key, payload};
 use crate::service::network::node_of;
+use crate::service::process::allow_open_files;
 use crate::statistics::{median, percentile};
-
-/// Raises the limit of open files, and returns it.
-pub(super) fn allow_open_files() -> Result<Option<u64>> {
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
-        .context("cannot raise the limit of open files")?;
-    Ok(maximum)
-}
 
 /// All clients connect and join the queue at the same time.
 pub(super) async fn lock(program: &Path) -> Result<String> {
@@ -97,9 +89,9 @@ pub(super) async fn large_values(program: &Path, window: Duration) -> Result<Str
         eprintln!("large-values: {writers} writers");
         let (large, (small, millis)) = tokio::join!(
             Load::timed(writers, window).over(for_large, put_large),
-            with_latencies(Load::timed(16, window), for_small, load::put),
+            Load::timed(16, window).with_latencies(for_small, load::put),
         );
-        let p99 = percentile(&millis, 99);
+        let p99 = percentile(&millis, 99.0);
         rows.push([
             writers.to_string(),
             format!("{:.0}", large.per_second),
@@ -126,7 +118,7 @@ pub(super) async fn keys(program: &Path, keys: u64, pause: Duration) -> Result<S
             keys.to_string(),
             size(bytes),
             format!("{:.2}", bytes as f64 / *bytes_loaded.get_or_insert(bytes) as f64),
-            format!("{:.0}", percentile(&millis, 100)),
+            format!("{:.0}", percentile(&millis, 100.0)),
             term.0.saturating_sub(term_before.0).to_string(),
             failures(&tally),
         ])
@@ -134,7 +126,7 @@ pub(super) async fn keys(program: &Path, keys: u64, pause: Duration) -> Result<S
 
     eprintln!("keys: loading {keys} keys");
     let put = |clerk, number| Connection::put(clerk, key(number), payload(number, PAYLOAD_BYTES));
-    let puts = with_latencies(Load::counted(256, keys), &clerks, put).await;
+    let puts = Load::counted(256, keys).with_latencies(&clerks, put).await;
     let stored = puts.0.succeeded;
     let loaded = row(stored, puts).await?;
 
@@ -143,32 +135,11 @@ pub(super) async fn keys(program: &Path, keys: u64, pause: Duration) -> Result<S
         clerk.delete(&key(number), None).await?;
         Ok(())
     };
-    let deletes = with_latencies(Load::counted(256, keys - keys / 50), &clerks, delete).await;
+    let deletes = Load::counted(256, keys - keys / 50).with_latencies(&clerks, delete).await;
     sleep(pause).await;
     let emptied = row(stored.saturating_sub(deletes.0.succeeded), deletes).await?;
     let heading = ["keys", "leader's RSS", "ratio", "longest write ms", "elections", "failed"];
     Ok(table(heading, &[loaded, emptied]))
-}
-
-/// Runs the load, and also returns the latency of every operation, in milliseconds.
-pub(super) async fn with_latencies<F>(
-    load: Load,
-    clerks: &[Clerk],
-    operation: fn(Clerk, u64) -> F,
-) -> (Tally, Vec<f64>)
-where
-    F: Future<Output = Result<()>> + Send + 'static,
-{
-    let (sender, latencies) = mpsc::channel();
-    let timed = move |clerk, number| {
-        let (sender, began) = (sender.clone(), Instant::now());
-        async move {
-            let result = operation(clerk, number).await;
-            sender.send(began.elapsed().as_secs_f64() * 1e3)?;
-            result
-        }
-    };
-    (load.over(clerks, timed).await, latencies.try_iter().collect())
 }
 
 /// Returns the table cell with the number of failures, and prints the cause of one failure.

@@ -2,43 +2,43 @@
 //! which saves etcd from forwarding their requests.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use futures::future::try_join_all;
-use kv_example::connect::free_ports;
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic_prost::ProstCodec;
 
 use crate::service::contestant::{Connection, Database, eventually};
-use crate::service::process::Servers;
+use crate::service::delay::reachable;
+use crate::service::process::{Servers, free_addresses};
 
 pub(crate) struct Etcd {
-    _servers: Servers,
+    servers: Servers,
     /// One connection to each node.
     observers: Vec<Channel>,
     leader_url: String,
 }
 
-impl Database for Etcd {
-    type Connection = Channel;
-
-    async fn start(program: &Path) -> Result<Etcd> {
-        let urls: Vec<_> =
-            free_ports(6)?.addresses().map(|(_, at)| format!("http://{at}")).collect();
-        let (for_clients, for_peers) = urls.split_at(3);
-        let members = [0, 1, 2].map(|node| format!("{node}={}", for_peers[node])).join(",");
+impl Etcd {
+    /// Returns when the cluster has a leader. `round_trip` is added between two nodes.
+    pub(crate) async fn start(program: &Path, round_trip: Option<Duration>) -> Result<Etcd> {
+        let urls = |all: &[String]| Vec::from_iter(all.iter().map(|at| format!("http://{at}")));
+        let addresses = free_addresses(6)?;
+        let (for_clients, for_peers) = (&urls(&addresses[..3]), urls(&addresses[3..]));
+        let advertised = urls(&reachable(&addresses[3..], round_trip)?);
+        let members = [0, 1, 2].map(|node| format!("{node}={}", advertised[node])).join(",");
         let mut servers = Servers::start(program, |command, node, data| {
             command.args(["--name", &node.to_string(), "--initial-cluster", &members]);
             command.args(["--logger=zap", "--log-level=error", "--data-dir"]).arg(data);
             for flag in ["--listen-client-urls", "--advertise-client-urls"] {
                 command.args([flag, &for_clients[node]]);
             }
-            for flag in ["--listen-peer-urls", "--initial-advertise-peer-urls"] {
-                command.args([flag, &for_peers[node]]);
-            }
+            command.args(["--listen-peer-urls", &for_peers[node]]);
+            command.args(["--initial-advertise-peer-urls", &advertised[node]]);
         })?;
         let elected = eventually(async || {
             let observers = try_join_all(for_clients.iter().map(|url| connect(url))).await?;
@@ -51,15 +51,24 @@ impl Database for Etcd {
             bail!("no node of etcd leads")
         });
         let (observers, leader_url) = servers.watch(elected).await?;
-        Ok(Etcd { _servers: servers, observers, leader_url })
+        Ok(Etcd { servers, observers, leader_url })
+    }
+}
+
+impl Database for Etcd {
+    type Connection = Channel;
+
+    fn servers(&self) -> &Servers {
+        &self.servers
     }
 
     async fn connect(&self) -> Result<Channel> {
         connect(&self.leader_url).await
     }
 
-    async fn get_at(&self, node: usize, key: String) -> Result<Bytes> {
-        read(self.observers[node].clone(), Range { key, serializable: true }).await
+    async fn copy_at(&self, node: usize, keys: &[String]) -> Result<Vec<Bytes>> {
+        let read = |key| read(self.observers[node].clone(), Range { key, serializable: true });
+        try_join_all(keys.iter().cloned().map(read)).await
     }
 }
 

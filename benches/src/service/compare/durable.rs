@@ -1,0 +1,214 @@
+//! The scenarios with three processes that sync to disk. The code is the same for all contestants.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use futures::future::try_join_all;
+
+use super::case::{Case, Contestant, DISK_DELAY, ROUND_TRIP, Scenario};
+use crate::service::bare_log::BareLog;
+use crate::service::contestant::{CONNECTIONS, Connection, Database, eventually};
+use crate::service::http::OverHttp;
+use crate::service::kv::{Kv, Setup};
+use crate::service::load::{KEYS, Load, Tally, Values, key, open_loop, payload};
+#[cfg(feature = "peers")]
+use crate::service::peers::Etcd;
+use crate::service::process::{allow_open_files, device_written_bytes};
+use crate::statistics::{median, percentile};
+
+/// Starts the servers of `contestant` from `program`, and returns the figures of one measurement.
+pub(super) async fn measure(
+    case: Case,
+    contestant: Contestant,
+    program: &Path,
+    window: Duration,
+) -> Result<Vec<f64>> {
+    allow_open_files()?;
+    let setup = Setup {
+        serves_http: contestant == Contestant::ThisHttp,
+        runs_on_threads: contestant == Contestant::ThisThreads,
+        round_trip: (case.scenario == Scenario::LongLink).then_some(ROUND_TRIP),
+        leader_sync_delay: (case.scenario == Scenario::SlowDisk).then_some(DISK_DELAY),
+        ..Setup::default()
+    };
+    if setup.leader_sync_delay.is_some() && !setup.runs_on_threads {
+        return case.unsupported(contestant);
+    }
+    match contestant {
+        Contestant::This | Contestant::ThisService | Contestant::ThisThreads => {
+            let kv = Kv::start_with(program, setup).await?;
+            let term = kv.leader().await?.term;
+            let figures = run(&kv, case, window).await?;
+            let keeps_leader = kv.leader().await?.term == term;
+            ensure!(
+                keeps_leader || setup.leader_sync_delay.is_none(),
+                "the slow node lost its lead"
+            );
+            Ok(figures)
+        }
+        Contestant::ThisHttp => {
+            run(&OverHttp::new(Kv::start_with(program, setup).await?).await?, case, window).await
+        }
+        Contestant::BareLog => run(&BareLog::start(program).await?, case, window).await,
+        #[cfg(feature = "peers")]
+        Contestant::Etcd => run(&Etcd::start(program, setup.round_trip).await?, case, window).await,
+        #[cfg(not(feature = "peers"))]
+        Contestant::Etcd => case.unsupported(contestant),
+        Contestant::ThisInline
+        | Contestant::RaftRs
+        | Contestant::Omnipaxos
+        | Contestant::Openraft09
+        | Contestant::Openraft010 => case.unsupported(contestant),
+    }
+}
+
+async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<Vec<f64>> {
+    let Case { scenario, concurrency, payload_bytes: bytes } = case;
+    let has_own_connections = !D::SHARES_CONNECTIONS && !scenario.has_fixed_rate();
+    let mut connections = Vec::new();
+    // The clients connect one by one, so that the kernel's listen queue does not overflow.
+    for _ in 0..if has_own_connections { concurrency.max(CONNECTIONS) } else { CONNECTIONS } {
+        connections.push(database.connect().await?);
+    }
+    // The scenarios that measure latency save time with fewer keys.
+    let keys = if scenario.has_fixed_rate() || scenario == Scenario::LonePut { 1000 } else { KEYS };
+    let values = Values { keys, bytes };
+    let mut run = Run { database, connections, values, concurrency, window: 2 * window };
+    if scenario != Scenario::DiskBytes {
+        run.puts(Load::counted(512, keys)).await?;
+    }
+    let figures = match scenario {
+        Scenario::Durable => run.puts_and_gets().await?,
+        Scenario::LonePut => run.lone_put().await?,
+        Scenario::LargeValues => run.rate_and_cpu(run.puts(run.load())).await?.into(),
+        Scenario::DiskBytes => vec![run.disk_bytes().await?],
+        Scenario::SlowDisk => vec![median(&run.puts_at_rate().await?) / millis(DISK_DELAY)],
+        Scenario::LongLink => vec![median(&run.gets_at_rate().await?) / millis(ROUND_TRIP)],
+        Scenario::OpenLoop => [run.puts_at_rate().await?, run.gets_at_rate().await?]
+            .iter()
+            .flat_map(|millis| [50.0, 99.0, 99.9].map(|percent| percentile(millis, percent)))
+            .collect(),
+        Scenario::Core
+        | Scenario::Instructions
+        | Scenario::Runtime
+        | Scenario::Restart
+        | Scenario::Election
+        | Scenario::ElectionClosed => bail!("this scenario needs no servers"),
+    };
+    run.check().await?;
+    Ok(figures)
+}
+
+fn millis(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}
+
+struct Run<'a, D: Database> {
+    database: &'a D,
+    connections: Vec<D::Connection>,
+    values: Values,
+    /// The number of clients, or of operations per second.
+    concurrency: usize,
+    window: Duration,
+}
+
+impl<D: Database> Run<'_, D> {
+    fn load(&self) -> Load {
+        Load::timed(self.concurrency, self.window)
+    }
+
+    async fn puts(&self, load: Load) -> Result<Tally> {
+        let values = self.values;
+        let put = move |connection, number| values.put(connection, number);
+        load.over(&self.connections, put).await.without_failures()
+    }
+
+    async fn gets(&self, load: Load) -> Result<Tally> {
+        let values = self.values;
+        let get = move |connection, number| values.get(connection, number);
+        load.over(&self.connections, get).await.without_failures()
+    }
+
+    async fn puts_at_rate(&self) -> Result<Vec<f64>> {
+        let values = self.values;
+        let put = move |connection, number| values.put(connection, number);
+        open_loop(self.concurrency, self.window, &self.connections, put).await
+    }
+
+    async fn gets_at_rate(&self) -> Result<Vec<f64>> {
+        let values = self.values;
+        let get = move |connection, number| values.get(connection, number);
+        open_loop(self.concurrency, self.window, &self.connections, get).await
+    }
+
+    /// Returns the operations per second, and the CPU time of all servers for an operation in
+    /// microseconds. The time is NaN if the system does not report it.
+    async fn rate_and_cpu(&self, load: impl Future<Output = Result<Tally>>) -> Result<[f64; 2]> {
+        let cpu_seconds = || self.database.servers().cpu_seconds().unwrap_or(f64::NAN);
+        let (before, tally) = (cpu_seconds(), load.await?);
+        let micros = (cpu_seconds() - before) * 1e6 / tally.succeeded as f64;
+        Ok([tally.rate()?, micros])
+    }
+
+    async fn puts_and_gets(&self) -> Result<Vec<f64>> {
+        // Each client's first put must replace one of these values, and its first get checks that
+        // it did.
+        let longer = Values { bytes: self.values.bytes + 1, ..self.values };
+        let marked = (0..self.concurrency.min(64)).zip(0..).map(|(client, number)| {
+            longer.put(self.connections[client % self.connections.len()].clone(), number)
+        });
+        try_join_all(marked).await?;
+        let [puts, put_micros] = self.rate_and_cpu(self.puts(self.load())).await?;
+        let [gets, get_micros] = self.rate_and_cpu(self.gets(self.load())).await?;
+        Ok(vec![puts, gets, put_micros, get_micros])
+    }
+
+    async fn lone_put(&self) -> Result<Vec<f64>> {
+        let (values, mut millis) = (self.values, Vec::new());
+        let put = move |connection, number| values.put(connection, number);
+        let puts = async {
+            let tally;
+            (tally, millis) = self.load().with_latencies(&self.connections, put).await;
+            tally.without_failures()
+        };
+        let [_, cpu_micros] = self.rate_and_cpu(puts).await?;
+        Ok(vec![median(&millis) * 1e3, cpu_micros])
+    }
+
+    /// Writes new keys, and returns the bytes that a node has written for each byte of the values.
+    /// This ratio jumps at each snapshot, so the result is its mean while the state doubles for the
+    /// last time.
+    async fn disk_bytes(&mut self) -> Result<f64> {
+        const STEPS: u64 = 16;
+        let bytes = self.values.bytes;
+        let total_bytes = (self.window.as_millis() * (128 << 20) / 1000).min(1 << 30);
+        let step_keys = u64::try_from(total_bytes)?.div_ceil(STEPS * bytes as u64);
+        let (before, mut ratios) = (device_written_bytes()?, Vec::new());
+        for step in 0..STEPS {
+            let put = move |connection: D::Connection, number| {
+                connection.put(key(step * step_keys + number), payload(number, bytes))
+            };
+            let load = Load::counted(self.concurrency, step_keys);
+            load.over(&self.connections, put).await.without_failures()?;
+            self.values.keys = (step + 1) * step_keys;
+            if step >= STEPS / 2 {
+                let of_one_node = device_written_bytes()?.saturating_sub(before) as f64 / 3.0;
+                ratios.push(of_one_node / (self.values.keys as f64 * bytes as f64));
+            }
+        }
+        Ok(ratios.iter().sum::<f64>() / ratios.len() as f64)
+    }
+
+    /// Waits until the three nodes hold the same values for a sample of the keys.
+    async fn check(&self) -> Result<()> {
+        let sample: Vec<_> = (0..50).map(|part| key(part * self.values.keys / 50)).collect();
+        eventually(async || {
+            let copies = try_join_all((0..3).map(|node| self.database.copy_at(node, &sample)));
+            let copies = copies.await?;
+            ensure!(copies.iter().all(|copy| *copy == copies[0]), "the nodes hold different data");
+            Ok(())
+        })
+        .await
+    }
+}

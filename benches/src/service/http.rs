@@ -1,0 +1,102 @@
+//! `kv-example` over HTTP/1.1. Each client keeps its own connection to the leader open.
+//!
+//! The client shares the cores with the servers, so it does the minimum: one write for a request,
+//! and usually one read for a response.
+
+use std::io::Write;
+use std::sync::Arc;
+
+use anyhow::{Context, Result, ensure};
+use bytes::{Bytes, BytesMut};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+
+use super::contestant::{Connection, Database};
+use super::kv::Kv;
+use super::network::node_of;
+use super::process::{Servers, connect};
+
+pub(super) struct OverHttp {
+    kv: Kv,
+    leader_address: String,
+}
+
+impl OverHttp {
+    pub(super) async fn new(kv: Kv) -> Result<OverHttp> {
+        let leader_address = kv.http_addresses[node_of(kv.leader().await?.id.0)].clone();
+        Ok(OverHttp { kv, leader_address })
+    }
+}
+
+impl Database for OverHttp {
+    type Connection = Arc<Mutex<Http>>;
+    const SHARES_CONNECTIONS: bool = false;
+
+    fn servers(&self) -> &Servers {
+        self.kv.servers()
+    }
+
+    async fn connect(&self) -> Result<Self::Connection> {
+        let (stream, host) = (connect(&self.leader_address).await?, self.leader_address.clone());
+        Ok(Arc::new(Mutex::new(Http { stream, host, sent: Vec::new(), received: BytesMut::new() })))
+    }
+
+    async fn copy_at(&self, node: usize, keys: &[String]) -> Result<Vec<Bytes>> {
+        self.kv.copy_at(node, keys).await
+    }
+}
+
+impl Connection for Arc<Mutex<Http>> {
+    async fn put(self, key: String, value: Bytes) -> Result<()> {
+        self.lock().await.call("PUT", &key, &value).await.map(drop)
+    }
+
+    async fn get(self, key: String) -> Result<Bytes> {
+        self.lock().await.call("GET", &key, &[]).await
+    }
+}
+
+pub(super) struct Http {
+    stream: TcpStream,
+    host: String,
+    sent: Vec<u8>,
+    received: BytesMut,
+}
+
+impl Http {
+    async fn call(&mut self, method: &str, key: &str, body: &[u8]) -> Result<Bytes> {
+        let Http { stream, host, sent, received } = self;
+        sent.clear();
+        write!(sent, "{method} /v1/kv/{key} HTTP/1.1\r\nhost: {host}\r\n")?;
+        if !body.is_empty() {
+            write!(sent, "content-length: {}\r\n", body.len())?;
+        }
+        sent.extend_from_slice(b"\r\n");
+        sent.extend_from_slice(body);
+        stream.write_all(sent).await?;
+        loop {
+            received.reserve(4096);
+            ensure!(stream.read_buf(received).await? > 0, "the server has closed the connection");
+            if let Some(body) = take_response(received)? {
+                return Ok(body);
+            }
+        }
+    }
+}
+
+/// Removes a response from `received`, and returns its body. Returns `None` if it is incomplete.
+fn take_response(received: &mut BytesMut) -> Result<Option<Bytes>> {
+    let mut headers = [httparse::EMPTY_HEADER; 16];
+    let mut head = httparse::Response::new(&mut headers);
+    let httparse::Status::Complete(head_bytes) = head.parse(received)? else { return Ok(None) };
+    let length = head.headers.iter().find(|one| one.name.eq_ignore_ascii_case("content-length"));
+    let length = str::from_utf8(length.context("a response has no Content-Length")?.value)?;
+    let (status, bytes) = (head.code.unwrap_or(0), head_bytes.saturating_add(length.parse()?));
+    if received.len() < bytes {
+        return Ok(None);
+    }
+    let body = received.split_to(bytes).freeze().slice(head_bytes..);
+    ensure!(matches!(status, 200 | 201), "status {status}: {}", String::from_utf8_lossy(&body));
+    Ok(Some(body))
+}
