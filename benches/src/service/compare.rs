@@ -38,10 +38,11 @@ Examples:
 /// rotates. Every run ends with a check of the nodes' states. Use an idle machine.
 ///
 /// A ratio above 1 always favours this library, also for times. It is the geometric mean of the
-/// ratios of the rounds, with a 95 % confidence interval. The verdict is "ahead" if the interval lies
-/// above 1, "behind" if it lies below 1, and "level" otherwise. More rounds narrow the interval.
-/// The variants of this library are also compared with `this`. `better-openraft` is the version of
-/// openraft with the better median. The column "interval" is that of the contestant's own mean.
+/// ratios of the rounds, with a 95 % confidence interval. The verdict is "ahead" if the interval
+/// lies above 1, "behind" if it lies below 1, and "level" otherwise. More rounds narrow the
+/// interval. The variants of this library are also compared with `this`. `better-openraft` is the
+/// version of openraft with the better median. The column "interval" is for the contestant's own
+/// geometric mean.
 ///
 /// Servers keep their data in TMPDIR, which should be on a disk and not in memory. Their clients
 /// run in one process, and share 32 connections. With HTTP and the bare log, each client has its
@@ -64,8 +65,8 @@ struct Arguments {
     /// separated by commas
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
     clients: Vec<u16>,
-    /// Other numbers of operations per second for `slow-disk`, `long-link` and `open-loop`, separated
-    /// by commas
+    /// Other numbers of operations per second for `slow-disk`, `long-link` and `open-loop`,
+    /// separated by commas
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
     rates: Vec<u16>,
     /// Print one JSON object for each row, with the results of all rounds

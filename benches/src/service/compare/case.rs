@@ -36,8 +36,8 @@ pub(super) enum Scenario {
     LonePut,
     /// 64 clients put values of 4 KiB
     LargeValues,
-    /// 64 clients put new keys with 4 KiB: 256 MiB times --seconds, at most 1 GiB. Counts all writes
-    /// to the device of TMPDIR, on Linux, in at most 3 rounds
+    /// 64 clients put new keys with 4 KiB: 256 MiB times --seconds, at most 1 GiB. Counts all
+    /// writes to the device of TMPDIR, on Linux, in at most 3 rounds
     DiskBytes,
     /// 500 puts per second, while each sync of the leader takes 20 ms longer
     SlowDisk,
@@ -55,7 +55,8 @@ pub(super) enum Contestant {
     ThisInline,
     /// kv-example over HTTP/1.1, in `durable`
     ThisHttp,
-    /// The store of kv-example on raft-service, with the default options and allocator, in `durable`
+    /// The store of kv-example on raft-service, with the default options and allocator, in
+    /// `durable`
     ThisService,
     /// The same store with raft-rsm's `serve` on plain threads, in `durable` and `slow-disk`
     ThisThreads,
