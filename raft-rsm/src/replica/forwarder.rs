@@ -5,6 +5,7 @@
 //! each attempt whether the proposal may take effect. The receiver never forwards a proposal again,
 //! so there are no loops. All work happens in the caller's future, and none in the driver.
 
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
@@ -161,9 +162,10 @@ impl<T> Forward<'_, T> {
         let forwarder = &self.handle.forwarder;
         let ends_at = runtime.now().saturating_add(forwarder.request_timeout);
         let left = || ends_at.saturating_sub(runtime.now());
-        let mut is_retry = false;
+        let (mut is_retry, mut first_timeout) = (false, Some(forwarder.request_timeout));
         loop {
-            let (view, timeout) = (self.handle.published.read(View::of), left());
+            let view = self.handle.published.read(View::of);
+            let timeout = first_timeout.take().unwrap_or_else(left);
             let attempt = match view.leader {
                 _ if !view.is_running => return Err(ProposeError::Stopped),
                 leader if timeout.is_zero() => {
@@ -196,8 +198,13 @@ impl<T> Forward<'_, T> {
 
     /// Waits until `is_wanted` accepts the view. Returns `false` if the node stops before that.
     async fn until(&self, is_wanted: impl Fn(View) -> bool) -> bool {
-        let watcher = Watcher::new(&self.handle.published);
-        watcher.until(|status| is_wanted(View::of(status))).await.is_some()
+        let mut watcher = Watcher::new(&self.handle.published);
+        while let Some(view) = poll_fn(|cx| watcher.poll_part(cx, View::of)).await {
+            if is_wanted(view) {
+                return true;
+            }
+        }
+        false
     }
 
     async fn propose_here(&self, runtime: &dyn Runtime, timeout: Duration) -> Result<T, Miss> {

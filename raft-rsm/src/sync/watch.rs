@@ -80,10 +80,19 @@ impl<T: Clone> Watcher<T> {
     /// Waits until there is a value that this watcher has not seen, and returns the latest value.
     /// The first call returns the current value. Returns `None` after the last value.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<T>> {
+        self.poll_part(cx, T::clone)
+    }
+
+    /// Like [`Watcher::poll_next`], but returns only a part of the value.
+    pub(crate) fn poll_part<P>(
+        &mut self,
+        cx: &mut Context<'_>,
+        part: impl FnOnce(&T) -> P,
+    ) -> Poll<Option<P>> {
         let mut inner = lock(&self.watch.inner);
         if self.seen != Some(inner.version) {
             self.seen = Some(inner.version);
-            return Poll::Ready(Some(inner.value.clone()));
+            return Poll::Ready(Some(part(&inner.value)));
         }
         if inner.closed {
             return Poll::Ready(None);

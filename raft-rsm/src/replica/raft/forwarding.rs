@@ -79,6 +79,13 @@ impl<M: StateMachine> Forwarding<M> {
         }
     }
 
+    /// Returns whether this node knows a leader. Unlike [`Raft::status`], it copies nothing.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn knows_leader(&self) -> bool {
+        self.raft.handle.published.read(|status| status.leader.is_some())
+    }
+
     /// Applies `command` at most once, and returns its response: see [`Raft::propose`].
     ///
     /// # Errors
