@@ -32,6 +32,7 @@ use std::sync::{Arc, RwLock};
 
 use axum::Router;
 use axum::extract::FromRequestParts;
+use axum::http::Method;
 use axum::http::request::Parts;
 use axum::routing::{get, post};
 use raft_rsm::{Client, Raft};
@@ -51,6 +52,8 @@ use crate::store::{Repeats, Store};
 /// is only the version of the key.
 type SharedRepeats = Option<Arc<RwLock<Repeats>>>;
 
+const KEYS: &str = "/v1/kv/{*key}";
+
 /// Returns the routes of a node that serves HTTP at `own_http`. `client` sends queries to the other
 /// nodes.
 pub(crate) fn routes(
@@ -63,13 +66,13 @@ pub(crate) fn routes(
     let router = Router::new()
         .route("/v1/kv", get(pages::get))
         .route("/v1/kv/", key())
-        .route("/v1/kv/{*key}", key())
+        .route(KEYS, key())
         .route("/v1/transactions", post(transactions::post))
         .route("/v1/leases", post(leases::grant))
         .route("/v1/leases/{id}", get(leases::get).delete(leases::revoke))
         .route("/v1/leases/{id}/keep-alive", post(leases::keep_alive))
         .route("/v1/watch", get(watches::get))
-        .with_state((limits, repeats));
+        .with_state((limits, repeats.clone()));
     let leader = Arc::new(Leader::new(client, own_http));
     let extras = Extras {
         metric_prefix: "kv",
@@ -87,7 +90,14 @@ pub(crate) fn routes(
         ..Extras::default()
     };
     let routes = Routes::new().version(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
-    routes.merge(router).metrics(metrics::add).extras(extras)
+    let node = move |caller| Node { caller, limits, repeats: repeats.clone() };
+    let (reading, writing) = (node.clone(), node);
+    routes
+        .merge(router)
+        .shortcut(Method::GET, KEYS, move |caller, request| keys::get(reading(caller), request))
+        .shortcut(Method::PUT, KEYS, move |caller, request| keys::put(writing(caller), request))
+        .metrics(metrics::add)
+        .extras(extras)
 }
 
 /// The first argument of each handler.

@@ -43,7 +43,8 @@
 // | `slow_client` | a socket that fails if the client reads too slowly |
 // | `lingering` | closes a connection so that the client can still read an early response |
 // | `memory_budget`, `held` | memory budgets, and responses that hold their memory until they are sent |
-// | `routes` | the paths, and the checks that every request passes |
+// | `routes`, `dispatch` | the paths and their handlers; takes a request to its handler |
+// | `checks` | the checks that every request passes |
 // | `head`, `body` | checks the request line and the headers; reads a body within its limits |
 // | `guard`, `tokens` | TLS, and the role that a certificate or a bearer token gives a request |
 // | `origins` | decides which web pages may use the node |
@@ -57,9 +58,11 @@
 #[doc(hidden)]
 pub mod body;
 mod caller;
+mod checks;
 mod connections;
 #[doc(hidden)]
 pub mod context;
+mod dispatch;
 mod error;
 #[doc(hidden)]
 pub mod events;

@@ -1,23 +1,14 @@
 //! Parses the key in a path, which is one percent-encoded segment.
 
-use axum::extract::FromRequestParts;
-use axum::http::request::Parts;
+use axum::http::Uri;
 use raft_service::http::HttpError;
 
 /// The part of a path before the key.
 pub(super) const PREFIX: &str = "/v1/kv/";
 
-/// The key in the path of a request.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Key(pub(super) String);
-
-impl<S: Sync> FromRequestParts<S> for Key {
-    type Rejection = HttpError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Key, HttpError> {
-        let segment = parts.uri.path().strip_prefix(PREFIX).unwrap_or_default();
-        decode(segment).map(Key)
-    }
+/// Returns the key in the path of a request.
+pub(super) fn of(uri: &Uri) -> Result<String, HttpError> {
+    decode(uri.path().strip_prefix(PREFIX).unwrap_or_default())
 }
 
 pub(super) fn decode(segment: &str) -> Result<String, HttpError> {

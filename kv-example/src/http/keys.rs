@@ -1,20 +1,19 @@
 //! `/v1/kv/{key}`: reads, writes and deletes one key.
 
 use axum::body::Body;
+use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, ETAG};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use raft_service::http::head::IDEMPOTENCY_KEY;
 use raft_service::http::held::holding;
-use raft_service::http::json::{NoParameters, Parameters, json_response};
-use raft_service::http::{Consistency, HttpError};
-use serde::Deserialize;
-use serde_json::json;
+use raft_service::http::json::{NoParameters, parameters};
+use raft_service::http::{Consistency, HttpError, Json};
+use serde::{Deserialize, Serialize};
 
-use super::key::Key;
-use super::tags::{Precondition, precondition};
+use super::tags::{Precondition, conditions, precondition};
 use super::write::carry_out;
-use super::{Node, error};
+use super::{Node, error, key};
 use crate::store::{Answer, Command, LeaseId, Query, Response as Outcome, Version, Versioned};
 
 pub(super) const KV_CREATED_REVISION: HeaderName = HeaderName::from_static("kv-created-revision");
@@ -23,22 +22,20 @@ pub(super) const KV_LEASE: HeaderName = HeaderName::from_static("kv-lease");
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct GetParameters {
+struct GetParameters {
     #[serde(default)]
     consistency: Consistency,
 }
 
 /// Returns the value of a key as the body of the response.
-pub(super) async fn get(
-    node: Node,
-    Key(key): Key,
-    Parameters(GetParameters { consistency }): Parameters<GetParameters>,
-    headers: HeaderMap,
-) -> Result<Response, HttpError> {
+pub(super) async fn get(node: Node, request: Request) -> Result<Response, HttpError> {
+    let key = key::of(request.uri())?;
+    let GetParameters { consistency } = parameters(request.uri())?;
+    let conditions = conditions(request);
     match node.caller.query_with(Query::Get { key: key.clone() }, consistency.into()).await? {
         Answer::Value(Some(versioned)) => {
             let tag = node.tag(&key, &versioned);
-            match precondition(&headers, &tag) {
+            match precondition(&conditions, &tag) {
                 Precondition::Holds => {}
                 Precondition::Failed => {
                     return Err(error::version_mismatch(versioned.version).with_etag(Some(tag)));
@@ -61,26 +58,31 @@ pub(super) async fn get(
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct PutParameters {
+struct PutParameters {
     lease: Option<u64>,
 }
 
+#[derive(Serialize)]
+struct Written {
+    version: u64,
+}
+
 /// Creates a key, or replaces its value.
-pub(super) async fn put(
-    node: Node,
-    Key(key): Key,
-    Parameters(PutParameters { lease }): Parameters<PutParameters>,
-    headers: HeaderMap,
-    body: Body,
-) -> Result<Response, HttpError> {
-    let version = node.condition(&headers)?;
-    let read = node.caller.context().read_body(&headers, body, node.limits.value_bytes_max).await?;
+pub(super) async fn put(node: Node, request: Request) -> Result<Response, HttpError> {
+    let key = key::of(request.uri())?;
+    let PutParameters { lease } = parameters(request.uri())?;
+    let version = node.condition(request.headers())?;
+    let may_be_duplicate = request.headers().contains_key(IDEMPOTENCY_KEY);
+    let read = {
+        let (head, body) = request.into_parts();
+        node.caller.context().read_body(&head.headers, body, node.limits.value_bytes_max).await?
+    };
     let (value, lease) = (read.bytes.clone(), lease.map(LeaseId));
     let command = Command::Set { key: key.clone(), value, version, lease };
     // This request may be a duplicate, which writes nothing. The current value may then belong to
     // another client that has created the key again. So note the revision of the current value, to
     // tell later whether this request has replaced it.
-    let before = match headers.contains_key(IDEMPOTENCY_KEY) {
+    let before = match may_be_duplicate {
         true => node.value_with_long_tag(&key).await?.map(|value| value.modified),
         false => None,
     };
@@ -89,8 +91,8 @@ pub(super) async fn put(
         Outcome::Written { version } => {
             let created = version == Version::ABSENT.next();
             let status = if created { StatusCode::CREATED } else { StatusCode::OK };
-            let mut response = json_response(status, &json!({ "version": version.0 }));
             let tag = node.tag_after_write(key, version, is_own).await;
+            let mut response = (status, Json(Written { version: version.0 })).into_response();
             response.headers_mut().extend(tag.map(|tag| (ETAG, tag)));
             Ok(response)
         }
@@ -111,13 +113,10 @@ pub(super) async fn put(
 }
 
 /// Deletes a key.
-pub(super) async fn delete(
-    node: Node,
-    Key(key): Key,
-    _: Parameters<NoParameters>,
-    headers: HeaderMap,
-) -> Result<StatusCode, HttpError> {
-    let version = node.condition(&headers)?;
+pub(super) async fn delete(node: Node, request: Request) -> Result<StatusCode, HttpError> {
+    let key = key::of(request.uri())?;
+    let NoParameters {} = parameters(request.uri())?;
+    let version = node.condition(request.headers())?;
     if version == Some(Version::ABSENT) {
         return Err(HttpError::bad("bad-condition", "a DELETE cannot have If-None-Match"));
     }
@@ -144,7 +143,7 @@ fn value_response(versioned: Versioned, tag: HeaderValue) -> Response {
     let Versioned { version: _, value, created, modified, lease } = versioned;
     let mut response = Response::new(Body::from(value));
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+    headers.insert(CONTENT_TYPE, const { HeaderValue::from_static("application/octet-stream") });
     headers.insert(ETAG, tag);
     headers.insert(KV_CREATED_REVISION, HeaderValue::from(created.0));
     headers.insert(KV_MODIFIED_REVISION, HeaderValue::from(modified.0));

@@ -5,9 +5,10 @@
 
 use std::sync::PoisonError;
 
+use axum::extract::Request;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use raft_rsm::{Consistency, Role};
+use raft_rsm::Consistency;
 use raft_service::http::HttpError;
 
 use super::Node;
@@ -47,7 +48,7 @@ impl Node {
         let get = || Query::Get { key: key.to_owned() };
         // A follower may not have applied the latest writes, even those that it has forwarded. It has
         // applied them once it has answered a linearizable query.
-        if self.caller.raft().status().role != Role::Leader {
+        if self.caller.raft().leadership().is_none() {
             self.caller.query(get()).await?;
         }
         if self.versions(|repeats| repeats.has_only_unique(key)) {
@@ -82,6 +83,16 @@ pub(super) enum Precondition {
     Failed,
     /// The client has this value already, according to `If-None-Match`.
     NotModified,
+}
+
+/// Returns the headers of a read if it has conditions. A read without conditions frees its request
+/// before it waits.
+pub(super) fn conditions(request: Request) -> HeaderMap {
+    let headers = request.into_parts().0.headers;
+    match headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
+        true => headers,
+        false => HeaderMap::new(),
+    }
 }
 
 /// Compares the conditions of a read with the tag of the value.

@@ -235,12 +235,14 @@ impl Command {
     ///
     /// [unique]: Version::unique
     pub(crate) fn with_plain_version(&self) -> Option<Command> {
-        let mut command = self.clone();
-        let (Command::Set { version, .. } | Command::Delete { version, .. }) = &mut command else {
+        let (Command::Set { version, .. } | Command::Delete { version, .. }) = self else {
             return None;
         };
         let Expected::Unique(plain) = version.as_ref()?.expected() else { return None };
-        *version = Some(plain);
+        let mut command = self.clone();
+        if let Command::Set { version, .. } | Command::Delete { version, .. } = &mut command {
+            *version = Some(plain);
+        }
         Some(command)
     }
 }

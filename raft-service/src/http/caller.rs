@@ -21,6 +21,10 @@ pub struct Caller<M: StateMachine> {
 }
 
 impl<M: StateMachine> Caller<M> {
+    pub(super) fn new(raft: Raft<M>, context: Arc<Context>) -> Caller<M> {
+        Caller { raft, context }
+    }
+
     /// Returns the replica of this node. Its methods check no role, and do not forward commands.
     #[must_use]
     pub fn raft(&self) -> &Raft<M> {
@@ -57,7 +61,9 @@ impl<M: StateMachine> Caller<M> {
         let forwarding = self.raft.forwarding().for_client(self.principal().cloned());
         // `ProposeError` does not tell a missing right from a command that is not admitted.
         forwarding.authorize(&command).map_err(|message| self.context.forbidden(&message))?;
-        self.context.wait_for_leader().await?;
+        if !forwarding.knows_leader() {
+            self.context.wait_for_leader().await?;
+        }
         let proposed = match key {
             Some(key) => forwarding.propose_once(key, command).await,
             None => forwarding.propose(command).await,

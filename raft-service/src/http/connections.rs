@@ -1,27 +1,27 @@
 //! Accepts connections, and limits their number and idle time.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use axum::Router;
 use axum::http::header::{CONNECTION, TRANSFER_ENCODING};
 use axum::http::{HeaderValue, Request};
+use futures::TryFutureExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
-use hyper::service::{Service, service_fn};
+use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
 use raft_rsm::transport::{ConnectionBudget, Counted};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
+use super::body::with_time_limit;
+use super::dispatch::Dispatcher;
 use super::error::HttpError;
 use super::guard::{Guard, Peer, Stream};
-use super::held::holding;
+use super::held::Held;
 use super::limits::{HEAD_BYTES_MAX, HEAD_TIMEOUT, HEADERS_MAX, STOP_TIMEOUT};
 use super::lingering::{Arrival, linger};
 
@@ -117,9 +117,10 @@ impl Connections {
     pub(super) async fn accept(
         self: Arc<Connections>,
         listener: TcpListener,
-        router: Router,
+        dispatcher: Dispatcher,
         mut stopping: watch::Receiver<bool>,
     ) {
+        let dispatcher = Arc::new(dispatcher);
         loop {
             if ConnectionBudget::are_files_scarce() {
                 tokio::time::sleep(SCARCE_PAUSE).await;
@@ -136,7 +137,7 @@ impl Connections {
             match self.enter() {
                 Some(connection) => {
                     let counted = CountedConnection { connections: Arc::clone(&self), connection };
-                    let served = counted.serve(stream, router.clone(), stopping.clone());
+                    let served = counted.serve(stream, Arc::clone(&dispatcher), stopping.clone());
                     match self.policy {
                         Policy::ReplaceIdle => drop(tokio::spawn(served)),
                         Policy::FirstCome => drop(tokio::spawn(timeout(AGE_MAX, served))),
@@ -230,7 +231,12 @@ struct CountedConnection {
 }
 
 impl CountedConnection {
-    async fn serve(self, stream: TcpStream, router: Router, mut stopping: watch::Receiver<bool>) {
+    async fn serve(
+        self,
+        stream: TcpStream,
+        dispatcher: Arc<Dispatcher>,
+        mut stopping: watch::Receiver<bool>,
+    ) {
         let _ = stream.set_nodelay(true);
         let accepted = tokio::select! {
             biased;
@@ -239,7 +245,7 @@ impl CountedConnection {
             _ = stopping.wait_for(|stop| *stop) => return,
         };
         let Ok(Some((mut stream, peer))) = accepted else { return };
-        let is_read = self.answer(&mut stream, &peer, router, &mut stopping).await;
+        let is_read = self.answer(&mut stream, &peer, &dispatcher, &mut stopping).await;
         if !is_read {
             // This connection is idle now, so the server may close it to make room for another one.
             tokio::select! {
@@ -254,10 +260,9 @@ impl CountedConnection {
         &self,
         stream: &mut Box<dyn Stream>,
         peer: &Arc<Peer>,
-        router: Router,
+        dispatcher: &Dispatcher,
         stopping: &mut watch::Receiver<bool>,
     ) -> bool {
-        let router = TowerToHyperService::new(router);
         let is_read = AtomicBool::new(true);
         let service = service_fn(|request: Request<Incoming>| {
             let under_way = UnderWay::new(self);
@@ -265,19 +270,17 @@ impl CountedConnection {
             // removes. RFC 9112, section 6.1, requires the server to close the connection after
             // such a request, because a proxy may disagree about the end of its body.
             let is_last = request.headers().contains_key(TRANSFER_ENCODING);
-            let (mut request, arrival) = Arrival::of(request);
-            request.extensions_mut().insert(Arc::clone(peer));
-            let response = router.call(request);
+            let (request, arrival) = Arrival::of(request);
             let is_read = &is_read;
-            async move {
-                let mut response = response.await?;
+            let response = dispatcher.call(Arc::clone(peer), request.map(with_time_limit));
+            response.map_ok(move |mut response| {
                 let is_complete = arrival.is_complete() && !is_last;
                 is_read.store(is_complete, Ordering::Relaxed);
                 if !is_complete {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
-                Ok::<_, Infallible>(holding(response, under_way))
-            }
+                response.map(|body| Held::new(body, under_way))
+            })
         });
         let mut served = std::pin::pin!(
             http1::Builder::new()

@@ -1,4 +1,6 @@
 //! The server's knowledge of one request. It does not depend on the type of the state machine.
+//!
+//! The large futures of rare cases are boxed, because they would enlarge the future of each request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -74,25 +76,22 @@ impl Context {
     }
 
     pub async fn read_error(&self, error: QueryError) -> HttpError {
-        self.with_effect(HttpError::of_read(error, &self.node).await)
+        self.with_effect(Box::pin(HttpError::of_read(error, &self.node)).await)
     }
 
     pub(super) async fn write_error(&self, error: ProposeError) -> HttpError {
         if error.may_take_effect() {
             self.note_effect();
         }
-        self.with_effect(HttpError::of_write(error, &self.node).await)
+        self.with_effect(Box::pin(HttpError::of_write(error, &self.node)).await)
     }
 
     /// Waits until the node knows a leader or has stopped, for at most [`LEADER_WAIT_MAX`].
     pub(super) async fn wait_for_leader(&self) -> Result<(), HttpError> {
         let has_none = |status: &Status| status.running && status.leader.is_none();
-        if !has_none(&self.node.replica.status()) {
-            return Ok(());
-        }
         let mut changes = self.node.replica.status_changes();
         let found = async { while changes.next().await.as_ref().is_some_and(has_none) {} };
-        let found = tokio::time::timeout(LEADER_WAIT_MAX, found).await;
+        let found = Box::pin(tokio::time::timeout(LEADER_WAIT_MAX, found)).await;
         found.map_err(|_| self.with_effect(HttpError::no_leader(&self.node.replica.status())))
     }
 

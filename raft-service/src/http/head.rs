@@ -9,7 +9,7 @@ use raft_rsm::ONCE_KEY_BYTES_MAX;
 use super::error::HttpError;
 use super::guard::Rule;
 use super::limits::{HEAD_BYTES_MAX, HEADERS_MAX};
-use super::origins::Origins;
+use super::origins::{Origins, is_browser};
 
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -44,7 +44,8 @@ pub(super) fn check(request: &Request) -> Result<(), HttpError> {
 
 /// Runs each check of headers, and returns all errors. A fuzz target calls this function.
 pub fn errors_of(request: &Request) -> Vec<HttpError> {
-    let of_origin = Origins::default().check(request, Rule::Page, false);
+    let of_origin =
+        Origins::default().check(request, Rule::Page, false, is_browser(request.headers()));
     let errors = [check(request).err(), of_origin.err(), idempotency_key(request.headers()).err()];
     errors.into_iter().flatten().collect()
 }

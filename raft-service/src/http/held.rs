@@ -18,14 +18,21 @@ const SLICE_BYTES_MAX: usize = 32 * 1024;
 /// of the body, or when the response itself is dropped. Up to two slices can still be unsent at
 /// that time.
 pub fn holding<T: Send + Unpin + 'static>(response: Response, what: T) -> Response {
-    response.map(|body| Body::new(Held { body, rest: Bytes::new(), _what: what }))
+    response.map(|body| Body::new(Held::new(body, what)))
 }
 
-struct Held<T> {
+/// The body that [`holding`] gives a response.
+pub(super) struct Held<T> {
     body: Body,
     /// The part of the current frame that hyper has not taken yet.
     rest: Bytes,
     _what: T,
+}
+
+impl<T> Held<T> {
+    pub(super) fn new(body: Body, what: T) -> Held<T> {
+        Held { body, rest: Bytes::new(), _what: what }
+    }
 }
 
 impl<T: Unpin> HttpBody for Held<T> {

@@ -4,7 +4,7 @@ use axum::body::Body;
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -35,14 +35,18 @@ impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Json<T> {
     type Rejection = HttpError;
 
     async fn from_request(request: Request, _: &S) -> Result<Json<T>, HttpError> {
-        parse(&read(request, usize::MAX).await?.bytes).map(Json)
+        let context = Context::of(request.extensions())?;
+        parse(&read(&context, request, usize::MAX).await?.bytes).map(Json)
     }
 }
 
 /// Reads a body of at most `bytes_max` bytes, or less if the server's limit is lower.
-pub(super) async fn read(request: Request, bytes_max: usize) -> Result<body::Read, HttpError> {
+pub(super) async fn read(
+    context: &Context,
+    request: Request,
+    bytes_max: usize,
+) -> Result<body::Read, HttpError> {
     let (parts, body) = request.into_parts();
-    let context = Context::of(&parts.extensions)?;
     context.read_body(&parts.headers, body, bytes_max.min(context.node.json_bytes_max)).await
 }
 
@@ -79,12 +83,13 @@ impl<T: Serialize> IntoResponse for Json<T> {
     }
 }
 
-/// Marks the response of a [`Json`] for [`finish`]. It holds the size of the body, or the error.
+/// Marks the response of a [`Json`] for [`finish`]. It holds the size of a large body, or the error.
 #[derive(Clone)]
 struct Unfinished(Result<usize, HttpError>);
 
 fn unfinished(json: serde_json::Result<Vec<u8>>) -> Response {
     let (mut response, outcome) = match json.map_err(|error| not_json(&error)) {
+        Ok(json) if json.len() <= SMALL_BYTES => return response_of(json),
         Ok(json) => {
             let bytes = json.len();
             (response_of(json), Ok(bytes))
@@ -99,7 +104,7 @@ fn unfinished(json: serde_json::Result<Vec<u8>>) -> Response {
 /// whether a command has taken effect.
 pub(super) fn finish(mut response: Response, context: &Context) -> Response {
     let error = match response.extensions_mut().remove() {
-        None | Some(Unfinished(Ok(..=SMALL_BYTES))) => return response,
+        None => return response,
         Some(Unfinished(Ok(bytes))) => match context.responses().take(bytes) {
             Ok(reservation) => return holding(response, reservation),
             Err(_) if context.may_take_effect() => HttpError::carried_out(
@@ -132,7 +137,9 @@ fn response_of(mut json: Vec<u8>) -> Response {
     json.push(b'\n');
     json.shrink_to_fit();
     let mut response = Response::new(Body::from(json));
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
     response
 }
 
@@ -148,9 +155,14 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Parameters<T> 
     type Rejection = HttpError;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Parameters<T>, HttpError> {
-        match Query::<T>::try_from_uri(&parts.uri) {
-            Ok(Query(parameters)) => Ok(Parameters(parameters)),
-            Err(rejection) => Err(HttpError::bad("bad-query", rejection.body_text())),
-        }
+        parameters(&parts.uri).map(Parameters)
+    }
+}
+
+/// Parses the query string as [`Parameters`] does.
+pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError> {
+    match Query::try_from_uri(uri) {
+        Ok(Query(parameters)) => Ok(parameters),
+        Err(rejection) => Err(HttpError::bad("bad-query", rejection.body_text())),
     }
 }

@@ -39,27 +39,28 @@ pub(super) async fn linger<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S) {
     let _ = timeout(LINGER_MAX, discard).await;
 }
 
-/// A flag that is set when the body of a request has arrived completely.
-pub(super) struct Arrival(Arc<AtomicBool>);
+/// A flag that is set when the body of a request has arrived completely. A request without a body
+/// needs no flag.
+pub(super) struct Arrival(Option<Arc<AtomicBool>>);
 
 impl Arrival {
     /// Wraps the body of a request. Returns the request, and the flag that the end of its body
     /// sets.
     pub(super) fn of(request: Request<Incoming>) -> (Request<Observed>, Arrival) {
-        let is_complete = Arc::new(AtomicBool::new(request.body().is_end_stream()));
-        let arrival = Arrival(Arc::clone(&is_complete));
+        let is_complete = (!request.body().is_end_stream()).then(Arc::default);
+        let arrival = Arrival(is_complete.clone());
         (request.map(|body| Observed { body, is_complete }), arrival)
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+        self.0.as_ref().is_none_or(|flag| flag.load(Ordering::Relaxed))
     }
 }
 
 /// The body of a request, which sets its [`Arrival`] flag when it ends.
 pub(super) struct Observed {
     body: Incoming,
-    is_complete: Arc<AtomicBool>,
+    is_complete: Option<Arc<AtomicBool>>,
 }
 
 impl Body for Observed {
@@ -72,7 +73,7 @@ impl Body for Observed {
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if frame.is_none() || self.body.is_end_stream() {
-            self.is_complete.store(true, Ordering::Relaxed);
+            self.is_complete.iter().for_each(|flag| flag.store(true, Ordering::Relaxed));
         }
         Poll::Ready(frame)
     }

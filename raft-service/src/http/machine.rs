@@ -2,7 +2,7 @@
 //! state machine, so they stay short.
 
 use axum::Router;
-use axum::extract::{FromRequestParts, Request};
+use axum::extract::Request;
 use axum::http::Method;
 use axum::routing::{get, post};
 use raft_rsm::StateMachine;
@@ -10,30 +10,38 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::caller::Caller;
+use super::context::Context;
 use super::error::HttpError;
-use super::json::{self, Json, NoParameters, Parameters};
+use super::json::{self, Json, NoParameters, parameters};
+use super::routes::Routes;
 use super::subscriptions::{self, subscribe};
 
 /// The limit of a query as JSON. A query may wait for long, and does not count against the memory
 /// budget meanwhile.
 const QUERY_BYTES_MAX: usize = 64 * 1024;
 
+const COMMANDS: &str = "/v1/commands";
 pub(super) const QUERIES: &str = "/v1/queries";
 
-pub(super) fn router<M: StateMachine>() -> Router {
-    Router::new()
-        .route("/v1/commands", post(command::<M>))
+pub(super) fn add_to<M: StateMachine>(routes: Routes<M>) -> Routes<M> {
+    let router = Router::new()
+        .route(COMMANDS, post(command::<M>))
         .route(QUERIES, get(query::<M>).post(query::<M>))
-        .route(subscriptions::PATH, get(subscribe::<M>).post(subscribe::<M>))
+        .route(subscriptions::PATH, get(subscribe::<M>).post(subscribe::<M>));
+    routes
+        .merge(router)
+        .shortcut(Method::POST, COMMANDS, command)
+        .shortcut(Method::GET, QUERIES, query)
+        .shortcut(Method::POST, QUERIES, query)
 }
 
 async fn command<M: StateMachine>(
     caller: Caller<M>,
-    _: Parameters<NoParameters>,
     request: Request,
 ) -> Result<Json<M::Response>, HttpError> {
+    let NoParameters {} = parameters(request.uri())?;
     // The body keeps its share of the memory budget while the command waits.
-    let body = json::read(request, usize::MAX).await?;
+    let body = json::read(caller.context(), request, usize::MAX).await?;
     let command = json::parse(&body.bytes)?;
     caller.propose(command).await.map(Json)
 }
@@ -42,10 +50,8 @@ async fn query<M: StateMachine>(
     caller: Caller<M>,
     request: Request,
 ) -> Result<Json<M::Answer>, HttpError> {
-    let (mut parts, body) = request.into_parts();
-    let Parameters(QueryParameters { query, consistency }) =
-        Parameters::from_request_parts(&mut parts, &()).await?;
-    let query = query_of(query, Request::from_parts(parts, body)).await?;
+    let QueryParameters { query, consistency } = parameters(request.uri())?;
+    let query = query_of(caller.context(), query, request).await?;
     caller.query_with(query, consistency.into()).await.map(Json)
 }
 
@@ -59,11 +65,12 @@ struct QueryParameters {
 
 /// Returns the query of a request: the body of a `POST`, or else the parameter `query`.
 pub(super) async fn query_of<Q: DeserializeOwned>(
+    context: &Context,
     parameter: Option<String>,
     request: Request,
 ) -> Result<Q, HttpError> {
     match (request.method() == Method::POST, parameter) {
-        (true, None) => json::parse(&json::read(request, QUERY_BYTES_MAX).await?.bytes),
+        (true, None) => json::parse(&json::read(context, request, QUERY_BYTES_MAX).await?.bytes),
         (true, Some(_)) => Err(HttpError::bad(
             "bad-query",
             "a POST has its query in the body; only a GET takes the parameter query",

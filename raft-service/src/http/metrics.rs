@@ -25,47 +25,42 @@ pub(super) type AddMetrics = Box<dyn Fn(Exporter) -> BoxFuture<'static, Exporter
 /// The request metrics of the HTTP server.
 #[derive(Default)]
 pub(super) struct Metrics {
-    answered: Mutex<Answered>,
+    /// The requests that were answered, by route.
+    answered: Mutex<BTreeMap<String, Answered>>,
     in_flight: AtomicU64,
     /// The number of writes that were refused because the cluster remembers too many idempotency
     /// keys.
     idempotency_keys_refused: AtomicU64,
 }
 
-/// The requests that were answered. These maps stay small, because the number of routes, methods
-/// and statuses is limited.
+/// The requests to one route that were answered. The maps stay small, because the number of routes,
+/// methods and statuses is limited.
 #[derive(Clone, Default)]
 struct Answered {
-    /// The number of requests, by route, method and status.
-    counts: BTreeMap<(String, &'static str, u16), u64>,
-    /// The durations of the requests, by route.
-    latencies: BTreeMap<String, Latencies>,
+    /// The number of requests, by method and status.
+    counts: BTreeMap<(&'static str, u16), u64>,
+    latencies: Latencies,
 }
 
 /// A request that is not answered yet.
-pub(super) struct InFlight<'m> {
-    metrics: &'m Metrics,
+pub(super) struct InFlight {
+    metrics: Arc<Metrics>,
+    method: &'static str,
     begun: Instant,
 }
 
 impl Metrics {
-    pub(super) fn begin(&self) -> InFlight<'_> {
-        self.in_flight.fetch_add(1, Ordering::Relaxed);
-        InFlight { metrics: self, begun: Instant::now() }
-    }
-
     pub(super) fn idempotency_key_refused(&self) {
         self.idempotency_keys_refused.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn answered(&self) -> MutexGuard<'_, Answered> {
+    fn answered(&self) -> MutexGuard<'_, BTreeMap<String, Answered>> {
         self.answered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl InFlight<'_> {
-    /// Counts the request as answered.
-    pub(super) fn end(self, route: &str, method: &Method, status: StatusCode) {
+impl InFlight {
+    pub(super) fn begin(metrics: &Arc<Metrics>, method: &Method) -> InFlight {
         let method = match method.as_str() {
             "GET" => "GET",
             "HEAD" => "HEAD",
@@ -74,14 +69,25 @@ impl InFlight<'_> {
             "DELETE" => "DELETE",
             _ => "other",
         };
+        metrics.in_flight.fetch_add(1, Ordering::Relaxed);
+        InFlight { metrics: Arc::clone(metrics), method, begun: Instant::now() }
+    }
+
+    /// Counts the request as answered.
+    pub(super) fn end(self, route: &str, status: StatusCode) {
         let took = self.begun.elapsed();
-        let mut answered = self.metrics.answered();
-        *answered.counts.entry((route.to_owned(), method, status.as_u16())).or_default() += 1;
-        answered.latencies.entry(route.to_owned()).or_default().add(took);
+        let mut routes = self.metrics.answered();
+        // `entry` alone would copy the name of the route each time.
+        let answered = match routes.get_mut(route) {
+            Some(answered) => answered,
+            None => routes.entry(route.to_owned()).or_default(),
+        };
+        *answered.counts.entry((self.method, status.as_u16())).or_default() += 1;
+        answered.latencies.add(took);
     }
 }
 
-impl Drop for InFlight<'_> {
+impl Drop for InFlight {
     fn drop(&mut self) {
         self.metrics.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
@@ -113,15 +119,18 @@ async fn snapshot_age(node: &Node, status: &Status) -> Option<Duration> {
 fn of_http(text: &mut Exporter, node: &Node) {
     let Extras { metric_prefix, streams, .. } = node.extras;
     let name = |name: &str| format!("{metric_prefix}_http_{name}");
-    let Answered { counts, latencies } = node.metrics.answered().clone();
-    let counts = counts.into_iter().map(|((route, method, status), count)| {
-        ([("route", route), ("method", method.to_owned()), ("status", status.to_string())], count)
+    let routes = node.metrics.answered().clone();
+    let counts = routes.iter().flat_map(|(route, answered)| {
+        answered.counts.iter().map(move |(&(method, status), count)| {
+            let (method, status) = (method.to_owned(), status.to_string());
+            ([("route", route.clone()), ("method", method), ("status", status)], *count)
+        })
     });
     text.family(&name("requests_total"), "counter", "Requests that were answered.", counts);
     text.histograms(
         &name("request_seconds"),
         "Time until the response begins; its body may take longer.",
-        latencies.iter().map(|(route, latencies)| ([("route", route)], latencies)),
+        routes.iter().map(|(route, answered)| ([("route", route)], &answered.latencies)),
     );
     let in_flight = node.metrics.in_flight.load(Ordering::Relaxed);
     text.single(&name("requests_in_flight"), "gauge", "Requests without an answer.", in_flight);

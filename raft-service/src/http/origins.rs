@@ -31,6 +31,8 @@ use crate::addresses::host_of;
 /// How long a browser may remember the answer to a preflight request.
 const PREFLIGHT_AGE_MAX: Duration = Duration::from_secs(600);
 
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+
 /// The origin of web pages, in the form in which browsers send it: `https://app.example`. Parse it
 /// from this text.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +68,8 @@ pub(super) struct Origins {
 }
 
 impl Origins {
+    /// `is_browser` is the result of [`is_browser`] for this request.
+    ///
     /// # Errors
     /// The request may come from a page that is not allowed to use the node.
     pub(super) fn check(
@@ -73,10 +77,11 @@ impl Origins {
         request: &Request,
         rule: Rule,
         is_tls: bool,
+        is_browser: bool,
     ) -> Result<(), HttpError> {
         let headers = request.headers();
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
-        let (host, is_browser) = (text(HOST).unwrap_or_default(), is_browser(headers));
+        let host = text(HOST).unwrap_or_default();
         // With TLS, the browser has already checked the host name against the node's certificate.
         let needs_name = self.checks_all_clients || (is_browser && !is_tls);
         if needs_name && rule != Rule::Probe && !self.knows(host_of(host)) {
@@ -97,10 +102,11 @@ impl Origins {
         }
         // Require JSON for a POST. A browser sends a JSON body to another origin only after a
         // preflight request, as it does for PUT and DELETE.
-        let media_type = text(CONTENT_TYPE).and_then(|value| value.split(';').next());
-        let is_json =
-            media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"));
-        if is_from_page(headers) && request.method() == Method::POST && !is_json {
+        let is_json = || {
+            let media_type = text(CONTENT_TYPE).and_then(|value| value.split(';').next());
+            media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"))
+        };
+        if is_browser && request.method() == Method::POST && is_from_page(headers) && !is_json() {
             let message = "a POST from a browser needs the header Content-Type: application/json";
             return Err(HttpError::new(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -154,7 +160,7 @@ impl Origins {
 /// Returns whether the request has a header that only browsers send. A browser adds `Origin` to
 /// every `POST`, so this recognizes every `POST` of a page.
 fn is_from_page(headers: &HeaderMap) -> bool {
-    headers.contains_key(ORIGIN) || headers.contains_key("sec-fetch-site")
+    headers.contains_key(ORIGIN) || headers.contains_key(SEC_FETCH_SITE)
 }
 
 /// Returns whether a browser may have sent the request.
@@ -215,7 +221,7 @@ mod tests {
             let headers = request.headers_mut();
             headers.insert(HOST, host.parse().unwrap());
             headers.extend(origin.map(|origin| (ORIGIN, origin.parse().unwrap())));
-            origins.check(&request, Rule::Page, false).is_ok()
+            origins.check(&request, Rule::Page, false, is_browser(request.headers())).is_ok()
         };
         assert!(admits(Some("http://node1:8101"), "node1:8101"));
         assert!(admits(None, "node1:8101"));

@@ -1,32 +1,32 @@
-//! The paths and their handlers, and the checks that every request passes.
+//! The paths and their handlers.
 
 use std::fmt;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{MatchedPath, Request, State};
-use axum::http::header::CACHE_CONTROL;
-use axum::http::{HeaderName, HeaderValue, Method, StatusCode};
-use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{IntoResponse, Response};
+use axum::extract::Request;
+use axum::http::{HeaderName, Method, StatusCode};
+use axum::response::IntoResponse;
 use axum::routing::get;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use raft_dashboard::{Exporter, Page};
-use raft_rsm::{Access, ClusterId, NodeId, Raft, StateMachine, Status};
+use raft_rsm::{ClusterId, NodeId, Raft, StateMachine, Status};
+use tower_layer::layer_fn;
 
-use super::context::Context;
+use super::caller::Caller;
+use super::checks::CheckedRoute;
+use super::dispatch::Shortcut;
 use super::error::HttpError;
-use super::guard::{Peer, Rule};
 use super::metrics::AddMetrics;
-use super::origins::{forbid_embedding, is_browser};
 use super::server::Node;
-use super::{body, head, json, machine, metrics, probes, status, subscriptions};
+use super::{machine, metrics, probes, status};
 
 /// The routes of a server: those of this crate, and the user's own.
 #[must_use]
 pub struct Routes<M: StateMachine> {
     router: Router,
+    shortcuts: Vec<Box<dyn FnOnce(Raft<M>) -> Shortcut + Send>>,
     metrics: Vec<Box<dyn FnOnce(Raft<M>) -> AddMetrics + Send>>,
     program: Option<(String, String)>,
     extras: Extras,
@@ -35,6 +35,7 @@ pub struct Routes<M: StateMachine> {
 /// [`Routes`] for one replica, without the type of its state machine.
 pub(super) struct Bound {
     pub(super) router: Router,
+    pub(super) shortcuts: Vec<Shortcut>,
     pub(super) added_metrics: Vec<AddMetrics>,
     pub(super) program: Option<(String, String)>,
     pub(super) extras: Extras,
@@ -43,14 +44,14 @@ pub(super) struct Bound {
 impl<M: StateMachine> Routes<M> {
     /// Returns all routes of this crate.
     pub fn new() -> Routes<M> {
-        Routes::without_machine().merge(machine::router::<M>())
+        machine::add_to(Routes::without_machine())
     }
 
     /// Returns the routes of this crate without those for commands, queries and subscriptions.
     /// Clients then reach the state machine only through the routes of the user.
     pub fn without_machine() -> Routes<M> {
         let (router, extras) = (Router::new(), Extras::default());
-        Routes { router, metrics: Vec::new(), program: None, extras }
+        Routes { router, shortcuts: Vec::new(), metrics: Vec::new(), program: None, extras }
     }
 
     /// Adds routes of the user. Their handlers reach the replica through a [`Caller`](super::Caller).
@@ -88,10 +89,34 @@ impl<M: StateMachine> Routes<M> {
         Routes { extras, ..self }
     }
 
+    /// Lets the requests with this method and route bypass the router, which must have the same
+    /// handler for them. `route` is a fixed path, or a prefix and a wildcard. The wildcard must match
+    /// no other route. The request lacks the extensions that extractors such as `Path` need.
+    #[doc(hidden)]
+    pub fn shortcut<F>(
+        mut self,
+        method: Method,
+        route: &'static str,
+        handle: impl Fn(Caller<M>, Request) -> F + Send + Sync + 'static,
+    ) -> Routes<M>
+    where
+        F: Future<Output: IntoResponse> + Send + 'static,
+    {
+        self.shortcuts.push(Box::new(move |raft| {
+            let handler = move |context, request| {
+                let caller = Caller::new(raft.clone(), context);
+                handle(caller, request).map(IntoResponse::into_response).boxed()
+            };
+            Shortcut::new(method, route, Box::new(handler))
+        }));
+        self
+    }
+
     pub(super) fn bind(self, raft: &Raft<M>) -> Bound {
-        let Routes { router, metrics, program, extras } = self;
+        let Routes { router, shortcuts, metrics, program, extras } = self;
+        let shortcuts = shortcuts.into_iter().map(|bind| bind(raft.clone())).collect();
         let added_metrics = metrics.into_iter().map(|bind| bind(raft.clone())).collect();
-        Bound { router, added_metrics, program, extras }
+        Bound { router, shortcuts, added_metrics, program, extras }
     }
 }
 
@@ -145,7 +170,7 @@ impl Default for Extras {
 }
 
 /// Returns the routes that need no state machine together with `more`, all behind the checks.
-pub(super) fn router(node: Arc<Node>, more: Router) -> Router {
+pub(super) fn router(node: &Arc<Node>, more: Router) -> Router {
     let pages = match &node.extras.front_page {
         None => {
             Router::new().route("/", get(status::page)).route("/v1/status", get(status::status))
@@ -155,6 +180,7 @@ pub(super) fn router(node: Arc<Node>, more: Router) -> Router {
             .route("/cluster/", get(status::page))
             .route("/cluster/metrics", get(metrics::get)),
     };
+    let checking = Arc::clone(node);
     let router = pages
         .route("/v1/members", get(status::members))
         .route("/v1/version", get(status::version))
@@ -162,26 +188,12 @@ pub(super) fn router(node: Arc<Node>, more: Router) -> Router {
         .route("/readyz", get(probes::readyz))
         .route("/leaderz", get(probes::leaderz))
         .route("/metrics", get(metrics::get))
-        .with_state(Arc::clone(&node))
+        .with_state(Arc::clone(node))
         .merge(more)
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
-        .layer(from_fn_with_state(Arc::clone(&node), middleware));
+        .layer(layer_fn(move |route| CheckedRoute { node: Arc::clone(&checking), route }));
     node.origins.admit_to(router, &node.extras.exposed_headers)
-}
-
-/// Returns the requirement of a route for its clients.
-fn rule(node: &Node, route: &str, method: &Method) -> Rule {
-    match route {
-        machine::QUERIES if method == Method::POST => Rule::Role(Access::Read),
-        subscriptions::PATH if method == Method::POST || method.is_safe() => Rule::EventSource,
-        _ if !method.is_safe() => Rule::Role(Access::Write),
-        "/healthz" | "/readyz" | "/leaderz" => Rule::Probe,
-        "/" => Rule::Page,
-        "/cluster" | "/cluster/" if node.extras.front_page.is_some() => Rule::Page,
-        _ if node.extras.event_source == Some(route) => Rule::EventSource,
-        _ => Rule::Role(Access::Read),
-    }
 }
 
 async fn no_route(request: Request) -> HttpError {
@@ -196,34 +208,4 @@ async fn no_method(method: Method, request: Request) -> Result<StatusCode, HttpE
     }
     let message = format!("{} takes no {method}", request.uri().path());
     Err(HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "no-method", message))
-}
-
-/// The middleware for every request: checks its head, its origin and its role, counts the request,
-/// and forbids caching of the response.
-async fn middleware(State(node): State<Arc<Node>>, request: Request, next: Next) -> Response {
-    let route = request.extensions().get::<MatchedPath>().cloned();
-    let route = route.as_ref().map_or("other", MatchedPath::as_str);
-    let method = request.method().clone();
-    let under_way = node.metrics.begin();
-    let peer = request.extensions().get::<Arc<Peer>>().cloned().unwrap_or_default();
-    let (is_browser, rule) = (is_browser(request.headers()), rule(&node, route, &method));
-    let checked = head::check(&request)
-        .and_then(|()| node.origins.check(&request, rule, peer.is_tls))
-        .and_then(|()| node.connections.guard.check(&peer, &request, rule, node.accepts_plain));
-    let mut response = match checked {
-        Ok(principal) => {
-            let context = Context::new(Arc::clone(&node), peer, principal, request.headers());
-            let mut request = request.map(body::with_time_limit);
-            request.extensions_mut().insert(Arc::clone(&context));
-            json::finish(next.run(request).await, &context)
-        }
-        Err(error) => error.into_response(),
-    };
-    if is_browser {
-        forbid_embedding(response.headers_mut());
-    }
-    // A cache that answered instead of the node would return old values.
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    under_way.end(route, &method, response.status());
-    response
 }

@@ -30,6 +30,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connections::{Connections, Policy};
+use super::dispatch::Dispatcher;
 use super::guard::Guard;
 #[cfg(target_os = "linux")]
 use super::limits::WRITE_TIMEOUT;
@@ -252,7 +253,7 @@ impl Server {
         // A stream is never idle. So streams must leave some connections to other requests.
         let streams_max = STREAMS_MAX.min(fit / 2);
         page.limit_streams(fit / 4);
-        let Bound { router, added_metrics, program, extras } = routes;
+        let Bound { router, shortcuts, added_metrics, program, extras } = routes;
         let policy =
             if extras.keeps_first_connections { Policy::FirstCome } else { Policy::ReplaceIdle };
         let connections = Arc::new(Connections::new(wanted, policy, budget, guard));
@@ -261,7 +262,7 @@ impl Server {
             replica,
             caught_up_in_term: AtomicU64::new(0),
             page,
-            metrics: Metrics::default(),
+            metrics: Arc::default(),
             added_metrics,
             program,
             extras,
@@ -275,8 +276,10 @@ impl Server {
             data: options.data,
         });
         let (stop, stopping) = watch::channel(false);
-        let router = routes::router(node, router);
-        Serving { stop, accepting: tokio::spawn(connections.accept(listener, router, stopping)) }
+        let dispatcher =
+            Dispatcher::new(routes::router(&node, router)).with_shortcuts(node, shortcuts);
+        let accepting = tokio::spawn(connections.accept(listener, dispatcher, stopping));
+        Serving { stop, accepting }
     }
 
     /// Serves only `router`, for a program that shows a page but has no replica. The server checks no
@@ -300,7 +303,7 @@ impl Server {
             Arc::new(Connections::new(options.connections_max, Policy::FirstCome, budget, guard));
         tokio::spawn(async move {
             let (_stop, stopping) = watch::channel(false);
-            connections.accept(listener, router.layer(check_host), stopping).await;
+            connections.accept(listener, Dispatcher::new(router.layer(check_host)), stopping).await;
         });
     }
 }
@@ -330,7 +333,7 @@ pub(super) struct Node {
     /// The term in which a probe for readiness found this node caught up. No leader has the term 0.
     pub(super) caught_up_in_term: AtomicU64,
     pub(super) page: Page,
-    pub(super) metrics: Metrics,
+    pub(super) metrics: Arc<Metrics>,
     pub(super) added_metrics: Vec<AddMetrics>,
     /// The name and the version of the program.
     pub(super) program: Option<(String, String)>,

@@ -37,10 +37,9 @@ impl<S> WriteTimeout<S> {
         cx: &mut Context<'_>,
         written: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
-        let now = Instant::now();
         if let Poll::Ready(written) = written {
             if let Some(Waiting { since, .. }) = self.waiting.take() {
-                self.waited += now - since;
+                self.waited += since.elapsed();
             }
             let bytes = written.as_ref().map_or(0, |bytes| *bytes);
             self.taken_bytes = self.taken_bytes.saturating_add(bytes);
@@ -48,6 +47,7 @@ impl<S> WriteTimeout<S> {
         }
         let all = (WRITE_TIMEOUT + transfer_time_max(self.taken_bytes)).saturating_sub(self.waited);
         let waiting = self.waiting.get_or_insert_with(|| {
+            let now = Instant::now();
             let give_up = Box::pin(sleep_until(now + all.min(WRITE_TIMEOUT)));
             Waiting { since: now, give_up }
         });

@@ -47,7 +47,7 @@ pub(super) async fn subscribe<M: StateMachine>(
     request: Request,
 ) -> Result<Response, HttpError> {
     let after = LogIndex(last_event_id(&headers)?.or(after).unwrap_or(0));
-    let query = query_of::<M::Query>(query, request).await?;
+    let query = query_of::<M::Query>(caller.context(), query, request).await?;
     let answers =
         caller.raft().subscribe(&query).after(after).map(|update| {
             update.map(|update| (update.index, serde_json::to_string(&update.answer)))

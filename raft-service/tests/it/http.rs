@@ -6,6 +6,7 @@ mod inventory;
 mod own_routes;
 mod probes;
 mod roles;
+mod shortcuts;
 mod subscriptions;
 
 use raft_rsm::NodeId;

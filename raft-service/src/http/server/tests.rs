@@ -15,7 +15,11 @@ async fn stream_with_unacknowledged_data_is_closed() {
     let (page, connections) =
         (Page::new(""), Arc::new(Connections::new(1, Policy::ReplaceIdle, budget, guard)));
     let (_stop, stopping) = watch::channel(false);
-    tokio::spawn(Arc::clone(&connections).accept(listener, page.router(), stopping));
+    tokio::spawn(Arc::clone(&connections).accept(
+        listener,
+        Dispatcher::new(page.router()),
+        stopping,
+    ));
 
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(1).unwrap();

@@ -1,0 +1,118 @@
+//! The checks that every request passes.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::Poll;
+
+use axum::extract::{MatchedPath, Request};
+use axum::http::header::CACHE_CONTROL;
+use axum::http::{HeaderValue, Method};
+use axum::response::{IntoResponse, Response};
+use axum::routing::Route;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use raft_rsm::Access;
+use tower_service::Service;
+
+use super::context::Context;
+use super::error::HttpError;
+use super::guard::{Peer, Rule};
+use super::metrics::InFlight;
+use super::origins::{forbid_embedding, is_browser};
+use super::server::Node;
+use super::{head, json, machine, subscriptions};
+
+const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
+
+/// The pattern of the route that a request matches, such as `/items/{item}`.
+pub(super) enum RouteName {
+    Fixed(&'static str),
+    Matched(MatchedPath),
+}
+
+impl RouteName {
+    fn as_str(&self) -> &str {
+        match self {
+            RouteName::Fixed(name) => name,
+            RouteName::Matched(path) => path.as_str(),
+        }
+    }
+}
+
+/// Checks the head, the origin and the role of a request, and calls `handle` if they are right.
+/// Counts the request, and forbids caching of the response.
+///
+/// This is no `async fn`, because its future would then have to store the request.
+pub(super) fn checked<F: Future<Output = Response> + Unpin>(
+    node: &Arc<Node>,
+    peer: Arc<Peer>,
+    route: RouteName,
+    request: Request,
+    handle: &mut dyn FnMut(Arc<Context>, Request) -> F,
+) -> impl Future<Output = Result<Response, Infallible>> + use<F> {
+    let in_flight = InFlight::begin(&node.metrics, request.method());
+    let is_browser = is_browser(request.headers());
+    let rule = rule(node, route.as_str(), request.method());
+    let handling = head::check(&request)
+        .and_then(|()| node.origins.check(&request, rule, peer.is_tls, is_browser))
+        .and_then(|()| node.connections.guard.check(&peer, &request, rule, node.accepts_plain))
+        .map(|principal| Context::new(Arc::clone(node), peer, principal, request.headers()))
+        .map(|context| (handle(Arc::clone(&context), request), context));
+    let mut handling = handling.map_err(Box::new);
+    async move {
+        let mut response = match &mut handling {
+            Ok((response, context)) => json::finish(response.await, context),
+            Err(error) => HttpError::clone(error).into_response(),
+        };
+        if is_browser {
+            forbid_embedding(response.headers_mut());
+        }
+        // A cache that answered instead of the node would return old values.
+        response.headers_mut().insert(CACHE_CONTROL, NO_STORE);
+        in_flight.end(route.as_str(), response.status());
+        Ok(response)
+    }
+}
+
+/// Returns the requirement of a route for its clients.
+fn rule(node: &Node, route: &str, method: &Method) -> Rule {
+    match route {
+        machine::QUERIES if method == Method::POST => Rule::Role(Access::Read),
+        subscriptions::PATH if method == Method::POST || method.is_safe() => Rule::EventSource,
+        _ if !method.is_safe() => Rule::Role(Access::Write),
+        "/healthz" | "/readyz" | "/leaderz" => Rule::Probe,
+        "/" => Rule::Page,
+        "/cluster" | "/cluster/" if node.extras.front_page.is_some() => Rule::Page,
+        _ if node.extras.event_source == Some(route) => Rule::EventSource,
+        _ => Rule::Role(Access::Read),
+    }
+}
+
+/// A route of axum behind the checks. Unlike `axum::middleware::from_fn`, it does not clone and box
+/// the route again for each request.
+#[derive(Clone)]
+pub(super) struct CheckedRoute {
+    pub(super) node: Arc<Node>,
+    pub(super) route: Route,
+}
+
+impl Service<Request> for CheckedRoute {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+
+    /// A [`Route`] is always ready.
+    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, mut request: Request) -> Self::Future {
+        let path = request.extensions().get().cloned();
+        let name = path.map_or(RouteName::Fixed("other"), RouteName::Matched);
+        let peer = request.extensions_mut().remove().unwrap_or_default();
+        Box::pin(checked(&self.node, peer, name, request, &mut |context, mut request| {
+            request.extensions_mut().insert(context);
+            self.route.call(request).map(|Ok(response)| response)
+        }))
+    }
+}
