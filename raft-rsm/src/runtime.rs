@@ -3,7 +3,10 @@
 //!
 //! `threads.rs` and `tokio.rs` implement it. Both use `pool.rs` for blocking work, `random.rs`, and
 //! `suspension.rs` for their clock. `timer.rs` serves the sleeps of [`ThreadRuntime`].
+//! `event_loop.rs` is a private runtime, on which the sockets and the driver of a node share a thread.
 
+#[cfg(any(target_os = "linux", target_os = "android"))]
+pub(crate) mod event_loop;
 mod pool;
 pub(crate) mod random;
 mod suspension;

@@ -52,6 +52,7 @@ pub struct ServeOptions {
     options: Options,
     storage: FileStorageOptions,
     sockets: Sockets,
+    has_default_runtime: bool,
 }
 
 impl ServeOptions {
@@ -99,10 +100,17 @@ impl ServeOptions {
             advertise: None,
             limits: TcpLimits::default(),
             runtime: RuntimeKind::Std(Arc::new(ThreadRuntime::new())),
+            network: None,
             tls: None,
         };
         let storage = FileStorageOptions::new(dir, None, id);
-        ServeOptions { begin: None, options: Options::new(id), storage, sockets }
+        ServeOptions {
+            begin: None,
+            options: Options::new(id),
+            storage,
+            sockets,
+            has_default_runtime: true,
+        }
     }
 
     /// Sets the address on which the replica listens, `HOST:PORT`. Default: its address in the
@@ -164,11 +172,15 @@ impl ServeOptions {
         self
     }
 
-    /// Runs the replica on this runtime, with the sockets of the standard library. Default: a new
+    /// Runs the replica on this runtime, with the sockets of the standard library.
+    ///
+    /// By default, the replica starts its own threads. On Linux, its protocol loop then shares a
+    /// thread with its sockets, which is faster than any runtime that is given here, even a
     /// [`ThreadRuntime`].
     #[must_use]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> ServeOptions {
         self.sockets.runtime = RuntimeKind::Std(runtime);
+        self.has_default_runtime = false;
         self
     }
 
@@ -178,6 +190,7 @@ impl ServeOptions {
     #[must_use]
     pub fn tokio(mut self, handle: tokio::runtime::Handle) -> ServeOptions {
         self.sockets.runtime = RuntimeKind::Tokio(Arc::new(TokioRuntime::new(handle)));
+        self.has_default_runtime = false;
         self
     }
 
@@ -213,6 +226,9 @@ impl ServeOptions {
             && self.sockets.cluster.addresses().any(|(id, _)| id != self.storage.node)
         {
             tls.check_for_peers().map_err(|problem| ServeError::Certificate { problem })?;
+        }
+        if self.has_default_runtime {
+            self.sockets.share_thread()?;
         }
         let mut starting = Starting::new(self.options.clone(), &machine, &self.sockets.runtime())?;
         if self.begin.is_none() {
@@ -354,7 +370,7 @@ const ROOM: &str = "room on the disk";
 
 impl std::fmt::Debug for ServeOptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let ServeOptions { begin, options, storage, sockets } = self;
+        let ServeOptions { begin, options, storage, sockets, .. } = self;
         f.debug_struct("ServeOptions")
             .field("cluster", &sockets.cluster)
             .field("listen", &sockets.listen)

@@ -12,6 +12,7 @@ use raft_core::NodeId;
 use crate::runtime::TokioRuntime;
 use crate::runtime::blocking;
 use crate::transport::net::security::MaybeTls;
+use crate::transport::net::socket::NodeNetwork;
 use crate::transport::{BindError, Connector, TcpConnector, TcpLimits, TcpOptions, TcpTransport};
 #[cfg(feature = "tokio")]
 use crate::transport::{TokioConnector, TokioTransport};
@@ -34,6 +35,8 @@ pub(super) struct Sockets {
     pub(super) advertise: Option<String>,
     pub(super) limits: TcpLimits,
     pub(super) runtime: RuntimeKind,
+    /// The network of all transports, after [`Sockets::share_thread`]. Otherwise each has its own.
+    pub(super) network: Option<NodeNetwork>,
     pub(super) tls: MaybeTls,
 }
 
@@ -52,6 +55,14 @@ impl Sockets {
             #[cfg(feature = "tokio")]
             RuntimeKind::Tokio(runtime) => Arc::clone(runtime) as _,
         }
+    }
+
+    /// Replaces the runtime by one whose tasks share the thread of the sockets, if the system allows it.
+    pub(super) fn share_thread(&mut self) -> Result<(), BindError> {
+        let failed = |source| BindError { address: self.listen_address(), source };
+        let network = NodeNetwork::new(self.runtime()).map_err(failed)?;
+        (self.runtime, self.network) = (RuntimeKind::Std(network.runtime()), Some(network));
+        Ok(())
     }
 
     fn listen_address(&self) -> String {
@@ -100,12 +111,15 @@ impl Sockets {
     }
 
     fn bind_once(&self, identity: Identity) -> Result<(Arc<dyn Transport>, SocketAddr), BindError> {
-        let Sockets { cluster: peers, advertise, limits, runtime, tls, .. } = self.clone();
+        let Sockets { cluster: peers, advertise, limits, runtime, network, tls, .. } = self.clone();
         let options =
             TcpOptions { identity, listen: self.listen_address(), advertise, peers, limits };
         match runtime {
             RuntimeKind::Std(runtime) => {
-                let transport = TcpTransport::create(options, tls, runtime)?;
+                let transport = match network {
+                    Some(network) => TcpTransport::create_on(network, options, tls, runtime)?,
+                    None => TcpTransport::create(options, tls, runtime)?,
+                };
                 let address = transport.local_address();
                 Ok((transport, address))
             }

@@ -1,5 +1,6 @@
 //! The timer of [`ThreadRuntime`](super::ThreadRuntime). One thread serves all sleeps. It starts
-//! with the first sleep, and ends some time after the last one.
+//! with the first sleep, and ends some time after the last one. An event loop can serve the sleeps
+//! instead.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -31,7 +32,11 @@ struct State {
     /// the id of the sleep. Dropping the sleep removes the entry.
     sleepers: BTreeMap<(Duration, u64), Waker>,
     last_id: u64,
+    /// When the current wait ends. Only a sleep that ends earlier has to interrupt the wait.
+    waits_until: Duration,
     running: bool,
+    /// Wakes the event loop, while it serves the sleeps.
+    borrower: Option<Waker>,
 }
 
 impl Timer {
@@ -55,15 +60,27 @@ impl Timer {
     }
 
     /// Registers `waker` under `id`, or under a new id if there is none. Returns the id.
-    fn register(self: &Arc<Self>, wake_at: Duration, id: Option<u64>, waker: &Waker) -> u64 {
+    fn register(
+        self: &Arc<Self>,
+        now: Duration,
+        wake_at: Duration,
+        id: Option<u64>,
+        waker: &Waker,
+    ) -> u64 {
         let mut state = lock(&self.state);
         let id = id.unwrap_or_else(|| {
             state.last_id += 1;
             state.last_id
         });
         state.sleepers.insert((wake_at, id), waker.clone());
-        let is_first = state.sleepers.keys().next() == Some(&(wake_at, id));
-        if !state.running {
+        // After a suspension of the machine, the current wait lasts beyond `waits_until`.
+        let must_interrupt = wake_at < state.waits_until || state.waits_until <= now;
+        state.waits_until = state.waits_until.min(wake_at);
+        if let Some(borrower) = &state.borrower {
+            let borrower = must_interrupt.then(|| borrower.clone());
+            drop(state);
+            borrower.into_iter().for_each(Waker::wake);
+        } else if !state.running {
             let timer = Arc::clone(self);
             let started =
                 thread::Builder::new().name("raft-timer".to_owned()).spawn(move || timer.serve());
@@ -78,38 +95,73 @@ impl Timer {
                     waker.wake_by_ref();
                 }
             }
-        } else if is_first {
+        } else if must_interrupt {
             drop(state);
             self.changed.notify_one();
         }
         id
     }
 
-    fn serve(&self) {
-        let mut due: Vec<Waker> = Vec::new();
+    /// Wakes the sleeps that have ended.
+    pub(super) fn wake_due(&self) {
+        let (now, mut due) = (self.now(), Vec::new());
         let mut state = lock(&self.state);
+        while let Some(entry) = state.sleepers.first_entry().filter(|it| it.key().0 <= now) {
+            due.push(entry.remove());
+        }
+        // A waker may panic or poll a sleep, so it is called without the lock.
+        drop(state);
+        due.into_iter().for_each(Waker::wake);
+    }
+
+    fn serve(&self) {
         loop {
-            let now = self.now();
-            while let Some(entry) = state.sleepers.first_entry().filter(|it| it.key().0 <= now) {
-                due.push(entry.remove());
+            self.wake_due();
+            let mut state = lock(&self.state);
+            if state.borrower.is_some() {
+                state.running = false;
+                return;
             }
-            if !due.is_empty() {
-                // A waker may panic or poll a sleep, so it is called without the lock.
-                drop(state);
-                due.drain(..).for_each(Waker::wake);
-                state = lock(&self.state);
-                continue;
-            }
-            let first = state.sleepers.keys().next().map(|(wake_at, _)| *wake_at);
-            let wait = first.map_or(IDLE, |wake_at| (wake_at - now).min(WAIT_MAX));
-            let (guard, waited) =
-                self.changed.wait_timeout(state, wait).unwrap_or_else(PoisonError::into_inner);
-            state = guard;
+            let first = state.begin_wait(self.now());
+            let waited = self.changed.wait_timeout(state, first.unwrap_or(IDLE));
+            let (mut state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
             if first.is_none() && waited.timed_out() && state.sleepers.is_empty() {
                 state.running = false;
                 return;
             }
         }
+    }
+}
+
+#[cfg(any(target_os = "linux", target_os = "android"))]
+impl Timer {
+    /// Lets the caller serve the sleeps instead of the timer's thread. The timer wakes `borrower` when
+    /// the result of [`Timer::next_wait`] has become too long.
+    pub(super) fn lend(&self, borrower: Waker) {
+        lock(&self.state).borrower = Some(borrower);
+        self.changed.notify_one();
+    }
+
+    /// Returns how long the borrower may wait before it calls [`Timer::wake_due`].
+    pub(super) fn next_wait(&self) -> Duration {
+        lock(&self.state).begin_wait(self.now()).unwrap_or(WAIT_MAX)
+    }
+
+    /// Ends the loan. The caller must wake the result, so that the remaining sleeps start the timer's
+    /// thread.
+    pub(super) fn take_back(&self) -> impl Iterator<Item = Waker> + use<> {
+        let mut state = lock(&self.state);
+        (state.borrower, state.waits_until) = (None, Duration::MAX);
+        std::mem::take(&mut state.sleepers).into_values()
+    }
+}
+
+impl State {
+    /// Returns the time until the first sleep ends, or `None` if there is no sleep.
+    fn begin_wait(&mut self, now: Duration) -> Option<Duration> {
+        let first = self.sleepers.keys().next().map(|(wake_at, _)| *wake_at);
+        self.waits_until = first.unwrap_or(Duration::MAX);
+        first.map(|wake_at| wake_at.saturating_sub(now).min(WAIT_MAX))
     }
 }
 
@@ -124,10 +176,11 @@ impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.timer.now() >= self.wake_at {
+        let now = self.timer.now();
+        if now >= self.wake_at {
             return Poll::Ready(());
         }
-        let id = self.timer.register(self.wake_at, self.id, context.waker());
+        let id = self.timer.register(now, self.wake_at, self.id, context.waker());
         self.id = Some(id);
         Poll::Pending
     }
@@ -155,5 +208,28 @@ mod tests {
         assert_eq!(lock(&timer.state).sleepers.len(), 1);
         drop(sleep);
         assert!(lock(&timer.state).sleepers.is_empty());
+    }
+
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    #[test]
+    fn only_an_earlier_sleep_interrupts_the_wait() {
+        struct Count(Mutex<u32>);
+
+        impl std::task::Wake for Count {
+            fn wake(self: Arc<Self>) {
+                *lock(&self.0) += 1;
+            }
+        }
+
+        let (timer, interruptions) = (Timer::new(), Arc::new(Count(Mutex::new(0))));
+        timer.lend(Arc::clone(&interruptions).into());
+        timer.next_wait();
+        let mut sleeps = [2, 3, 1].map(|hours| timer.sleep(Duration::from_secs(hours * 3600)));
+        let counts = [0, 0, 1, 2, 2].map(|at| {
+            let mut context = Context::from_waker(Waker::noop());
+            assert!(Pin::new(&mut sleeps[at]).poll(&mut context).is_pending());
+            *lock(&interruptions.0)
+        });
+        assert_eq!(counts, [1, 1, 1, 2, 2]);
     }
 }

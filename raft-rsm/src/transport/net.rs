@@ -24,7 +24,7 @@
 //! | [`reader`], [`writer`], [`queue`] | read and write the frames of a connection |
 //! | [`frame`], [`batch`], [`handshake`] | the bytes on the wire |
 //! | [`connection`], [`security`] | add TLS to a socket |
-//! | [`socket`] | the sockets of std and tokio |
+//! | [`socket`] | the sockets of std, with or without an event loop, and of tokio |
 
 mod accepted;
 mod address_book;
@@ -49,7 +49,7 @@ mod requests;
 mod resolver;
 pub(super) mod runs;
 pub(crate) mod security;
-pub(super) mod socket;
+pub(crate) mod socket;
 mod target;
 mod writer;
 

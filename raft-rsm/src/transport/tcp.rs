@@ -28,7 +28,7 @@ use super::{
 use crate::{Addresses, Cluster, ClusterId, Identity, TlsStatus};
 
 macro_rules! transport_and_connector {
-    ($transport:ident, $connector:ident, $runtime:ty, $network:path, $sockets:literal) => {
+    ($transport:ident, $connector:ident, $runtime:ty, $network:path, $node_network:ty, $new_node_network:expr, $sockets:literal) => {
         #[doc = concat!("A node's TCP transport ", $sockets)]
         /// Peers and clients use the same port.
         pub struct $transport(Arc<Endpoint>, Arc<$connector>);
@@ -64,7 +64,17 @@ macro_rules! transport_and_connector {
                 tls: MaybeTls,
                 runtime: Arc<$runtime>,
             ) -> Result<Arc<Self>, BindError> {
-                let network = $network(Arc::clone(&runtime));
+                let failed = |source| BindError { address: options.listen.clone(), source };
+                let network = $new_node_network(Arc::clone(&runtime)).map_err(failed)?;
+                Self::create_on(network, options, tls, runtime)
+            }
+
+            pub(crate) fn create_on(
+                network: $node_network,
+                options: TcpOptions,
+                tls: MaybeTls,
+                runtime: Arc<$runtime>,
+            ) -> Result<Arc<Self>, BindError> {
                 let connector = $connector::create(
                     options.peers.clone(),
                     Some(options.identity.cluster),
@@ -267,6 +277,8 @@ transport_and_connector!(
     TcpConnector,
     dyn crate::Runtime,
     socket::threads::ThreadNetwork,
+    socket::NodeNetwork,
+    socket::NodeNetwork::new,
     "on `std::net` and threads, for programs without an async runtime."
 );
 
@@ -276,5 +288,7 @@ transport_and_connector!(
     TokioConnector,
     crate::runtime::TokioRuntime,
     socket::tokio::TokioNetwork,
+    socket::tokio::TokioNetwork,
+    |runtime| Ok(socket::tokio::TokioNetwork(runtime)),
     "on tokio."
 );

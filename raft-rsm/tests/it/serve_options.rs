@@ -2,21 +2,19 @@
 //! chooses.
 
 use std::net::TcpListener;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-#[cfg(feature = "tokio")]
-use raft_rsm::connect;
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::FileStorageOptions;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::transport::{CallError, Connector, IdentifyError};
 use raft_rsm::{
-    Begin, Cluster, ClusterId, Identity, Incarnation, NodeId, ProposeError, Raft, ServeError,
-    ServeOptions, StartError, block_on,
+    Admission, Begin, Cluster, ClusterId, ConnectOptions, Context, Identity, Incarnation, NodeId,
+    ProposeError, Raft, ServeError, ServeOptions, SnapshotView, StartError, StateMachine, block_on,
 };
 
 use crate::cluster::{Command, Counter};
@@ -76,6 +74,57 @@ fn failed_first_start_can_be_repeated() {
     assert!(matches!(refused, ServeError::Bind(_)), "{refused}");
     drop(taken);
     block_on(start().expect("served").shutdown());
+}
+
+/// For the command `true`, the admission waits twice at the barrier.
+struct BlockingAdmission(Arc<Barrier>);
+
+impl StateMachine for BlockingAdmission {
+    type Command = bool;
+    type Response = ();
+    type Query = ();
+    type Answer = ();
+
+    fn admission(&self) -> Admission<bool> {
+        let barrier = Arc::clone(&self.0);
+        Arc::new(move |blocks| {
+            if *blocks {
+                barrier.wait();
+                barrier.wait();
+            }
+            Ok(())
+        })
+    }
+
+    fn apply(&mut self, _: &Context, _: bool) {}
+
+    fn query(&self, (): ()) {}
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&())
+    }
+
+    fn restore(&mut self, _: &mut dyn std::io::Read) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn blocked_admission_stops_neither_node_nor_other_clients() {
+    let (cluster, dir) = (alone(), tempfile::tempdir().expect("a directory"));
+    let barrier = Arc::new(Barrier::new(2));
+    let options = ServeOptions::new(&cluster, NodeId(1), dir.path(), Begin::Anew);
+    let raft = block_on(options.serve(BlockingAdmission(Arc::clone(&barrier)))).expect("served");
+    let patience = Duration::from_secs(30);
+    let clients = ConnectOptions::new(&cluster).deadline(patience).call_timeout(patience);
+    let propose = move |blocks| block_on(clients.connect::<BlockingAdmission>().propose(&blocks));
+    assert_eq!(propose(false), Ok(()));
+    let propose_elsewhere = propose.clone();
+    std::thread::spawn(move || propose_elsewhere(true));
+    barrier.wait();
+    assert_eq!(propose(false), Ok(()));
+    barrier.wait();
+    block_on(raft.shutdown());
 }
 
 /// A connector whose first attempt to reach a node fails, because the node is still starting.
@@ -140,7 +189,7 @@ fn replica_served_on_tokio_survives_a_restart() {
                 .await
         });
         let raft = raft.expect("served");
-        let client = connect::<Counter>(&cluster);
+        let client = raft_rsm::connect::<Counter>(&cluster);
         assert_eq!(tokio.block_on(client.propose(&Command::Inc)), Ok(n));
         tokio.block_on(raft.shutdown());
     }

@@ -1,9 +1,17 @@
-//! One interface over the blocking sockets of std ([`threads`]) and the sockets of `tokio`.
+//! One interface over three kinds of sockets.
+//!
+//! | file | sockets | used by |
+//! |---|---|---|
+//! | `polled.rs` | of std, on one event loop | `TcpTransport` on Linux and Android |
+//! | `threads.rs` | of std, with a thread for each task | `TcpConnector`; `TcpTransport` on other systems |
+//! | `tokio.rs` | of tokio | `TokioTransport`, `TokioConnector` |
 //!
 //! The futures of this interface may block the thread that polls them. So a task awaits one of them
 //! at a time, and never selects between two. Another task can end the wait with [`Socket::close`] or
 //! [`Listener::stop`].
 
+#[cfg(any(target_os = "linux", target_os = "android"))]
+mod polled;
 pub(crate) mod threads;
 #[cfg(feature = "tokio")]
 pub(crate) mod tokio;
@@ -17,6 +25,10 @@ use async_trait::async_trait;
 use bytes::Buf;
 use futures::future::BoxFuture;
 
+#[cfg(any(target_os = "linux", target_os = "android"))]
+pub(crate) use self::polled::PolledNetwork as NodeNetwork;
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+pub(crate) use self::threads::ThreadNetwork as NodeNetwork;
 use super::batch::WriteBatch;
 use super::frame::FrameDecoder;
 
@@ -45,6 +57,8 @@ pub(crate) trait Listener: Send + Sync {
 /// This is an enum, because a trait object would allocate a future for each read and write.
 pub(crate) enum Socket {
     Blocking(threads::BlockingSocket),
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    Polled(polled::PolledSocket),
     #[cfg(feature = "tokio")]
     Tokio(tokio::TokioSocket),
 }
@@ -63,6 +77,8 @@ impl Socket {
         let (buffer, wanted) = decoder.buffer();
         let got = match self {
             Socket::Blocking(socket) => socket.read(buffer, wanted, timeout)?,
+            #[cfg(any(target_os = "linux", target_os = "android"))]
+            Socket::Polled(socket) => socket.read(buffer, wanted, timeout).await?,
             #[cfg(feature = "tokio")]
             Socket::Tokio(socket) => socket.read(buffer, wanted, timeout).await?,
         };
@@ -81,6 +97,8 @@ impl Socket {
         while batch.has_remaining() {
             let written = match self {
                 Socket::Blocking(socket) => socket.write(batch, timeout)?,
+                #[cfg(any(target_os = "linux", target_os = "android"))]
+                Socket::Polled(socket) => socket.write(batch, timeout).await?,
                 #[cfg(feature = "tokio")]
                 Socket::Tokio(socket) => socket.write(batch, timeout).await?,
             };
@@ -96,6 +114,8 @@ impl Socket {
     pub(crate) fn close(&self) {
         match self {
             Socket::Blocking(socket) => socket.close(),
+            #[cfg(any(target_os = "linux", target_os = "android"))]
+            Socket::Polled(socket) => socket.close(),
             #[cfg(feature = "tokio")]
             Socket::Tokio(socket) => socket.closed.set(),
         }
@@ -104,6 +124,8 @@ impl Socket {
     pub(crate) fn peer_address(&self) -> io::Result<SocketAddr> {
         match self {
             Socket::Blocking(socket) => socket.stream.peer_addr(),
+            #[cfg(any(target_os = "linux", target_os = "android"))]
+            Socket::Polled(socket) => socket.stream.peer_addr(),
             #[cfg(feature = "tokio")]
             Socket::Tokio(socket) => socket.stream.peer_addr(),
         }

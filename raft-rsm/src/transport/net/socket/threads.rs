@@ -18,7 +18,20 @@ use crate::transport::net::batch::{SLICES_MAX, WriteBatch};
 /// The timeout of the connection attempt in [`Listener::stop`].
 const WAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
+#[derive(Clone)]
 pub(crate) struct ThreadNetwork(pub(crate) Arc<dyn Runtime>);
+
+/// The methods of the network that nodes use on Linux.
+#[cfg_attr(any(target_os = "linux", target_os = "android"), expect(dead_code))]
+impl ThreadNetwork {
+    pub(crate) fn new(runtime: Arc<dyn Runtime>) -> io::Result<ThreadNetwork> {
+        Ok(ThreadNetwork(runtime))
+    }
+
+    pub(crate) fn runtime(&self) -> Arc<dyn Runtime> {
+        Arc::clone(&self.0)
+    }
+}
 
 #[async_trait]
 impl Network for ThreadNetwork {
@@ -31,9 +44,7 @@ impl Network for ThreadNetwork {
     }
 
     async fn connect(&self, address: SocketAddr, timeout: Duration) -> io::Result<Socket> {
-        let stream = TcpStream::connect_timeout(&address, timeout)?;
-        refuse_self(stream.local_addr()?, stream.peer_addr()?)?;
-        socket(stream)
+        socket(connect(address, timeout)?)
     }
 }
 
@@ -94,12 +105,7 @@ impl BlockingSocket {
         if let Some(timeout) = changed(&self.read_timeout_micros, timeout) {
             self.stream.set_read_timeout(Some(timeout))?;
         }
-        let start = buffer.len();
-        // A read without unsafe code needs initialized memory.
-        buffer.resize(start + wanted, 0);
-        let read = retry_interrupted(|| (&self.stream).read(&mut buffer[start..]));
-        buffer.truncate(start + read.as_ref().copied().unwrap_or(0));
-        read
+        read_into(&self.stream, buffer, wanted)
     }
 
     /// Writes a part of `batch`, and returns its length.
@@ -107,15 +113,43 @@ impl BlockingSocket {
         if let Some(timeout) = changed(&self.write_timeout_micros, timeout) {
             self.stream.set_write_timeout(Some(timeout))?;
         }
-        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-        let count = batch.chunks_vectored(&mut slices);
-        retry_interrupted(|| (&self.stream).write_vectored(&slices[..count]))
+        write_from(&self.stream, batch)
     }
 
     pub(super) fn close(&self) {
         // The call fails only if the connection is closed already.
         let _ = self.stream.shutdown(Shutdown::Both);
     }
+}
+
+pub(super) fn connect(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect_timeout(&address, timeout)?;
+    refuse_self(stream.local_addr()?, stream.peer_addr()?)?;
+    Ok(stream)
+}
+
+/// Appends at most `wanted` bytes to `buffer`.
+pub(super) fn read_into(
+    mut stream: &TcpStream,
+    buffer: &mut BytesMut,
+    wanted: usize,
+) -> io::Result<usize> {
+    let start = buffer.len();
+    // A read without unsafe code needs initialized memory.
+    buffer.resize(start + wanted, 0);
+    let read = retry_interrupted(|| stream.read(&mut buffer[start..]));
+    buffer.truncate(start + read.as_ref().copied().unwrap_or(0));
+    read
+}
+
+/// Writes a part of `batch`, and returns its length.
+pub(super) fn write_from(mut stream: &TcpStream, batch: &WriteBatch) -> io::Result<usize> {
+    if batch.chunk().len() == batch.remaining() {
+        return retry_interrupted(|| stream.write(batch.chunk()));
+    }
+    let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+    let count = batch.chunks_vectored(&mut slices);
+    retry_interrupted(|| stream.write_vectored(&slices[..count]))
 }
 
 /// Stores `timeout` in `set`. Returns the timeout if it differs from the previous one, and
@@ -131,5 +165,26 @@ fn retry_interrupted(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             result => return result,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::ThreadRuntime;
+
+    /// On Linux, no transport uses this listener.
+    #[test]
+    fn listener_accepts_until_it_is_stopped() {
+        let network = ThreadNetwork(Arc::new(ThreadRuntime::new()));
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let listener = network.listen(listener).unwrap();
+        let accepted = block_on(listener.accept()).unwrap();
+        assert_eq!(accepted.peer_address().unwrap(), client.local_addr().unwrap());
+        std::thread::scope(|scope| {
+            scope.spawn(|| listener.stop());
+            assert!(block_on(listener.accept()).is_err());
+        });
     }
 }

@@ -1,0 +1,271 @@
+//! Runs the tasks, timers and sockets of a node on one thread (Linux and Android).
+//!
+//! The loop works in rounds: it waits for sockets and timers, and then runs the tasks that are ready.
+//! A message passes from the reading task through the driver to the writing task in one round,
+//! without a switch of threads.
+//!
+//! A task may call code of the user that blocks, or many tasks may need the processor at once. This
+//! must not stop the heartbeats. So a *standby* thread takes the loop over if a round lasts too long.
+//! It then gives each ready task a thread of its own for a while.
+//!
+//! `poller.rs` waits for the sockets, and `task.rs` polls one task.
+
+mod poller;
+mod task;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::task::{Wake, Waker};
+use std::time::Duration;
+use std::{io, mem};
+
+use futures::future::BoxFuture;
+
+use self::poller::{Events, Poller};
+pub(crate) use self::poller::{Registration, Side};
+use self::task::Task;
+use super::Runtime;
+use super::suspension::Suspension;
+use super::timer::Timer;
+use crate::sync::{OnDrop, lock};
+
+/// The standby thread takes over after a round has lasted between once and twice this time.
+const ROUND_MAX: Duration = Duration::from_millis(10);
+
+/// How long the tasks run on separate threads after the standby thread has taken over.
+const SPREAD_FOR: Duration = Duration::from_millis(100);
+
+/// A round makes at most this many passes over the ready tasks. So tasks that are always ready do not
+/// delay the sockets and timers.
+const PASSES_MAX: usize = 4;
+
+/// A runtime whose tasks share one thread. It uses two threads while it has tasks, and none otherwise.
+#[derive(Clone)]
+pub(crate) struct EventLoop(Arc<Shared>);
+
+struct Shared {
+    /// Provides all threads, and the random numbers.
+    threads: Arc<dyn Runtime>,
+    timer: Arc<Timer>,
+    poller: Poller,
+    state: Mutex<State>,
+    /// Wakes the standby thread.
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    /// All tasks that have not ended, by their id.
+    tasks: BTreeMap<u64, Arc<Task>>,
+    last_id: u64,
+    ready: VecDeque<Arc<Task>>,
+    phase: Phase,
+    /// Identifies the thread that runs the loop. A thread with another number must leave the loop.
+    shift: u64,
+    rounds: u64,
+    /// Whether the standby thread sleeps until the next round begins.
+    is_standby_parked: bool,
+}
+
+#[derive(Copy, Clone, Default, PartialEq)]
+enum Phase {
+    /// The loop has no thread.
+    #[default]
+    Stopped,
+    /// The thread waits for sockets and timers, and must be interrupted for any other work.
+    Waiting,
+    /// The thread begins a round without a wait.
+    Awake,
+    Round,
+}
+
+impl EventLoop {
+    /// Creates a loop that runs on blocking work of `threads`.
+    ///
+    /// # Errors
+    /// The process cannot open two more descriptors.
+    pub(crate) fn new(threads: Arc<dyn Runtime>) -> io::Result<EventLoop> {
+        let (timer, poller, (state, changed)) = (Timer::new(), Poller::new()?, Default::default());
+        Ok(EventLoop(Arc::new(Shared { threads, timer, poller, state, changed })))
+    }
+}
+
+impl Runtime for EventLoop {
+    fn spawn(&self, _name: &str, task: BoxFuture<'static, ()>) {
+        let mut state = lock(&self.0.state);
+        state.last_id += 1;
+        let task = Task::new(state.last_id, task, Arc::clone(&self.0));
+        state.tasks.insert(task.id, Arc::clone(&task));
+        state.ready.push_back(task);
+        if state.phase != Phase::Stopped {
+            return self.0.interrupt(state);
+        }
+        state.phase = Phase::Awake;
+        let (shared, shift) = (Arc::clone(&self.0), state.shift);
+        drop(state);
+        let abort = shared.abort_on_drop(shift);
+        let work = move || {
+            shared.run(shift, Duration::ZERO);
+            drop(abort);
+        };
+        self.spawn_blocking("loop", Box::new(work));
+    }
+
+    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
+        self.0.threads.spawn_blocking(name, work);
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(self.0.timer.sleep(duration))
+    }
+
+    fn now(&self) -> Duration {
+        self.0.timer.now()
+    }
+
+    fn counts_suspension(&self) -> bool {
+        Suspension::IS_COUNTED
+    }
+
+    fn random(&self) -> u64 {
+        self.0.threads.random()
+    }
+}
+
+impl Shared {
+    fn schedule(&self, task: Arc<Task>) {
+        let mut state = lock(&self.state);
+        state.ready.push_back(task);
+        self.interrupt(state);
+    }
+
+    fn remove(&self, id: u64) {
+        let mut state = lock(&self.state);
+        state.tasks.remove(&id);
+        if state.tasks.is_empty() {
+            self.interrupt(state);
+        }
+    }
+
+    /// Makes the loop begin a round, if it waits.
+    fn interrupt(&self, mut state: MutexGuard<'_, State>) {
+        if state.phase == Phase::Waiting {
+            state.phase = Phase::Awake;
+            drop(state);
+            self.poller.interrupt();
+        }
+    }
+
+    /// Runs the loop until no task is left, or until another thread has taken over. Until the time
+    /// `spread_until`, the tasks run on other threads.
+    fn run(self: &Arc<Self>, shift: u64, spread_until: Duration) {
+        self.timer.lend(Waker::from(Arc::clone(self)));
+        let standby = Arc::clone(self);
+        self.threads.spawn_blocking("standby", Box::new(move || standby.stand_by(shift)));
+        let (mut events, mut is_spread) = (Events::new(), !spread_until.is_zero());
+        while let Some(mut state) = self.run_round(shift, is_spread) {
+            if state.tasks.is_empty() {
+                return self.stop(state);
+            }
+            let is_idle = state.ready.is_empty();
+            state.phase = if is_idle { Phase::Waiting } else { Phase::Awake };
+            drop(state);
+            // The phase is set first, so that a sleep which begins from now on interrupts the wait.
+            let timeout = if is_idle { self.timer.next_wait() } else { Duration::ZERO };
+            if let Err(error) = self.poller.wait(&mut events, timeout) {
+                return tracing::error!(%error, "cannot wait for the sockets");
+            }
+            lock(&self.state).phase = Phase::Awake;
+            self.poller.wake(&mut events);
+            self.timer.wake_due();
+            is_spread = is_spread && self.timer.now() < spread_until;
+        }
+    }
+
+    /// Runs the ready tasks. Returns `None` if another thread has taken over meanwhile.
+    fn run_round(&self, shift: u64, is_spread: bool) -> Option<MutexGuard<'_, State>> {
+        let mut state = lock(&self.state);
+        (state.phase, state.rounds) = (Phase::Round, state.rounds + 1);
+        if mem::take(&mut state.is_standby_parked) {
+            self.changed.notify_all();
+        }
+        for _ in 0..PASSES_MAX {
+            // The other tasks stay in the queue, where the standby thread finds them.
+            for _ in 0..state.ready.len() {
+                let Some(task) = state.ready.pop_front() else { break };
+                drop(state);
+                if is_spread {
+                    // If no thread can start, the runtime drops the work, and the task runs here.
+                    let run = OnDrop(move || task.run());
+                    self.threads.spawn_blocking("task", Box::new(move || drop(run)));
+                } else {
+                    task.run();
+                }
+                state = lock(&self.state);
+                if state.shift != shift {
+                    return None;
+                }
+            }
+        }
+        Some(state)
+    }
+
+    /// Watches the thread of this shift, and takes the loop over if a round lasts too long.
+    fn stand_by(self: &Arc<Self>, shift: u64) {
+        let mut state = lock(&self.state);
+        loop {
+            let rounds = state.rounds;
+            let waited = self.changed.wait_timeout_while(state, ROUND_MAX, |it| it.shift == shift);
+            (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            if state.shift != shift {
+                return;
+            }
+            if state.phase != Phase::Round {
+                state.is_standby_parked = true;
+                let is_parked = |it: &mut State| it.is_standby_parked && it.shift == shift;
+                state = self
+                    .changed
+                    .wait_while(state, is_parked)
+                    .unwrap_or_else(PoisonError::into_inner);
+            } else if state.rounds == rounds {
+                break;
+            }
+        }
+        (state.phase, state.shift) = (Phase::Awake, shift + 1);
+        drop(state);
+        let _abort = self.abort_on_drop(shift + 1);
+        self.run(shift + 1, self.timer.now() + SPREAD_FOR);
+    }
+
+    /// Returns a value that drops all tasks if the thread of this shift fails or cannot start.
+    fn abort_on_drop(self: &Arc<Self>, shift: u64) -> impl Send + use<> {
+        let shared = Arc::clone(self);
+        OnDrop(move || {
+            let state = lock(&shared.state);
+            if state.shift == shift {
+                shared.stop(state);
+            }
+        })
+    }
+
+    /// Ends the shift, and drops the remaining tasks. The next new task starts the loop again.
+    fn stop(&self, mut state: MutexGuard<'_, State>) {
+        (state.phase, state.shift) = (Phase::Stopped, state.shift + 1);
+        let (tasks, ready) = (mem::take(&mut state.tasks), mem::take(&mut state.ready));
+        let sleepers = self.timer.take_back();
+        drop(state);
+        self.changed.notify_all();
+        drop(ready);
+        tasks.values().for_each(|task| task.cancel());
+        sleepers.for_each(Waker::wake);
+    }
+}
+
+/// The timer wakes the loop when a sleep begins that ends before all others.
+impl Wake for Shared {
+    fn wake(self: Arc<Self>) {
+        self.interrupt(lock(&self.state));
+    }
+}

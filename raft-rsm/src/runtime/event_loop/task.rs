@@ -1,0 +1,67 @@
+//! One task of an event loop.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Wake, Waker};
+
+use futures::future::BoxFuture;
+
+use super::Shared;
+use crate::sync::lock;
+
+/// The flag of a task that must be polled again.
+const WOKEN: u8 = 1;
+/// The flag of a task that a thread polls, or that has ended. Such a task does not enter the queue.
+const TAKEN: u8 = 2;
+
+pub(super) struct Task {
+    pub(super) id: u64,
+    /// `None` while a thread polls the future, and after its end.
+    future: Mutex<Option<BoxFuture<'static, ()>>>,
+    flags: AtomicU8,
+    shared: Arc<Shared>,
+}
+
+impl Task {
+    /// Creates a task, which the caller must add to the queue of ready tasks.
+    pub(super) fn new(id: u64, future: BoxFuture<'static, ()>, shared: Arc<Shared>) -> Arc<Task> {
+        Arc::new(Task { id, future: Mutex::new(Some(future)), flags: WOKEN.into(), shared })
+    }
+
+    /// Polls the future once. A panic ends only this task, and the panic hook reports it.
+    pub(super) fn run(self: &Arc<Self>) {
+        self.flags.swap(TAKEN, Ordering::AcqRel);
+        let Some(mut future) = lock(&self.future).take() else { return };
+        let waker = Waker::from(Arc::clone(self));
+        let poll = move || {
+            future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending().then_some(future)
+        };
+        let Ok(Some(future)) = catch_unwind(AssertUnwindSafe(poll)) else {
+            return self.shared.remove(self.id);
+        };
+        *lock(&self.future) = Some(future);
+        if self.flags.fetch_and(!TAKEN, Ordering::AcqRel) & WOKEN != 0 {
+            self.shared.schedule(Arc::clone(self));
+        }
+    }
+
+    /// Drops the future.
+    pub(super) fn cancel(&self) {
+        self.flags.fetch_or(TAKEN, Ordering::AcqRel);
+        let future = lock(&self.future).take();
+        drop(future);
+    }
+}
+
+impl Wake for Task {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if self.flags.fetch_or(WOKEN, Ordering::AcqRel) == 0 {
+            self.shared.schedule(Arc::clone(self));
+        }
+    }
+}

@@ -1,0 +1,227 @@
+use std::future::poll_fn;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::thread;
+
+use futures::FutureExt;
+use futures::channel::oneshot;
+use futures::executor::block_on;
+
+use super::*;
+use crate::runtime::{ThreadRuntime, yield_now};
+
+const HANG: Duration = Duration::from_secs(30);
+
+/// Drops all blocking work with this name, as if no thread could start.
+struct Without(&'static str, ThreadRuntime);
+
+impl Runtime for Without {
+    fn spawn(&self, name: &str, task: BoxFuture<'static, ()>) {
+        self.1.spawn(name, task);
+    }
+
+    fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
+        if name != self.0 {
+            self.1.spawn_blocking(name, work);
+        }
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        self.1.sleep(duration)
+    }
+
+    fn now(&self) -> Duration {
+        self.1.now()
+    }
+
+    fn random(&self) -> u64 {
+        self.1.random()
+    }
+}
+
+fn event_loop() -> EventLoop {
+    EventLoop::new(Arc::new(ThreadRuntime::new())).unwrap()
+}
+
+fn without(thread: &'static str) -> EventLoop {
+    EventLoop::new(Arc::new(Without(thread, ThreadRuntime::new()))).unwrap()
+}
+
+fn spawn<T: Send + 'static>(
+    event_loop: &EventLoop,
+    task: impl Future<Output = T> + Send + 'static,
+) -> Receiver<T> {
+    let (sender, result) = channel();
+    event_loop.spawn("test", task.map(move |output| drop(sender.send(output))).boxed());
+    result
+}
+
+/// Returns a socket of the loop, and a blocking socket that is connected to it.
+fn pair(event_loop: &EventLoop) -> ((UnixStream, Registration), UnixStream) {
+    let (ours, theirs) = UnixStream::pair().unwrap();
+    ours.set_nonblocking(true).unwrap();
+    let registration = event_loop.register(&ours).unwrap();
+    ((ours, registration), theirs)
+}
+
+async fn read(socket: &(UnixStream, Registration), timeout: Duration) -> io::Result<usize> {
+    let read = || (&socket.0).read(&mut [0; 8]);
+    socket.1.attempt(Side::Read, timeout, read, |got| *got < 8).await
+}
+
+crate::runtime_conformance!(@tests Arc::new(event_loop());
+    a_task_runs_until_it_completes
+    tasks_run_beside_the_caller_and_each_other
+    a_task_that_waits_is_woken_from_any_thread
+    a_sleep_is_never_too_short
+    sleeps_complete_in_the_order_of_their_ends
+    a_sleep_of_no_length_completes
+    a_dropped_sleep_disturbs_no_other
+    a_sleep_can_be_waited_for_on_any_thread
+);
+
+#[test]
+fn tasks_share_one_thread() {
+    let (event_loop, (wake, woken)) = (without("standby"), oneshot::channel());
+    let first = spawn(&event_loop, woken.map(|other| (thread::current().id(), other.unwrap())));
+    spawn(&event_loop, async { wake.send(thread::current().id()) });
+    let (first, second) = first.recv_timeout(HANG).unwrap();
+    assert_eq!(first, second);
+}
+
+#[test]
+fn blocked_tasks_stop_neither_sockets_nor_timers() {
+    const BLOCKED: usize = 20;
+    let (event_loop, all) = (event_loop(), Arc::new(Barrier::new(BLOCKED + 1)));
+    let (socket, mut other) = pair(&event_loop);
+    let (has_blocked, blocked) = channel();
+    for _ in 0..BLOCKED {
+        let (all, has_blocked) = (Arc::clone(&all), has_blocked.clone());
+        spawn(&event_loop, async move { (has_blocked.send(()), all.wait()) });
+    }
+    let timer = event_loop.clone();
+    let got = spawn(&event_loop, async move {
+        let got = read(&socket, Duration::MAX).await;
+        timer.sleep(Duration::from_millis(1)).await;
+        got
+    });
+    (0..BLOCKED).for_each(|_| blocked.recv_timeout(HANG).unwrap());
+    other.write_all(b"ab").unwrap();
+    assert_eq!(got.recv_timeout(HANG).unwrap().unwrap(), 2);
+    all.wait();
+}
+
+#[test]
+fn tasks_run_on_the_loop_if_they_get_no_thread() {
+    let (event_loop, (sender, receiver)) = (without("task"), channel());
+    let blocked = spawn(&event_loop, async move { receiver.recv() });
+    spawn(&event_loop, async move { sender.send(7) });
+    assert_eq!(blocked.recv_timeout(HANG), Ok(Ok(7)));
+}
+
+#[test]
+fn task_is_dropped_if_the_loop_gets_no_thread() {
+    let event_loop = without("loop");
+    for _ in 0..2 {
+        let result = spawn(&event_loop, async {}).recv_timeout(HANG);
+        assert_eq!(result, Err(RecvTimeoutError::Disconnected));
+    }
+}
+
+#[test]
+fn task_that_is_always_ready_does_not_stop_timers() {
+    let (event_loop, has_slept) = (without("standby"), Arc::new(AtomicBool::new(false)));
+    let (flag, sleep) = (Arc::clone(&has_slept), event_loop.sleep(Duration::from_millis(2)));
+    let ended = spawn(&event_loop, async move {
+        while !flag.load(Ordering::Relaxed) {
+            yield_now().await;
+        }
+    });
+    spawn(&event_loop, sleep.map(move |()| has_slept.store(true, Ordering::Relaxed)));
+    assert_eq!(ended.recv_timeout(HANG), Ok(()));
+}
+
+#[test]
+fn panic_ends_only_its_task() {
+    let (event_loop, (sender, receiver)) = (event_loop(), oneshot::channel::<()>());
+    let other = spawn(&event_loop, receiver);
+    spawn::<()>(&event_loop, async move {
+        let _sender = sender;
+        std::panic::resume_unwind(Box::new("on purpose"))
+    });
+    assert_eq!(other.recv_timeout(HANG), Ok(Err(oneshot::Canceled)));
+}
+
+#[test]
+fn threads_leave_the_loop_after_its_last_task() {
+    let event_loop = event_loop();
+    // The second task starts the loop again.
+    for _ in 0..2 {
+        spawn(&event_loop, event_loop.sleep(Duration::from_millis(1))).recv_timeout(HANG).unwrap();
+        while Arc::strong_count(&event_loop.0) > 1 {
+            assert!(event_loop.now() < HANG);
+            thread::sleep(Duration::from_millis(1));
+        }
+    }
+}
+
+#[test]
+fn sleep_of_another_thread_outlives_the_loop() {
+    let (event_loop, (end, ended)) = (event_loop(), oneshot::channel::<()>());
+    spawn(&event_loop, ended);
+    spawn(&event_loop, async {}).recv_timeout(HANG).unwrap();
+    let (mut sleep, mut end) = (event_loop.sleep(Duration::from_millis(30)), Some(end));
+    block_on(poll_fn(|cx| {
+        let poll = sleep.poll_unpin(cx);
+        end = None;
+        poll
+    }));
+    assert!(event_loop.now() >= Duration::from_millis(30));
+}
+
+#[test]
+fn read_is_not_repeated_without_an_event() {
+    let event_loop = event_loop();
+    let (socket, mut other) = pair(&event_loop);
+    let (called, calls) = channel();
+    let ended = spawn(&event_loop, async move {
+        let read = || {
+            called.send(()).unwrap();
+            (&socket.0).read(&mut [0; 8])
+        };
+        socket.1.attempt(Side::Read, Duration::MAX, read, |_| true).await
+    });
+    calls.recv_timeout(HANG).unwrap();
+    spawn(&event_loop, event_loop.sleep(Duration::from_millis(5))).recv_timeout(HANG).unwrap();
+    other.write_all(b"a").unwrap();
+    assert_eq!(ended.recv_timeout(HANG).unwrap().unwrap(), 1);
+    assert_eq!(calls.try_iter().count(), 1);
+}
+
+#[test]
+fn end_that_arrives_with_the_last_data_is_read() {
+    let event_loop = without("standby");
+    let (socket, mut other) = pair(&event_loop);
+    let got = spawn(&event_loop, async move {
+        assert!(read(&socket, Duration::MAX).now_or_never().is_none());
+        other.write_all(b"ab").unwrap();
+        drop(other);
+        [read(&socket, Duration::MAX).await.unwrap(), read(&socket, Duration::MAX).await.unwrap()]
+    });
+    assert_eq!(got.recv_timeout(HANG), Ok([2, 0]));
+}
+
+#[test]
+fn read_times_out_only_if_no_data_has_arrived() {
+    let event_loop = event_loop();
+    let (socket, mut other) = pair(&event_loop);
+    // The loop has no task, so it reports no event.
+    let error = block_on(read(&socket, Duration::from_millis(1))).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
+    assert!(read(&socket, Duration::MAX).now_or_never().is_none());
+    other.write_all(b"ab").unwrap();
+    assert_eq!(block_on(read(&socket, Duration::from_millis(1))).unwrap(), 2);
+}
