@@ -10,6 +10,7 @@
 //! - `operator.rs`: membership changes, leadership transfers, and the repair of nodes that lost
 //!   their disks.
 //! - `invalid_changes.rs`: membership changes that the leader must refuse.
+//! - `slow_leaders.rs`: leaders with slow disks, which crash after they have applied early.
 //! - `slow_links.rs`: links with little bandwidth, and a catch-up over such a link.
 
 mod active;
@@ -21,6 +22,7 @@ mod founding;
 mod invalid_changes;
 mod old_copies;
 mod operator;
+mod slow_leaders;
 mod slow_links;
 
 use std::future::Future;

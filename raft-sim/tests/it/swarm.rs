@@ -10,7 +10,8 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 46] = [
+const KINDS: [&str; 47] = [
+    "slow leader",
     "slow link",
     "catch-up on a slow link",
     "foreign node",
@@ -116,7 +117,12 @@ fn swarm(seeds: Range<u64>) {
         let happened = counts.workload.get(kind).copied();
         assert!(happened >= Some(count / 4), "{kind}: {happened:?}");
     }
-    for kind in ["hand-over by priority", "work of a leader"] {
+    for kind in [
+        "hand-over by priority",
+        "work of a leader",
+        "entries applied early",
+        "crashes after an early apply",
+    ] {
         let happened = counts.workload.get(kind).copied();
         assert!(happened >= Some(5), "{kind}: {happened:?}");
     }
