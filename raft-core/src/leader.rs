@@ -13,7 +13,7 @@ use crate::loss::Trust;
 use crate::membership::Change;
 use crate::node::RoleState;
 use crate::notice;
-use crate::progress::{Answered, PeerFetch, Progress, ProgressState};
+use crate::progress::{Answered, PeerFetch, Progress, ProgressState, RoundKind};
 use crate::reads::{LeaderReads, LeaseHeld};
 use crate::transfer::Transfer;
 use crate::{
@@ -82,7 +82,8 @@ impl Leader {
     /// Returns when the leader next needs a tick.
     pub(crate) fn next_tick(&self) -> Duration {
         let transfer = self.transfer.as_ref().map_or(Duration::MAX, |transfer| transfer.deadline);
-        self.heartbeat_due.min(transfer)
+        let due = self.heartbeat_due.min(transfer);
+        self.reads.next_round_at().map_or(due, |at| due.min(at))
     }
 }
 
@@ -331,7 +332,7 @@ impl Node {
         let (now, may_read) = (self.now(), self.own_term_is_committed());
         let is_meant = self.configurations.is_known();
         let RoleState::Leader(leader) = &mut self.role else { return };
-        let for_reads = may_read && leader.reads.want_a_round();
+        let for_reads = may_read && leader.reads.want_a_round(now);
         let is_due = core::mem::take(&mut leader.heartbeat_now);
         let heartbeat = is_due || for_reads;
         if heartbeat {
@@ -340,7 +341,7 @@ impl Node {
                 leader.lease.round_left(leader.round, now);
             }
             if may_read {
-                leader.reads.round_left(leader.round, self.commit);
+                leader.reads.round_left(leader.round, self.commit, now);
             }
         }
         let round = leader.round;
@@ -358,8 +359,11 @@ impl Node {
             effects,
         };
         for peer in &mut leader.peers {
-            if (heartbeat || peer.lacks_round) && peer.takes_round(round, !is_due, now) {
-                replicator.heartbeat_of_round(peer);
+            if heartbeat || peer.lacks_round {
+                let kind = if is_due { RoundKind::Due } else { leader.reads.round_kind() };
+                if peer.takes_round(round, kind, replicator.limits, now) {
+                    replicator.heartbeat_of_round(peer);
+                }
             }
             if !peer.has_been_sent(replicator.log.last().index) {
                 replicator.entries(peer);
@@ -373,6 +377,7 @@ impl Node {
             // If the leader is the only voter, the new round needs no responses and is confirmed at
             // once.
             self.confirm_rounds(effects);
+            self.plan_overlap();
         }
         if self.transferring().is_some() {
             self.drain_transfer(effects);

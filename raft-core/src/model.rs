@@ -17,8 +17,10 @@
 //!   which the protocol does not read, and *the options*, which do not change.
 //! - *State that only the limits use*: how the log is divided into runs, and which messages are in
 //!   flight. It has no effect as long as no limit is reached.
+//! - *The measured round trips*, which decide when rounds for reads overlap. Here a waiting read
+//!   gets an overlapping round when the checker lets the leader's time pass.
 //!
-//! Reads, leases and requested transfers have no canonical form. Their state is hashed as it is.
+//! Other state of reads, leases and requested transfers has no canonical form. It is hashed as it is.
 
 use core::hash::{Hash, Hasher};
 use core::time::Duration;
@@ -70,6 +72,7 @@ impl Node {
             }
             RoleState::Leader(leader) => {
                 leader.heartbeat_due = NOW + interval;
+                leader.reads.canonicalize(NOW);
                 let may_forget_rounds = !has_lease && leader.reads.is_empty();
                 if let Some(change) = &mut leader.change {
                     change.canonicalize(NOW);

@@ -115,6 +115,10 @@ pub struct Node {
 /// The node's role in the current term, with the state that the role needs.
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a node has one role, and a box would cost each entry"
+)]
 pub(crate) enum RoleState {
     Follower,
     PreCandidate(Votes),

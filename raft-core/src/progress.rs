@@ -44,7 +44,7 @@ pub(crate) struct Progress {
     timed: Option<(LogIndex, Departure)>,
     /// Whether the current connection has carried a heartbeat round of this leader.
     pub(crate) has_heartbeat: bool,
-    /// Whether the heartbeat of the latest round is still to be sent: see [`READ_ROUNDS_MAX`].
+    /// Whether the heartbeat of the latest round is still to be sent: see [`RoundKind`].
     pub(crate) lacks_round: bool,
     /// When the leader last received a response of the peer in this term.
     pub(crate) heard_at: Duration,
@@ -80,6 +80,19 @@ struct AtHeartbeat {
 /// The most heartbeats for reads that follow an unanswered one. The fastest followers set the pace
 /// of these rounds, so they could fill the link to a slow follower.
 const READ_ROUNDS_MAX: u8 = 4;
+
+/// Decides whether a peer gets the heartbeat of a round before it has answered an earlier one. If
+/// not, it gets the latest round after this answer.
+#[derive(Copy, Clone, Debug)]
+pub(crate) enum RoundKind {
+    /// A periodic round, or one for a change of membership. Each peer gets it.
+    Due,
+    /// A round for reads. A peer gets up to [`READ_ROUNDS_MAX`] of them.
+    ForReads,
+    /// A round for reads while earlier reads wait for their round. A peer gets it if it
+    /// [keeps pace](Progress::keeps_pace) with the latest round that a quorum has answered.
+    Overlapping { quorum_answered: Option<u64> },
+}
 
 /// When a message was sent, and how many bytes were then in flight, including its own.
 #[derive(Copy, Clone, Debug, Default)]
@@ -423,26 +436,40 @@ impl Progress {
         self.fetch = PeerFetch::None;
     }
 
-    /// Returns whether to send the heartbeat of `round` now, and records it if so. A round that
-    /// only reads need can wait for the peer's answer to an earlier one.
-    pub(crate) fn takes_round(&mut self, round: u64, is_for_reads: bool, now: Duration) -> bool {
-        match &mut self.at_heartbeat {
-            None => {
-                let departure = Departure { at: now, inflight_bytes: self.inflight_bytes };
-                let (matched, next) = (self.matched, self.next);
-                self.at_heartbeat =
-                    Some(AtHeartbeat { round, matched, next, departure, read_rounds: 0 });
-            }
-            Some(earlier) if !is_for_reads => {
+    /// Whether the peer answers rounds as early as the quorum, and its link has room for entries.
+    pub(crate) fn keeps_pace(&self, quorum_answered: Option<u64>, limits: &Limits) -> bool {
+        self.answered >= quorum_answered && self.may_send(limits)
+    }
+
+    /// Returns whether to send the heartbeat of `round` now, and records it if so.
+    pub(crate) fn takes_round(
+        &mut self,
+        round: u64,
+        kind: RoundKind,
+        limits: &Limits,
+        now: Duration,
+    ) -> bool {
+        let Some(earlier) = &mut self.at_heartbeat else {
+            let departure = Departure { at: now, inflight_bytes: self.inflight_bytes };
+            let (matched, next) = (self.matched, self.next);
+            self.at_heartbeat =
+                Some(AtHeartbeat { round, matched, next, departure, read_rounds: 0 });
+            return true;
+        };
+        let takes = match kind {
+            RoundKind::Due => {
                 self.window.unanswered(now.saturating_sub(earlier.departure.at));
+                true
             }
-            Some(earlier) if earlier.read_rounds < READ_ROUNDS_MAX => earlier.read_rounds += 1,
-            Some(_) => {
-                self.lacks_round = true;
-                return false;
+            RoundKind::ForReads if earlier.read_rounds < READ_ROUNDS_MAX => {
+                earlier.read_rounds += 1;
+                true
             }
-        }
-        true
+            RoundKind::ForReads => false,
+            RoundKind::Overlapping { quorum_answered } => self.keeps_pace(quorum_answered, limits),
+        };
+        self.lacks_round = !takes;
+        takes
     }
 
     /// Handles the response to the heartbeat of `round`. The peer has received all entries up to

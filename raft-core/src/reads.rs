@@ -1,13 +1,17 @@
 //! Linearizable reads that add no entry to the log: by ReadIndex at the leader and at followers
 //! (diss. §6.4), and by lease (diss. §6.4.1).
 //!
-//! `Node::confirm_rounds` confirms reads.
+//! `Node::confirm_rounds` confirms reads. `pace.rs` decides how closely their rounds follow each other.
+
+mod pace;
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+use self::pace::{Pace, ROUNDS_PER_TRIP};
 use crate::node::RoleState;
+use crate::progress::{Progress, RoundKind};
 use crate::random::Random;
 use crate::{
     Effects, Lease, LogIndex, Message, Node, NodeId, Read, ReadError, ReadId, ReadOutcome,
@@ -19,11 +23,15 @@ use crate::{
 /// next one. The election timeout only has to be longer than one round trip.
 const TIMEOUTS_OF_A_READ: u32 = 3;
 
+/// With this many unanswered rounds, further reads wait for the answers or for a periodic round.
+const OVERLAPPING_ROUNDS_MAX: usize = 2 * ROUNDS_PER_TRIP as usize;
+
 /// The reads that a leader has not confirmed yet.
 ///
 /// In a heartbeat round, the leader sends one heartbeat to each peer. When a quorum has answered,
 /// the round confirms the reads that arrived before the round *started*. Reads that arrive during a
-/// round wait for the next round, which confirms all of them together.
+/// round wait for the next round, which confirms all of them together. On a long link, the next round
+/// starts before the previous one is answered.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(crate) struct LeaderReads {
@@ -33,12 +41,18 @@ pub(crate) struct LeaderReads {
     confirming: VecDeque<Confirming>,
     /// The number of reads in `waiting` and `confirming`.
     len: usize,
+    pace: Pace,
+    /// From this time on, a round may start although earlier ones are in `confirming`.
+    overlap_at: Option<Duration>,
+    /// The latest round that a quorum has answered. It is up to date while `confirming` has rounds.
+    answered: Option<u64>,
 }
 
 #[derive(Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 struct Confirming {
     round: u64,
+    started_at: Duration,
     /// The commit index when the round started, which becomes the read index.
     index: LogIndex,
     askers: Vec<Asker>,
@@ -63,29 +77,54 @@ impl LeaderReads {
         self.len == 0
     }
 
+    /// Replaces the times by fixed values. Each round can then be overlapped at the next tick, so the
+    /// model checker decides whether this happens.
+    #[cfg(feature = "model")]
+    pub(crate) fn canonicalize(&mut self, now: Duration) {
+        self.confirming.iter_mut().for_each(|confirming| confirming.started_at = now);
+        self.overlap_at = self.confirming.front().map(|_| now + pace::GAP_MIN);
+        (self.pace, self.answered) = (Pace::default(), None);
+    }
+
     /// Whether the leader must start a heartbeat round for the waiting reads.
-    pub(crate) fn want_a_round(&self) -> bool {
-        !self.waiting.is_empty() && self.confirming.is_empty()
+    pub(crate) fn want_a_round(&self, now: Duration) -> bool {
+        !self.waiting.is_empty()
+            && (self.confirming.is_empty() || self.overlap_at.is_some_and(|at| at <= now))
+    }
+
+    /// Returns when the waiting reads get an overlapping round, unless an answer comes first.
+    pub(crate) fn next_round_at(&self) -> Option<Duration> {
+        if self.waiting.is_empty() { None } else { self.overlap_at }
+    }
+
+    /// Returns the kind of the latest round, if only reads need this round.
+    pub(crate) fn round_kind(&self) -> RoundKind {
+        match self.confirming.len() {
+            0 | 1 => RoundKind::ForReads,
+            _ => RoundKind::Overlapping { quorum_answered: self.answered },
+        }
     }
 
     /// Records that `round` starts while the commit index is `index`. The round will confirm all
     /// waiting reads.
-    pub(crate) fn round_left(&mut self, round: u64, index: LogIndex) {
+    pub(crate) fn round_left(&mut self, round: u64, index: LogIndex, now: Duration) {
+        self.overlap_at = None;
         if !self.waiting.is_empty() {
             let askers = core::mem::take(&mut self.waiting);
-            self.confirming.push_back(Confirming { round, index, askers });
+            self.confirming.push_back(Confirming { round, started_at: now, index, askers });
         }
     }
 
     /// Removes and returns the reads that have waited longest, if `round` confirms them. A quorum
     /// must have answered this round.
-    fn confirmed(&mut self, round: u64) -> Option<Confirming> {
+    fn confirmed(&mut self, round: u64, now: Duration) -> Option<Confirming> {
         let oldest = self.confirming.front()?;
         if oldest.round > round {
             return None;
         }
         let confirmed = self.confirming.pop_front()?;
         self.len -= confirmed.askers.len();
+        self.pace.measure(now.saturating_sub(confirmed.started_at), now);
         Some(confirmed)
     }
 
@@ -292,15 +331,16 @@ impl Node {
         let RoleState::Leader(leader) = &self.role else { return };
         let lease =
             self.options.lease.map(|lease| Lease::length(lease, self.options.election_timeout));
-        let own = Some(leader.round);
-        let Some(round) = self.quorum_of(leader, own, None, |peer| peer.answered).flatten() else {
-            return;
-        };
+        let (own, now) = (Some(leader.round), self.now());
+        let answered = self.quorum_of(leader, own, None, |peer| peer.answered).flatten();
         let Some(leader) = self.leader_state() else { return };
+        leader.reads.answered = answered;
+        let Some(round) = answered else { return };
         if let Some(length) = lease {
             leader.lease.confirmed(round, length);
         }
-        while let Some(confirmed) = self.leader_state().and_then(|l| l.reads.confirmed(round)) {
+        while let Some(confirmed) = self.leader_state().and_then(|l| l.reads.confirmed(round, now))
+        {
             for asker in confirmed.askers {
                 let index = confirmed.index;
                 match asker {
@@ -314,6 +354,22 @@ impl Node {
                     }
                 }
             }
+        }
+    }
+
+    /// Decides whether and when a round may overlap the one that has just started. Entries come
+    /// first, so the links to a quorum must have room for more.
+    #[inline(never)]
+    pub(crate) fn plan_overlap(&mut self) {
+        let RoleState::Leader(leader) = &self.role else { return };
+        let (reads, limits) = (&leader.reads, &self.options.limits);
+        let Some(gap) = reads.pace.gap() else { return };
+        let keeps_pace = |peer: &Progress| peer.keeps_pace(reads.answered, limits);
+        let may_overlap = (1..OVERLAPPING_ROUNDS_MAX).contains(&reads.confirming.len())
+            && self.quorum_of(leader, true, false, keeps_pace) == Some(true);
+        let at = self.now().saturating_add(gap);
+        if let Some(leader) = self.leader_state() {
+            leader.reads.overlap_at = may_overlap.then_some(at);
         }
     }
 

@@ -17,6 +17,8 @@ pub struct Bounds {
     pub change_to: Option<(&'static [u64], &'static [u64])>,
     /// The servers whose election timer can expire, so that they campaign.
     pub candidates: &'static [u64],
+    /// The servers that can begin reads and start rounds of heartbeats while they lead.
+    pub round_starters: &'static [u64],
     /// The greatest term. States in which a node has a greater term are not explored. Together with
     /// `proposals`, this limits the length of the logs.
     pub term_max: u64,
@@ -34,9 +36,11 @@ pub struct Bounds {
     pub snapshots: u8,
     /// How many snapshots the servers can take of their own state machines. Each compacts a log.
     pub compactions: u8,
-    /// How many linearizable reads the leaders can begin.
+    /// How many linearizable reads the leaders can begin. If there are any, the check starts after
+    /// server 1 is elected.
     pub reads: u8,
-    /// How many rounds of heartbeats the leaders can send.
+    /// How many rounds of heartbeats the leaders can start by a timer. This includes the rounds for
+    /// reads that overlap an unanswered one.
     pub heartbeats: u8,
     /// Whether candidates ask for pre-votes before they raise the term (diss. §9.6).
     pub pre_vote: bool,
@@ -64,6 +68,7 @@ impl Bounds {
         learners: &[],
         change_to: None,
         candidates: &[1, 2, 3],
+        round_starters: &[1, 2, 3],
         term_max: 2,
         proposals: 0,
         crashes: 0,
@@ -204,6 +209,15 @@ impl Bounds {
             candidates: &[1, 3],
             term_max: 4,
             message_entries_max: 1,
+            ..Bounds::FAST
+        },
+        Bounds {
+            name: "reads",
+            about: "two terms, two reads at the first leader, whose rounds can overlap",
+            candidates: &[3],
+            round_starters: &[1],
+            reads: 2,
+            heartbeats: 1,
             ..Bounds::FAST
         },
         Bounds {

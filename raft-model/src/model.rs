@@ -37,7 +37,7 @@ pub enum Action {
     /// A node has not heard from its leader for the shortest election timeout, so it no longer
     /// refuses to vote for another candidate.
     Silence(NodeId),
-    /// A leader sends a round of heartbeats.
+    /// A leader sends a round of heartbeats: a periodic one, or an overlapping one for waiting reads.
     Heartbeat(NodeId),
     /// A leader has heard from no other node for an election timeout, and steps down.
     Isolate(NodeId),
@@ -88,7 +88,8 @@ impl Cluster {
         let (id, node, left) = (server.node.id(), &server.node, state.left);
         let may_campaign = node.term() < Term(self.bounds.term_max);
         if node.role() == Role::Leader {
-            if left.heartbeats > 0 {
+            let starts_rounds = self.bounds.round_starters.contains(&id.0);
+            if left.heartbeats > 0 && starts_rounds {
                 actions.push(Action::Heartbeat(id));
             }
             if self.bounds.check_quorum {
@@ -100,7 +101,7 @@ impl Cluster {
             if left.changes > 0 {
                 actions.push(Action::Change(id));
             }
-            if left.reads > 0 {
+            if left.reads > 0 && starts_rounds {
                 actions.push(Action::Read(id));
             }
         } else {
@@ -176,8 +177,9 @@ impl Cluster {
                 state.server_mut(*id)?.receive_snapshot(&leader)?;
             }
             Action::Read(id) => {
-                state.past.before_read.get_or_insert(state.past.committed.len() as u64);
-                state.server_mut(*id)?.node.read_index().ok()?;
+                let read = state.server_mut(*id)?.node.read_index().ok()?;
+                state.past.reads.push((*id, read, state.past.committed.len() as u64));
+                state.past.reads.sort_unstable();
             }
             Action::Deliver(_)
             | Action::TimeOut(_)
@@ -289,7 +291,12 @@ impl Model for Cluster {
 
     fn init_states(&self) -> Vec<State> {
         let prepared = |mut state| {
-            (!self.bounds.old_copy || self.prepare_old_copy(&mut state).is_some()).then_some(state)
+            if self.bounds.old_copy {
+                self.prepare_old_copy(&mut state)?;
+            } else if self.bounds.reads > 0 {
+                self.settle_after(&mut state, &Action::TimeOut(LEADER))?;
+            }
+            Some(state)
         };
         State::first(&self.bounds).and_then(prepared).into_iter().collect()
     }

@@ -40,7 +40,7 @@ impl Cluster {
     }
 
     /// Carries out `action`, and then delivers each message once.
-    fn settle_after(&self, state: &mut State, action: &Action) -> Option<()> {
+    pub(crate) fn settle_after(&self, state: &mut State, action: &Action) -> Option<()> {
         self.act(state, action)?;
         while state.network.iter().next().is_some() {
             for envelope in std::mem::take::<Network>(&mut state.network).iter() {

@@ -123,12 +123,23 @@ pub(crate) fn judge(state: &mut State, id: NodeId, before: &Arc<Server>, done: &
     broken.expect(Claim::LeaderCompleteness, leaders_are_complete(state));
     let backed = state.network.iter().all(|envelope| is_backed(envelope, state));
     broken.expect(Claim::Promise, backed);
-    let is_fresh = |index: &LogIndex| Some(index.0) >= state.past.before_read;
-    broken.expect(Claim::Read, done.reads.iter().all(is_fresh));
+    judge_reads(state, id, done, &mut broken);
     if has_forgotten(state, id) {
         broken.expect(Claim::Readmission, old_copy::votes_if_it_counts(&server, done));
     }
     state.broken = broken;
+}
+
+/// Checks each read that server `id` has confirmed, and forgets the reads that have ended.
+fn judge_reads(state: &mut State, id: NodeId, done: &Done, broken: &mut Broken) {
+    let pending = &mut state.past.reads;
+    for read in &done.reads {
+        let place = pending.iter().position(|(at, begun, _)| (*at, *begun) == (id, read.id));
+        let committed = place.map(|place| pending.remove(place).2);
+        let is_fresh = |committed| read.index.ok().is_none_or(|index| index.0 >= committed);
+        broken.expect(Claim::Read, committed.is_some_and(is_fresh));
+    }
+    pending.retain(|(at, ..)| *at != id || !done.restarted);
 }
 
 /// Returns whether server `id` has restarted from the old copy of its disk.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_core::{
     Configuration, Effects, Entry, EntryId, Envelope, Fetch, Fetched, Input, LogIndex, Node,
-    NodeId, Options, Role, SnapshotMeta, Term, Write, WriteId,
+    NodeId, Options, Read, Role, SnapshotMeta, Term, Write, WriteId,
 };
 
 use crate::bounds::Bounds;
@@ -39,8 +39,8 @@ pub(crate) struct Done {
     pub(crate) follower_applied_early: bool,
     /// Whether the server has restarted, and therefore applies its log from its snapshot on.
     pub(crate) restarted: bool,
-    /// The indexes at which the node has confirmed reads.
-    pub(crate) reads: Vec<LogIndex>,
+    /// The reads that the node has confirmed or refused.
+    pub(crate) reads: Vec<Read>,
 }
 
 impl Done {
@@ -79,7 +79,7 @@ impl Server {
                 return;
             }
             done.sent.append(&mut effects.messages);
-            done.reads.extend(effects.reads.iter().filter_map(|read| read.index.ok()));
+            done.reads.append(&mut effects.reads);
             if let Some(applies) = effects.applies.take() {
                 for entry in &applies.entries {
                     let is_early = self.disk.entry(entry.id.index) != Some(entry);

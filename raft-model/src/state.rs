@@ -3,7 +3,7 @@
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use raft_core::{EntryId, NodeId, Term};
+use raft_core::{EntryId, NodeId, ReadId, Term};
 
 use crate::bounds::Bounds;
 use crate::disk::Disk;
@@ -37,8 +37,8 @@ pub(crate) struct Past {
     pub(crate) committed: Vec<(EntryId, Term)>,
     /// The terms of the entries that the disk had before it was replaced by the old copy.
     pub(crate) forgotten: Option<Vec<Term>>,
-    /// The number of committed entries when the first read began.
-    pub(crate) before_read: Option<u64>,
+    /// The pending reads, each with its server and the number of committed entries when it began.
+    pub(crate) reads: Vec<(NodeId, ReadId, u64)>,
 }
 
 /// How often each limited event can still happen.

@@ -62,6 +62,11 @@ fn checker_finds_no_violation_with_an_old_copy() {
 }
 
 #[test]
+fn checker_finds_no_violation_with_overlapping_reads() {
+    assert!(exhaust("reads") > 10_000);
+}
+
+#[test]
 fn checker_finds_no_violation_in_a_readmission() {
     assert!(exhaust("readmission") > 20_000);
 }

@@ -10,6 +10,7 @@ mod failover;
 mod idle;
 mod limits;
 mod log;
+mod read_rounds;
 mod refusals;
 mod replay;
 mod requests;

@@ -1,0 +1,52 @@
+//! Decides how soon a heartbeat round for reads may follow an unanswered one.
+//!
+//! A read needs a round that starts after its arrival. If it waits for the round in progress first,
+//! it takes 1.5 round trips on average. So rounds overlap on a long link. They do not overlap if
+//! the time of a round comes from a queue, because more heartbeats would lengthen this queue.
+
+use core::time::Duration;
+
+/// The number of rounds in one round trip on a link without a queue. A read then waits for half of
+/// this fraction on average.
+pub(super) const ROUNDS_PER_TRIP: u32 = 16;
+
+/// The shortest gap between overlapping rounds. On a link with a round trip below two gaps, rounds
+/// do not overlap: larger batches are worth more there.
+pub(super) const GAP_MIN: Duration = Duration::from_millis(1);
+
+/// How long the shortest round trip is remembered. The quorum's round trip can become longer, for
+/// example when a near follower fails.
+const SHORTEST_KEPT: Duration = Duration::from_secs(10);
+
+/// With each round, the estimate of the queueing delay falls by at most this fraction. A faster
+/// fall would fill a slow link again before the leader can measure the new queue.
+const QUEUEING_DECAY: u32 = 32;
+
+/// The measured times of a leader's rounds, from their start to the answers of a quorum.
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "model", derive(Hash))]
+pub(super) struct Pace {
+    /// The shortest recent round trip. Zero before the first measurement.
+    shortest: Duration,
+    /// From this time on, the next measurement replaces `shortest`.
+    shortest_until: Duration,
+    /// By how much recent rounds have exceeded `shortest`.
+    queueing: Duration,
+}
+
+impl Pace {
+    pub(super) fn measure(&mut self, round_trip: Duration, now: Duration) {
+        if round_trip <= self.shortest || now >= self.shortest_until {
+            (self.shortest, self.shortest_until) = (round_trip, now.saturating_add(SHORTEST_KEPT));
+        }
+        let decayed = self.queueing - self.queueing / QUEUEING_DECAY;
+        self.queueing = decayed.max(round_trip - self.shortest);
+    }
+
+    /// Returns the time from the start of a round to that of the next one, or `None` if rounds must
+    /// not overlap. The gap is at least the queueing delay, so the queue has about one heartbeat.
+    pub(super) fn gap(&self) -> Option<Duration> {
+        let is_long = self.shortest >= 2 * GAP_MIN;
+        is_long.then(|| (self.shortest / ROUNDS_PER_TRIP).max(GAP_MIN).max(self.queueing))
+    }
+}
