@@ -1,7 +1,9 @@
-//! The proposals that the core has not got yet. They wait for three reasons:
+//! The proposals that the core has not got yet. They wait for four reasons:
 //!
 //! - During a write, proposals wait for up to `Options::batch_delay_max`. The entries of a batch then
 //!   share syncs, messages and switches of threads.
+//! - They wait equally long while many batches are uncommitted. Each batch is a message, and short
+//!   batches would use up `inflight_messages_max` early in each round trip of a long link.
 //! - Large commands let short ones overtake them (`proposals/large.rs`).
 //! - A new cluster accepts no command until it is founded (`State::is_founding`).
 
@@ -9,6 +11,8 @@ mod large;
 
 use std::collections::VecDeque;
 use std::time::Duration;
+
+use raft_core::LogIndex;
 
 use self::large::LargeCommands;
 use super::state::State;
@@ -32,8 +36,10 @@ pub(super) struct Proposal {
 pub(super) struct Proposals {
     batch: VecDeque<Proposal>,
     batch_bytes: usize,
-    /// When the batch stops waiting for the write in progress.
+    /// When the batch stops waiting for earlier ones.
     release_at: Duration,
+    /// The last index of each recent batch that may be uncommitted, oldest first.
+    batch_ends: VecDeque<LogIndex>,
     large: LargeCommands<Proposal>,
     unused: UnusedBytes,
     /// How many bytes the last popped proposal occupied in a shared buffer.
@@ -106,6 +112,7 @@ impl Proposals {
     pub(super) fn pop(&mut self, state: &State) -> Option<Proposal> {
         let Some(mut proposal) = self.batch.pop_front() else {
             (self.batch_bytes, self.release_at) = (0, state.after(state.options.batch_delay_max));
+            self.batch_released(state);
             return None;
         };
         self.shared_bytes = self.unused.prepare(&mut proposal.draft);
@@ -117,11 +124,31 @@ impl Proposals {
         self.unused.count(self.shared_bytes, is_accepted);
     }
 
+    fn batch_released(&mut self, state: &State) {
+        let (ends, last) = (&mut self.batch_ends, state.node.last().index);
+        if ends.back() != Some(&last) {
+            ends.push_back(last);
+        }
+        while ends.len() > quick_batches_max(state)
+            || ends.front().is_some_and(|end| *end <= state.node.commit())
+        {
+            ends.pop_front();
+        }
+    }
+
+    fn has_many_uncommitted(&self, state: &State) -> bool {
+        self.batch_ends.len() == quick_batches_max(state)
+            && self.batch_ends.front().is_some_and(|end| *end > state.node.commit())
+            && state.leads()
+    }
+
     fn batch_deadline(&self, state: &State) -> Duration {
         let Some(first) = self.batch.front() else { return Duration::MAX };
         if state.is_founding() {
             first.arrived_at.saturating_add(state.options.request_timeout)
-        } else if state.writing_since.is_some() && self.batch_bytes < BATCH_BYTES_MAX {
+        } else if (state.writing_since.is_some() || self.has_many_uncommitted(state))
+            && self.batch_bytes < BATCH_BYTES_MAX
+        {
             self.release_at
         } else {
             Duration::ZERO
@@ -134,6 +161,7 @@ impl Proposals {
 
     pub(super) fn shrink(&mut self) {
         self.batch.shrink_to_fit();
+        self.batch_ends.shrink_to_fit();
     }
 
     pub(super) fn stop(&mut self) {
@@ -141,6 +169,11 @@ impl Proposals {
             respond.fail(ProposeError::Stopped);
         }
     }
+}
+
+/// Returns how many uncommitted batches make the next one wait.
+fn quick_batches_max(state: &State) -> usize {
+    state.options.core.limits.inflight_messages_max.div_ceil(2)
 }
 
 #[cfg(test)]
