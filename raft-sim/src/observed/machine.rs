@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raft_rsm::raft_core::{EntryId, LogIndex};
 use raft_rsm::wire::encode_command;
-use raft_rsm::{Admission, Context, SnapshotView, StateMachine};
+use raft_rsm::{Admission, Authorization, Context, SnapshotView, StateMachine};
 
 use super::database::last_of;
 use super::{Database, Observer};
@@ -65,6 +65,7 @@ impl<M: StateMachine> ObservedMachine<M> {
     }
 }
 
+#[warn(clippy::missing_trait_methods, reason = "a default would hide the inner machine's method")]
 impl<M: StateMachine> StateMachine for ObservedMachine<M> {
     type Command = M::Command;
     type Response = M::Response;
@@ -131,9 +132,17 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         self.machine().admission()
     }
 
-    // `query_with_time` keeps its default, because a model cannot know a node's estimate of the time.
+    fn authorization(&self) -> Authorization<M::Command> {
+        self.machine().authorization()
+    }
+
     fn query(&self, query: M::Query) -> M::Answer {
         self.machine().query(query)
+    }
+
+    // The inner machine does not get the time, because a model cannot know a node's estimate of it.
+    fn query_with_time(&self, query: M::Query, _: Duration) -> M::Answer {
+        self.query(query)
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
@@ -168,5 +177,50 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
             self.observer.emit(Event::StateSaving { node: self.observer.node, last });
         }
         database.save(&mut *self.machine(), bookmark)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_rsm::{ClientError, ClientOptions};
+
+    use super::*;
+    use crate::{Cluster, Simulation};
+
+    /// Lets clients send only the command `true`.
+    struct Guarded;
+
+    impl StateMachine for Guarded {
+        type Command = bool;
+        type Response = ();
+        type Query = ();
+        type Answer = ();
+
+        fn authorization(&self) -> Authorization<bool> {
+            Arc::new(|_, is_public| is_public.then_some(()).ok_or_else(|| "private".to_owned()))
+        }
+
+        fn apply(&mut self, _: &Context, _: bool) {}
+
+        fn query(&self, (): ()) {}
+
+        fn snapshot(&self) -> Box<dyn SnapshotView> {
+            ().snapshot()
+        }
+
+        fn restore(&mut self, _: &mut dyn io::Read) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn simulated_node_checks_the_machines_authorization() {
+        let scenario = |cluster: Cluster<Guarded>| async move {
+            let client = cluster.client(0, ClientOptions::default());
+            client.propose(&true).await.unwrap();
+            let refused = client.propose(&false).await;
+            assert!(matches!(refused, Err(ClientError::NotAdmitted { .. })), "{refused:?}");
+        };
+        Simulation::new(0).nodes(1).machine(|| Guarded).scenario(|_| {}, scenario).unwrap();
     }
 }
