@@ -15,6 +15,7 @@ mod leader_completeness;
 pub mod linearizability;
 mod liveness;
 mod log_matching;
+mod read_rounds;
 pub mod stale;
 mod state_machine_safety;
 mod stored;
@@ -32,12 +33,15 @@ pub use self::leader_completeness::LeaderCompleteness;
 pub use self::liveness::{LEADER_WITHIN, Liveness};
 pub(crate) use self::liveness::{SLOW_CATCH_UP, SLOW_LINK_BYTES_PER_SECOND_MIN};
 pub use self::log_matching::LogMatching;
+use self::read_rounds::ReadRounds;
+pub(crate) use self::read_rounds::round_number;
 pub use self::state_machine_safety::StateMachineSafety;
 pub use self::stored::{Log, State, Stored, Writing};
 pub use self::view::{Committed, NodeView, View};
 use crate::event::Event;
 
-/// The name of the checker that examines the clients' history after a run.
+/// The name of the checker that examines the clients' history after a run, and the confirmations of
+/// reads during it.
 pub const LINEARIZABILITY: &str = "linearizability";
 
 /// The name of the checker that examines the answers to stale reads after a run.
@@ -106,6 +110,7 @@ pub(crate) fn all_with(budgets: BudgetsChecker, operation_max: Duration) -> Vec<
         Box::new(ExactlyOnce::default()),
         Box::new(budgets),
         Box::new(Liveness::new(operation_max)),
+        Box::new(ReadRounds::default()),
     ]
 }
 
@@ -117,7 +122,7 @@ mod tests {
     fn checkers_have_the_listed_names() {
         let mut names: Vec<&str> =
             all(Budgets::none(), Duration::MAX).iter().map(|checker| checker.name()).collect();
-        names.extend([LINEARIZABILITY, STALE_READS, SAME_STATE, WORKLOAD]);
+        names.extend([STALE_READS, SAME_STATE, WORKLOAD]);
         assert_eq!(names, NAMES);
     }
 }

@@ -12,7 +12,7 @@ use crate::cluster::NodeSetup;
 use crate::disk::Operation;
 use crate::event::Crash;
 use crate::faults::{Beside, Change, Fault, Faults, FaultsError, Moment, Planned, Target};
-use crate::network::{Conditions, Delay};
+use crate::network::{Conditions, Delay, Passage};
 use crate::random::Random;
 
 const MS: Duration = Duration::from_millis(1);
@@ -159,6 +159,7 @@ impl Plan {
         let baseline = match shape.index(6) {
             0 | 1 if bounds.faults.bad_network => Conditions::unreliable(),
             2 if bounds.faults.bad_network => with_long_tail(Conditions::reliable()),
+            _ if bounds.faults.bad_network && has_read_bursts(seed, bounds) => long_links(),
             _ => Conditions::reliable(),
         };
         let mut faults = draw_faults(&mut random.fork("faults"), &ids, clients, bounds);
@@ -366,6 +367,17 @@ fn group_of(ids: &[NodeId], mask: u64) -> Vec<NodeId> {
 fn clients_of(clients: usize, mask: u64) -> Vec<u64> {
     let is_any = mask >> 63 == 1;
     (0..clients as u64).filter(|client| is_any && mask >> (client % 63) & 1 == 1).collect()
+}
+
+/// Whether a run has bursts of reads. A third of the seeds have them.
+pub(crate) fn has_read_bursts(seed: u64, bounds: &Bounds) -> bool {
+    bounds.draws_settings && Random::new(seed).fork("read bursts").chance(0.33)
+}
+
+/// Returns reliable links with a steady round trip, on which heartbeat rounds for reads overlap.
+fn long_links() -> Conditions {
+    let passage = Passage::through(Delay::Uniform(5 * MS..6 * MS));
+    Conditions { requests: passage.clone(), responses: passage, ..Conditions::reliable() }
 }
 
 fn with_long_tail(mut conditions: Conditions) -> Conditions {

@@ -185,7 +185,7 @@ impl Listener for Recorder {
         event.write_to(&mut inner.digest);
         inner.counts.count(&event);
         inner.longest.observe(&event);
-        inner.counting.count(&mut inner.counts, &inner.view, &event);
+        inner.counting.count(&mut inner.counts, now, &inner.view, &event);
         if let Some(trace) = &inner.trace {
             trace(&format!("{} {}", trace::time(now), trace::line(&event)));
         }

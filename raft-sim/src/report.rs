@@ -1,12 +1,16 @@
 //! A [`Report`] tells what happened in a run, with the [`Counts`] of its events.
 
+mod overlaps;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_rsm::Consistency;
 use raft_rsm::raft_core::{NodeId, Role, Term};
+use raft_rsm::transport::Packet;
 use serde::Serialize;
 
+use self::overlaps::Overlaps;
 use crate::checkers::View;
 use crate::checkers::linearizability::Undecided;
 use crate::disk::DiskCounters;
@@ -72,9 +76,9 @@ pub struct Counts {
     /// Faults that took effect, by kind.
     pub faults: BTreeMap<String, u64>,
     /// The counts of the workload: see [`Workload::counts`](crate::Workload::counts). The simulator
-    /// adds the hand-overs by priority, the starts of a leader's work, the commands that nodes applied
-    /// in their own tasks, the entries that a leader applied before they were on its disk, and the
-    /// crashes in that state.
+    /// adds the overlapping read rounds, the hand-overs by priority, the starts of a leader's work,
+    /// the commands that nodes applied in their own tasks, the entries that a leader applied before
+    /// they were on its disk, and the crashes in that state.
     pub workload: BTreeMap<String, u64>,
     /// Counters of the network, for all nodes together.
     pub network: NetworkCounters,
@@ -124,14 +128,28 @@ pub(crate) struct Counting {
     queries: BTreeMap<CallId, (NodeId, Consistency)>,
     /// The term in which each leader entered its joint configuration.
     entered_in: BTreeMap<NodeId, Term>,
+    overlaps: Overlaps,
 }
 
 impl Counting {
     /// Counts the events whose meaning depends on earlier events. `before` is the state of the
     /// cluster before the event.
     #[expect(clippy::wildcard_enum_match_arm, reason = "only a few kinds of events matter here")]
-    pub(crate) fn count(&mut self, counts: &mut Counts, before: &View, event: &Event) {
+    pub(crate) fn count(
+        &mut self,
+        counts: &mut Counts,
+        now: Duration,
+        before: &View,
+        event: &Event,
+    ) {
         match event {
+            Event::Sent { packet, .. } => {
+                if let Packet::Raft(envelope) = &**packet
+                    && self.overlaps.starts_one(now, envelope)
+                {
+                    *counts.workload.entry(overlaps::KEY.to_owned()).or_default() += 1;
+                }
+            }
             Event::Asked { call, to, kind: RequestKind::Query(consistency), .. } => {
                 self.queries.insert(*call, (*to, *consistency));
             }

@@ -5,11 +5,13 @@
 //! - `drive.rs`: runs the steps of the executor.
 //! - `fencing.rs`: work of the leader, and the check of its fencing numbers.
 //! - `limits.rs`: the limits within which the nodes must stay.
+//! - `read_bursts.rs`: reads in quick succession.
 //! - `restores.rs`: backups, and the clusters that are restored from them.
 
 mod drive;
 mod fencing;
 mod limits;
+mod read_bursts;
 mod restores;
 mod story;
 
@@ -36,7 +38,7 @@ use crate::history::History;
 use crate::model::Model;
 use crate::nemesis::Nemesis;
 use crate::network::Network;
-use crate::plan::{Bounds, Plan, PlanError};
+use crate::plan::{Bounds, Plan, PlanError, has_read_bursts};
 use crate::random::Random;
 use crate::recorder::{Recorder, TraceTo, Violation};
 use crate::report::{Counts, Report};
@@ -276,6 +278,9 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         }
         let fencing = Fencing::draw(plan.seed).filter(|_| self.bounds.draws_settings);
         fencing.iter().for_each(|fencing| fencing.begin(&run.cluster));
+        if has_read_bursts(plan.seed, &self.bounds) {
+            read_bursts::begin(&run.cluster, Random::new(plan.seed).fork("bursts"), plan.duration);
+        }
         if self.bounds.faults.bit_rot {
             run.cluster.begin_rot();
         }

@@ -12,6 +12,7 @@
 //! | `early_apply.rs` | a leader whose disk is slower than those of its followers |
 //! | `sectors.rs` | a power failure that destroys the last sector of a log |
 //! | `slow_links.rs` | a catch-up by snapshot and by log, at the speed of the link |
+//! | `long_links.rs` | the time of reads and writes under load, in round trips |
 //! | `failover.rs`, `idle.rs` | the time without a leader, and the traffic of an idle cluster |
 //! | `leaders.rs` | work of the leader, and preferred leaders |
 //! | `log_time.rs` | timeouts in log time, which expire at the same entry on all nodes |
@@ -34,6 +35,7 @@ mod leaders;
 mod ledger;
 mod log;
 mod log_time;
+mod long_links;
 mod pauses;
 mod persistence;
 mod rsm;

@@ -1,0 +1,132 @@
+//! Checks that a leader confirms a follower's read only by a heartbeat round that started after the
+//! request had arrived (diss. §6.4). The clients' history shows a confirmation by an older round
+//! only if another leader commits an entry in that moment, which is rare.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_rsm::raft_core::{Envelope, Message, NodeId, ReadOutcome, Term};
+use raft_rsm::transport::Packet;
+
+use super::{Checker, LINEARIZABILITY, View};
+use crate::event::{Event, ParcelId};
+
+/// Removes the bits of a round that differ between its receivers: see `docs/formats.md`.
+pub(crate) fn round_number(round: u64) -> u64 {
+    round & ((1 << 47) - 1)
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ReadRounds {
+    leaders: BTreeMap<(NodeId, Term), Leader>,
+    /// The requests for a read index that are in flight, and the answers that could confirm a read.
+    in_flight: BTreeMap<ParcelId, Envelope>,
+}
+
+#[derive(Debug, Default)]
+struct Leader {
+    /// The latest round that the leader has sent.
+    sent: Option<u64>,
+    /// The latest round that any peer has answered while a read was pending.
+    answered: Option<u64>,
+    /// The pending reads by sender and context, each with the value of `sent` at its arrival.
+    reads: BTreeMap<(NodeId, u64), Option<u64>>,
+}
+
+impl ReadRounds {
+    fn leader(&mut self, id: NodeId, term: Term) -> &mut Leader {
+        self.leaders.entry((id, term)).or_default()
+    }
+
+    fn sent(&mut self, view: &View, parcel: ParcelId, envelope: &Envelope) -> Result<(), String> {
+        let Envelope { from, to, term, .. } = *envelope;
+        match envelope.message {
+            Message::Heartbeat { round: Some(round), .. } => {
+                self.leader(from, term).sent = Some(round_number(round));
+            }
+            Message::HeartbeatResponse { .. } if self.leader(to, term).reads.is_empty() => {}
+            Message::HeartbeatResponse { .. } | Message::ReadIndex { .. } => {
+                self.in_flight.insert(parcel, envelope.clone());
+            }
+            Message::ReadIndexResponse { context, outcome } => {
+                // The view can lack a leader's latest configuration, in which it may be the only voter.
+                let needs_answer =
+                    view.node(from).is_some_and(|node| node.configuration.voters().len() > 2);
+                let leader = self.leader(from, term);
+                if let Some(before) = leader.reads.remove(&(to, context))
+                    && matches!(outcome, ReadOutcome::Confirmed(_))
+                    && needs_answer
+                    && leader.answered <= before
+                {
+                    return Err(format!(
+                        "node {from} confirms a read of node {to}, although no peer has answered a heartbeat round that started after the read"
+                    ));
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn delivered(&mut self, parcel: ParcelId) {
+        let Some(Envelope { from, to, term, message, .. }) = self.in_flight.remove(&parcel) else {
+            return;
+        };
+        let leader = self.leader(to, term);
+        if let Message::ReadIndex { context } = message {
+            leader.reads.insert((from, context), leader.sent);
+        } else if let Message::HeartbeatResponse { round, .. } = message {
+            leader.answered = leader.answered.max(Some(round_number(round)));
+        }
+    }
+}
+
+impl Checker for ReadRounds {
+    fn name(&self) -> &'static str {
+        LINEARIZABILITY
+    }
+
+    fn observe(&mut self, _: Duration, before: &View, event: &Event) -> Result<(), String> {
+        if let Event::Sent { parcel, packet, .. } = event
+            && let Packet::Raft(envelope) = &**packet
+        {
+            self.sent(before, *parcel, envelope)?;
+        } else if let Event::Delivered { parcel, .. } = event {
+            self.delivered(*parcel);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_rsm::raft_core::{Configuration, Incarnation, LogIndex};
+
+    use super::super::fixtures::{assert_caught, check_events, sent, started};
+    use super::*;
+
+    #[test]
+    fn checker_reports_read_confirmed_by_an_older_round() {
+        let (node, index) = (NodeId(1), LogIndex(1));
+        let heartbeat = |round| sent(1, 2, 1, Message::Heartbeat { commit: index, round });
+        let arrives = Event::Delivered { parcel: ParcelId(0), to: node };
+        let check = |round| {
+            let configuration = Configuration::new([1, 2, 3].map(NodeId), []);
+            let (incarnation, outcome) = (Incarnation(0), ReadOutcome::Confirmed(index));
+            let story = [
+                started(1),
+                Event::Configured { node, incarnation, configuration, leads: Some(Term(1)) },
+                heartbeat(Some(7)),
+                sent(3, 1, 1, Message::ReadIndex { context: 70 }),
+                arrives.clone(),
+                heartbeat(Some(8)),
+                sent(2, 1, 1, Message::HeartbeatResponse { round, received: index }),
+                arrives.clone(),
+                sent(1, 3, 1, Message::ReadIndexResponse { context: 70, outcome }),
+            ];
+            check_events(ReadRounds::default(), &story)
+        };
+        assert_eq!(check(8), Ok(()));
+        assert_caught(check(7), "node 1 confirms a read of node 3");
+    }
+}

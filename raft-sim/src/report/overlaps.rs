@@ -1,0 +1,36 @@
+//! Recognizes overlapping heartbeat rounds for reads in the packets of a run.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use raft_rsm::raft_core::{Envelope, Message, NodeId};
+
+use crate::checkers::round_number;
+
+/// The key of the count in [`super::Counts::workload`].
+pub(super) const KEY: &str = "overlapping read rounds";
+
+/// The shortest heartbeat interval of a plan. Within it, at most one round is periodic.
+const RECENT: Duration = Duration::from_millis(15);
+
+/// For each leader: its recent rounds that no peer has answered, with their start times.
+#[derive(Debug, Default)]
+pub(super) struct Overlaps(BTreeMap<NodeId, VecDeque<(u64, Duration)>>);
+
+impl Overlaps {
+    /// Returns whether `sent` starts a round while two recent ones are unanswered. Two of these three
+    /// rounds were started for reads, apart from the few for changes of membership.
+    pub(super) fn starts_one(&mut self, now: Duration, sent: &Envelope) -> bool {
+        if let Message::HeartbeatResponse { round, .. } = sent.message {
+            self.0.entry(sent.to).or_default().retain(|(open, _)| *open > round_number(round));
+        }
+        let Message::Heartbeat { round: Some(round), .. } = sent.message else { return false };
+        let (rounds, round) = (self.0.entry(sent.from).or_default(), round_number(round));
+        if rounds.back().is_some_and(|(latest, _)| *latest == round) {
+            return false;
+        }
+        rounds.retain(|(_, started_at)| now < *started_at + RECENT);
+        rounds.push_back((round, now));
+        rounds.len() > 2
+    }
+}

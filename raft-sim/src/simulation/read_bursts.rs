@@ -1,0 +1,38 @@
+//! Bursts of linearizable reads in the processes of the nodes. The clients of a run read too seldom
+//! to make heartbeat rounds overlap.
+
+use std::time::Duration;
+
+use raft_rsm::{Consistency, StateMachine};
+
+use crate::cluster::Cluster;
+use crate::random::Random;
+
+const PAUSE_MAX: Duration = Duration::from_secs(3);
+const READS_IN_A_BURST: usize = 12;
+
+/// The longest time between two reads of a burst.
+const SPACING_MAX: Duration = Duration::from_millis(2);
+
+/// Starts bursts at random times before `until`. Each read goes to a random node.
+pub(super) fn begin<M: StateMachine>(cluster: &Cluster<M>, mut random: Random, until: Duration) {
+    let (world, cluster) = (cluster, cluster.clone());
+    drop(world.spawn(async move {
+        loop {
+            cluster.sleep(random.duration(&(Duration::ZERO..PAUSE_MAX))).await;
+            if cluster.now() >= until {
+                return;
+            }
+            for _ in 0..READS_IN_A_BURST {
+                let id = *random.choose(&cluster.ids());
+                if let Some(replica) = cluster.replica(id) {
+                    cluster.report_own_read(id);
+                    let read =
+                        async move { replica.query_nothing(Consistency::Linearizable).await };
+                    drop(cluster.spawn(read));
+                }
+                cluster.sleep(random.duration(&(Duration::ZERO..SPACING_MAX))).await;
+            }
+        }
+    }));
+}
