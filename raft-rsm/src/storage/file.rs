@@ -42,7 +42,8 @@ pub struct FileStorageOptions {
     pub segment_bytes: u64,
     /// The log's file is extended by this many zero bytes at a time. The default is 256 KiB. A
     /// write that extends the file takes longer to become durable. With 0, each write extends the
-    /// file.
+    /// file. The log also writes no zeroes while the mean length of its writes exceeds an eighth of
+    /// this value, because the zeroes would cost more time than they save.
     pub preallocate_bytes: u64,
 }
 

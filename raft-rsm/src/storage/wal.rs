@@ -57,6 +57,9 @@ const BUFFER_KEPT_BYTES_MAX: usize = 1024 * 1024;
 /// overwrite. It does so only if at least this many records of the same length fit into the zeroes.
 /// For fewer records, writing the zeroes takes more time than it saves.
 const PREALLOCATE_RECORDS_MIN: u64 = 4;
+/// The same for records of the mean length in the segment. This limit also applies to the zeroes of
+/// the next segment.
+const PREALLOCATE_MEAN_RECORDS_MIN: u64 = 8;
 
 pub(super) enum Attempt {
     Durable,
@@ -84,6 +87,7 @@ struct Writer {
     checked: Option<LastRecord>,
     /// The length of the file, in bytes. The bytes after the last record are zeroes.
     allocated: u64,
+    appended: Appended,
     next_sequence: u64,
     marker: MarkerFile,
     /// Whether other threads may prepare the next segment and remove old ones.
@@ -100,6 +104,21 @@ struct Writer {
     buffer: Vec<u8>,
     offsets: Vec<u32>,
     zeroes: Vec<u8>,
+}
+
+/// The records that this process has appended to the last segment.
+#[derive(Default)]
+struct Appended {
+    records: u64,
+    bytes: u64,
+}
+
+impl Appended {
+    /// Whether the records are so short on average that zeroes ahead of them save time. A single
+    /// record does not show this: under load, short records alternate with long ones.
+    fn are_short(&self, preallocate_bytes: u64) -> bool {
+        self.bytes / self.records.max(1) <= preallocate_bytes / PREALLOCATE_MEAN_RECORDS_MIN
+    }
 }
 
 #[derive(Copy, Clone)]
@@ -147,6 +166,7 @@ impl Wal {
             file: tail.file,
             path: tail.path,
             allocated,
+            appended: Appended::default(),
             next_sequence: marker.sequence + 1,
             marker: MarkerFile::open(fs.as_ref(), &dir, owner.identity.incarnation, marker)?,
             has_background_work: false,
@@ -249,7 +269,7 @@ impl Wal {
             self.remove_compacted_segments(writer)?;
         }
         marked?;
-        self.begin_spare_if_due(writer, writer.last.end - writer.last.offset);
+        self.begin_spare_if_due(writer);
         then(writer.state.terms.last())
     }
 
@@ -265,11 +285,11 @@ impl Wal {
         Ok(Synced { changes_vote: vote(&writer.state) != vote(&before) })
     }
 
-    fn begin_spare_if_due(&self, writer: &Writer, record_bytes: u64) {
+    fn begin_spare_if_due(&self, writer: &Writer) {
         let FileStorageOptions { segment_bytes, preallocate_bytes, .. } = self.env.options;
         if writer.has_background_work
             && writer.last.end >= segment_bytes / 2
-            && record_bytes <= preallocate_bytes / PREALLOCATE_RECORDS_MIN
+            && writer.appended.are_short(preallocate_bytes)
         {
             self.spare.begin(&*self.reader.fs, &*self.env.runtime, &self.reader.dir, segment_bytes);
         }
@@ -292,6 +312,7 @@ impl Wal {
         writer.closed.retain(|record| self.removal.is_needed(record.segment));
         writer.closed.push(writer.last);
         writer.next_sequence += 1;
+        writer.appended = Appended::default();
         (writer.file, writer.path, writer.last) = (file, path, first);
         Ok(())
     }
@@ -343,6 +364,7 @@ impl Writer {
             // writing their bytes twice, first as zeroes, takes more time than the commit.
             let ahead = (self.zeroes.len() as u64).min(segment_bytes.saturating_sub(end));
             if bytes <= ahead / PREALLOCATE_RECORDS_MIN
+                && self.appended.are_short(self.zeroes.len() as u64)
                 && let Some(zeroes) = usize::try_from(ahead).ok().and_then(|n| self.zeroes.get(..n))
             {
                 match self.file.write_at(zeroes, end) {
@@ -370,6 +392,8 @@ impl Writer {
     fn sync(&mut self, bytes: u64) -> Result<(), StorageError> {
         self.file.sync().map_err(StorageError::io("sync", &self.path))?;
         self.last = LastRecord { offset: self.last.end, end: self.last.end + bytes, ..self.last };
+        self.appended.records += 1;
+        self.appended.bytes += bytes;
         self.is_torn = false;
         self.next_sequence += 1;
         if self.buffer.capacity() > BUFFER_KEPT_BYTES_MAX {

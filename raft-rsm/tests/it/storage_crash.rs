@@ -204,7 +204,7 @@ fn run(seed: u64) {
     let disk = TestDisk::new(seed);
     let mut options = options();
     options.segment_bytes = 200 + chance.below(5000);
-    options.preallocate_bytes = chance.below(3) * 500;
+    options.preallocate_bytes = chance.below(3) * 1000;
     let first = chance.configuration();
     let mut model = Model::new(first.clone());
     let mut storage: FileStorage = create(&disk, &options, first).unwrap();
@@ -264,7 +264,7 @@ fn storage_keeps_acknowledged_writes_after_any_crash() {
 
 #[test]
 fn crash_at_each_file_operation_leaves_allowed_state() {
-    let options = FileStorageOptions { segment_bytes: 8000, preallocate_bytes: 1000, ..options() };
+    let options = FileStorageOptions { segment_bytes: 8000, preallocate_bytes: 2000, ..options() };
     for operation in 1.. {
         let (mut chance, disk) = (Chance(1), TestDisk::new(1));
         let first = chance.configuration();

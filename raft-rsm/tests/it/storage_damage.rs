@@ -357,7 +357,7 @@ fn compaction_removes_only_earlier_segments() {
 fn disk_holds_at_most_two_extra_segments() {
     let mut options = options();
     options.segment_bytes = 10_000;
-    options.preallocate_bytes = 1000;
+    options.preallocate_bytes = 2000;
     let (disk, storage) = log(&options, 0);
     let dir = options.dir.join("log");
     for index in 1..=2000 {

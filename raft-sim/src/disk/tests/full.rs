@@ -117,3 +117,32 @@ fn writes_into_spare_files_survive_each_crash() {
     let disk = (0..).find_map(|changes| crash_after(changes, 600, false)).unwrap();
     assert_eq!(disk.read_file(Path::new(SPARE)), None, "a start removes the spare file");
 }
+
+#[test]
+fn zeroes_are_written_only_while_records_are_short() {
+    let disk = Disk::new(Random::new(0));
+    let options = FileStorageOptions {
+        segment_bytes: 64 * 1024,
+        preallocate_bytes: 4096,
+        ..FileStorageOptions::new("/data", ClusterId(7), NodeId(1))
+    };
+    let runtime = Arc::new(GrowingDisk(disk.clone()));
+    let created = FileStorage::create(options, Configuration::default(), disk.mount(), runtime);
+    let storage = block_on(created).unwrap();
+    block_on(storage.load_partial()).unwrap();
+    let mut indexes = (1..).map(LogIndex);
+    // Appends 400 kB in records of these lengths. Returns the written bytes as a percentage of that.
+    let mut percent_written = |lengths: &[usize]| {
+        let before = disk.counters().written_bytes;
+        for length in lengths.repeat(400_000 / lengths.iter().sum::<usize>()) {
+            let id = EntryId::new(Term(1), indexes.next().unwrap());
+            let entries = vec![Entry::command(id, vec![1; length])].into();
+            let write =
+                Write { id: WriteId(0), reset: None, compact: None, entries, hard_state: None };
+            block_on(storage.write(write)).unwrap();
+        }
+        (disk.counters().written_bytes - before) / 4000
+    };
+    let (mixed, short) = (percent_written(&[100, 3900]), percent_written(&[400]));
+    assert!(mixed < 115 && short > 200, "{mixed} % and {short} %");
+}
