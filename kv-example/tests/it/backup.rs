@@ -125,7 +125,10 @@ fn backup_to_url_is_restored_or_names_the_feature() {
     if !cfg!(feature = "cloud") {
         return [backup(), restore()].iter().for_each(|ran| ran.fails(2, &["--features cloud"]));
     }
-    restore().fails(2, &[&url, "no complete backup"]);
+    let new = format!("{data}-new");
+    run(&["restore", "--from", &url, "--data", &new, "--members", &members])
+        .fails(2, &[&url, "no complete backup"]);
+    assert!(!fs::exists(new).unwrap(), "a failed download leaves no directory");
     assert!(backup().ok().text().contains(&format!("{url}/log/")));
     backup().fails(2, &["choose a new place"]);
     cluster.lose(1);

@@ -194,6 +194,7 @@ impl Target {
         let mut owner = data_dir::parse_identity(manifest.identity.clone().into(), dir)?;
         (owner.is_unfinished, owner.has_file_list) = (true, true);
         let lock = incomplete::mark(&**fs, dir)?;
+        incomplete::discard_earlier_copy(&**fs, dir)?;
         DataDir::write_files(&**fs, dir, &owner, |_| {
             let mut list = Vec::new();
             for (file, (name, bytes)) in manifest.files.iter().enumerate() {

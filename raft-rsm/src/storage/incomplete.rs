@@ -29,16 +29,22 @@ pub(super) fn refusal(dir: &Path) -> StorageError {
 /// Creates, locks and marks the directory for a copy. It must be unused, or marked already.
 pub(super) fn mark(fs: &dyn FileSystem, dir: &Path) -> Result<Box<dyn Lock>, StorageError> {
     let lock = data_dir::lock_new(fs, dir, refuse_other_data)?;
-    let (marker, identity) = (dir.join(INCOMPLETE), dir.join(IDENTITY));
+    let marker = dir.join(INCOMPLETE);
     match fs.create(&marker) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         created => created.and_then(|file| file.sync()),
     }
     .map_err(StorageError::io("create", &marker))?;
-    // An earlier attempt may have written the identity, which says that all other files are there.
-    empty_if_missing(fs.remove(&identity)).map_err(StorageError::io("remove", &identity))?;
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
     Ok(lock)
+}
+
+/// Gives up the earlier copy in the marked and locked directory `dir`, if there is one. Its identity
+/// says that all other files are there, so it must go before any of them changes.
+pub(super) fn discard_earlier_copy(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+    let identity = dir.join(IDENTITY);
+    empty_if_missing(fs.remove(&identity)).map_err(StorageError::io("remove", &identity))?;
+    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
 }
 
 /// Removes the marker durably, if there is one.

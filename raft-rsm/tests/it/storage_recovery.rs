@@ -324,6 +324,19 @@ fn interrupted_backup_is_refused_and_can_be_repeated() {
 }
 
 #[test]
+fn restore_from_a_bad_source_keeps_the_earlier_copy() {
+    let (backup, disk, dir) = (TestDisk::new(0), TestDisk::new(0), options().dir);
+    back_up(&survivor(0), &backup).unwrap();
+    let copy = |from: &TestDisk| {
+        Restore::begin_within(&*disk.life(), &dir)?.copy_between(from.life(), &dir, disk.life())
+    };
+    copy(&backup).unwrap();
+    copy(&TestDisk::new(0)).unwrap_err();
+    recover(&disk, &alone()).unwrap();
+    assert_eq!(entries(&open_whichever(&disk).unwrap(), 10), written().entries.to_vec());
+}
+
+#[test]
 fn interrupted_restore_is_refused_and_can_be_repeated() {
     let (backup, dir) = (TestDisk::new(0), options().dir);
     back_up(&survivor(0), &backup).unwrap();

@@ -95,11 +95,11 @@ pub(super) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
     let bucket = bucket_at(&from)?;
     // The directory is marked first, because the download and the check can take long.
     let restore = Restore::begin(&data).map_err(Failure::caused)?;
-    let dir = match &bucket {
-        Some((bucket, staged)) => bucket.download(staged.path()).await.map(|()| staged.path())?,
-        None => &from,
+    let (dir, fetched) = match &bucket {
+        Some((bucket, staged)) => (staged.path(), bucket.download(staged.path()).await),
+        None => (from.as_path(), Ok(())),
     };
-    let (backup, node) = match check_backup(dir, id, &members) {
+    let (backup, node) = match fetched.and_then(|()| check_backup(dir, id, &members)) {
         Ok(checked) => checked,
         Err(failure) => {
             restore.cancel();

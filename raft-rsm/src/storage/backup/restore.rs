@@ -73,7 +73,7 @@ impl Restore {
     }
 
     /// Undoes [`Restore::begin`] as far as possible, for example because the backup is damaged. The
-    /// directory of an earlier, interrupted restore stays marked.
+    /// directory of an earlier, interrupted restore keeps its files and its marker.
     pub fn cancel(self) {
         if !self.found.as_deref().is_some_and(incomplete::is_marked) {
             let _ = incomplete::unmark(&StdFileSystem, &self.dir);
