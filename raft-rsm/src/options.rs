@@ -22,10 +22,19 @@ pub struct Options {
     /// The number of bytes by which the log on disk may grow before the node takes the next
     /// snapshot. Default: 16 MiB.
     ///
-    /// If the image of the last snapshot is larger than this value, the log may grow by the size of
-    /// that image instead. Otherwise the node would write a large state again and again for a few
-    /// new entries. A state machine with a database saves its state at this interval instead.
+    /// With a large state, the log may grow further: see [`Options::snapshot_log_ratio`]. A state
+    /// machine with a database saves its state at this interval instead.
     pub snapshot_log_bytes: u64,
+    /// The log may also grow by this many times the size of the last snapshot before the node takes
+    /// the next one. Default: 3. Must be at least 1.
+    ///
+    /// With a higher value, the node writes a large state less often. With a lower value, a restart,
+    /// a backup and a new follower have less log to read.
+    ///
+    /// The node uses the ratio 1 if the log and the snapshot take more than a third of their room on
+    /// the disk, if [`crate::Storage::room_bytes`] returns `None`, or if the state machine has a
+    /// database. Set 1 if the disk has a limit that the node cannot see, such as some quotas.
+    pub snapshot_log_ratio: u32,
     /// The greatest size of the chunks in which a leader sends a snapshot, in bytes. Default: 256
     /// KiB. The transport must be able to carry such a chunk in one packet.
     ///
@@ -209,6 +218,7 @@ impl Options {
         Options {
             core: raft_core::Options::new(id),
             snapshot_log_bytes: 16 * MIB as u64,
+            snapshot_log_ratio: 3,
             snapshot_chunk_bytes: 256 * KIB,
             snapshot_bytes_per_second_max: None,
             snapshots_sending_max: 4,
@@ -271,6 +281,9 @@ impl Options {
         if self.snapshot_bytes_per_second_max.is_some_and(|bytes| bytes < chunk_bytes as u64) {
             return Err("snapshot_bytes_per_second_max is less than snapshot_chunk_bytes");
         }
+        if self.snapshot_log_ratio == 0 {
+            return Err("snapshot_log_ratio is 0");
+        }
         if self.snapshots_sending_max == 0 {
             return Err("snapshots_sending_max is 0");
         }
@@ -312,6 +325,7 @@ mod tests {
     fn options_without_snapshot_transfer_are_refused() {
         for senseless in [
             options(|options| options.snapshot_chunk_bytes = 0),
+            options(|options| options.snapshot_log_ratio = 0),
             options(|options| options.snapshots_sending_max = 0),
             options(|options| options.reads_at_once_max = 0),
             options(|options| options.snapshot_bytes_per_second_max = Some(0)),

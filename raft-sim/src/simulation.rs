@@ -247,7 +247,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
 
     fn carry_out(self, plan: &Plan, plant: impl FnOnce(&Cluster<M>)) -> Result<Report, Failure> {
         let is_watching = is_watching(self.watched_by)?;
-        let mut checkers = checkers::all(budgets(&plan.setups), OPERATION_MAX);
+        let mut checkers = checkers::all_with(budgets(&plan.setups), OPERATION_MAX);
         checkers.retain(|checker| is_watching(checker.name()));
         let trace = self.trace.clone();
         let run = Run::new(plan, checkers, Arc::clone(&self.machine), self.trace, self.timeline);
@@ -394,7 +394,7 @@ impl<M: StateMachine> Simulation<Factory<M>, ()> {
         plan.setups.iter_mut().for_each(set_up);
         plan.baseline = crate::network::Conditions::reliable();
         let is_watching = is_watching(self.watched_by)?;
-        let mut checkers = checkers::all(budgets(&plan.setups), Duration::MAX);
+        let mut checkers = checkers::all_with(budgets(&plan.setups), Duration::MAX);
         checkers.retain(|checker| is_watching(checker.name()));
         let run = Run::new(&plan, checkers, self.machine, self.trace, self.timeline);
         run.cluster.start_all();

@@ -102,10 +102,14 @@ pub struct NodeArgs {
     /// --election-timeout-ms]
     #[arg(long, value_name = "MS", value_parser = milliseconds)]
     heartbeat_ms: Option<Duration>,
-    /// Take a snapshot and compact the log each time the log has grown by this many bytes
-    /// [default: 16MiB]
+    /// Take a snapshot and compact the log each time the log has grown by this many bytes, and by
+    /// --snapshot-log-ratio [default: 16MiB]
     #[arg(long, value_name = "BYTES", value_parser = positive_size)]
     snapshot_log_bytes: Option<u64>,
+    /// If the disk has room, let the log grow to this many times the size of the last snapshot. A
+    /// higher number means fewer snapshots, and longer restarts [default: 3]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    snapshot_log_ratio: Option<u32>,
     /// Remember each `Idempotency-Key` of an HTTP request for this time. A write that is
     /// repeated later is made again. Use the same value on all nodes, because the value of the
     /// current leader applies [default: 10m]
@@ -273,6 +277,7 @@ impl NodeArgs {
         }
         options.name_age_max = self.idempotency_key_age.unwrap_or(options.name_age_max);
         options.snapshot_log_bytes = self.snapshot_log_bytes.unwrap_or(options.snapshot_log_bytes);
+        options.snapshot_log_ratio = self.snapshot_log_ratio.unwrap_or(options.snapshot_log_ratio);
         options.version_max = self.version_max.unwrap_or(options.version_max);
         options.priority = self.priority.unwrap_or(options.priority);
         Ok(())

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use raft_rsm::Consistency;
 use raft_rsm::raft_core::{Configuration, Message, NodeId, Term};
 use raft_rsm::transport::Packet;
+use raft_rsm::{Consistency, Options};
 
 use super::{Checker, View};
 use crate::event::{CallId, Event, OWN_READ, Operation, ParcelId, RequestKind};
@@ -31,8 +31,8 @@ pub struct Budgets {
     pub packet_bytes_max: usize,
     /// The greatest size of a node's log on disk at the end of the run, in bytes. The limit only
     /// applies to members, and only if all faults have ended. If the snapshot image is large, the
-    /// limit is twice the size of the image, because a node does not write a large snapshot to
-    /// compact a small log.
+    /// limit is twice its size times [`Options::snapshot_log_ratio`], because a node does not write
+    /// a large snapshot to compact a small log.
     pub log_bytes_max: u64,
     /// A node holds the end of its log in memory. This is the greatest size of that part, in bytes.
     /// If a single command is longer, the part can be larger too.
@@ -61,6 +61,8 @@ impl Budgets {
 #[derive(Debug)]
 pub struct BudgetsChecker {
     budgets: Budgets,
+    /// The greatest [`Options::snapshot_log_ratio`] of the nodes.
+    snapshot_log_ratio: u32,
     /// For each sender and receiver: the sender's latest term, and the times of the heartbeats that
     /// it sent in this term within the last second.
     heartbeats: BTreeMap<(NodeId, NodeId), (Term, VecDeque<Duration>)>,
@@ -91,16 +93,21 @@ impl Longest {
 }
 
 impl BudgetsChecker {
-    /// Creates the checker of a restored cluster, whose log has the entries of an earlier run.
-    pub(crate) fn after_restore(budgets: Budgets, longest: Longest) -> BudgetsChecker {
-        BudgetsChecker { longest, ..BudgetsChecker::new(budgets) }
+    /// Returns the checker for a restored cluster, whose log has the entries of an earlier run.
+    pub(crate) fn after_restore(self, longest: Longest) -> BudgetsChecker {
+        BudgetsChecker { longest, ..self }
     }
 
-    /// Creates a checker of these limits.
+    pub(crate) fn with_snapshot_log_ratio(self, snapshot_log_ratio: u32) -> BudgetsChecker {
+        BudgetsChecker { snapshot_log_ratio, ..self }
+    }
+
+    /// Creates a checker of these limits, for nodes with the default [`Options::snapshot_log_ratio`].
     #[must_use]
     pub fn new(budgets: Budgets) -> BudgetsChecker {
         BudgetsChecker {
             budgets,
+            snapshot_log_ratio: Options::new(NodeId(1)).snapshot_log_ratio,
             heartbeats: BTreeMap::new(),
             causes: Causes::default(),
             longest: Longest::default(),
@@ -283,7 +290,8 @@ impl Checker for BudgetsChecker {
         // The limit does not apply to a removed member: no leader tells it the commit index, so it
         // cannot compact its log.
         for (id, node) in end.members() {
-            let max = self.budgets.log_bytes_max.max(node.image_bytes.saturating_mul(2));
+            let by_image = node.image_bytes.saturating_mul(2 * u64::from(self.snapshot_log_ratio));
+            let max = self.budgets.log_bytes_max.max(by_image);
             let max = max.saturating_add(longest.saturating_mul(2));
             if node.log_bytes > max {
                 let bytes = node.log_bytes;
@@ -341,7 +349,7 @@ mod tests {
         longest.observe(&Event::Asked { call: CallId(1), client: 1, to, kind, bytes: 100_000 });
         let check = |bytes| {
             let packet = sent_bytes(1, 2, 1, heartbeat(None), bytes);
-            check_events(BudgetsChecker::after_restore(BUDGETS, longest), &[packet])
+            check_events(BudgetsChecker::new(BUDGETS).after_restore(longest), &[packet])
         };
         assert_eq!(check(100_200), Ok(()));
         assert_caught(check(101_000), "a packet of 101000 bytes");
@@ -355,7 +363,7 @@ mod tests {
                 (*log_bytes, *tail_bytes, *image_bytes) = (log, tail, image);
             }
             let story = [&[started(1), progress], rest].concat();
-            check_events(BudgetsChecker::new(BUDGETS), &story)
+            check_events(BudgetsChecker::new(BUDGETS).with_snapshot_log_ratio(2), &story)
         };
         let (entry, healed) = (ENTRY_BYTES as u64, [Event::Healed]);
         assert_eq!(check(5000 + 2 * entry, 600 + entry, 0, &healed), Ok(()));
@@ -364,7 +372,8 @@ mod tests {
         // The limit on the log on disk only applies after all faults have ended, and it is higher
         // if the snapshot is large.
         assert_eq!(check(50_000, 0, 0, &[]), Ok(()));
-        assert_eq!(check(50_000, 0, 25_000, &healed), Ok(()));
+        assert_eq!(check(50_000, 0, 12_500, &healed), Ok(()));
+        assert_caught(check(50_000, 0, 12_000, &healed), "the limit is 48256");
     }
 
     #[test]

@@ -20,6 +20,8 @@ pub(super) fn draw(random: &Random, setups: &mut [NodeSetup], drift_ppm: u32) {
     draw_lease(&mut random.fork("lease"), setups, drift_ppm);
     draw_programs(&mut random.fork("programs"), setups);
     draw_batching(&mut random.fork("batching"), setups);
+    let ratio = *random.fork("snapshot ratio").choose(&[1, 1, 2, 3]);
+    setups.iter_mut().for_each(|setup| setup.options.snapshot_log_ratio = ratio);
 }
 
 fn draw_batching(random: &mut Random, setups: &mut [NodeSetup]) {
@@ -37,7 +39,7 @@ fn draw_sizes(random: &mut Random, setups: &mut [NodeSetup]) {
     let heartbeats = *random.choose(&[3, 5, 10]);
     let (pre_vote, check_quorum) = (random.index(4), random.index(4));
     let segment_bytes = *random.choose(&[512, 4 * 1024, 64 * 1024, 1024 * 1024]);
-    let preallocate_bytes = *random.choose(&[0, 512, 4096]);
+    let preallocate_bytes = *random.choose(&[0, 1024, 4096]);
     let snapshot_log_bytes = *random.choose(&[400, 1000, 8000, 64_000, 1024 * 1024]);
     let snapshot_chunk_bytes = *random.choose(&[64, 1000, 16 * 1024]);
     let request_timeout = SECOND * *random.choose(&[1, 2, 10]);

@@ -1,10 +1,10 @@
 //! The limits within which the nodes of a run must stay.
 
-use crate::checkers::Budgets;
+use crate::checkers::{Budgets, BudgetsChecker};
 use crate::cluster::NodeSetup;
 
-/// Derives the limits for the budgets checker from the nodes' settings.
-pub(super) fn budgets(setups: &[NodeSetup]) -> Budgets {
+/// Creates the budgets checker, with limits that follow from the nodes' settings.
+pub(super) fn budgets(setups: &[NodeSetup]) -> BudgetsChecker {
     /// How many heartbeats per second are allowed in addition to `1 s / interval`. There are three
     /// reasons for more: clocks can run fast, a new leader sends a heartbeat at once, and a
     /// membership change checks twice that a majority answers.
@@ -32,5 +32,6 @@ pub(super) fn budgets(setups: &[NodeSetup]) -> Budgets {
         let heartbeats = usize::try_from(1000 / interval + HEARTBEATS_MORE).unwrap_or(usize::MAX);
         budgets.heartbeats_a_second_max = budgets.heartbeats_a_second_max.max(heartbeats);
     }
-    budgets
+    let ratio = setups.iter().map(|setup| setup.options.snapshot_log_ratio).max();
+    BudgetsChecker::new(budgets).with_snapshot_log_ratio(ratio.unwrap_or(1))
 }

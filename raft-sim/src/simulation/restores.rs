@@ -28,7 +28,7 @@ use super::fencing::Fencing;
 use super::limits::budgets;
 use super::story::catch_up;
 use super::{Failure, OPERATION_MAX, OVERTIME_MAX, RECOVERED_WITHIN, Run};
-use crate::checkers::{self, BudgetsChecker, LEADER_WITHIN, Longest};
+use crate::checkers::{self, LEADER_WITHIN, Longest};
 use crate::cluster::Cluster;
 use crate::event::{Event, Listener};
 use crate::executor::WORLD;
@@ -184,7 +184,7 @@ impl<M: StateMachine> Restores<M> {
         let plan = self.plan(first, node);
         let wall_time = WALL_ORIGIN + *elapsed;
         let mut lineage = self.lineages[place].restored(backup, wall_time);
-        let budgets = BudgetsChecker::after_restore(budgets(&plan.setups), self.longest);
+        let budgets = budgets(&plan.setups).after_restore(self.longest);
         let checkers = checkers::all_with(budgets, OPERATION_MAX);
         let checkers = checkers.into_iter().map(|checker| lineage.adapt(checker, backup)).collect();
         let trace = self.trace.clone().map(|trace| -> TraceTo {

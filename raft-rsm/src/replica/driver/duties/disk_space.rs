@@ -55,7 +55,12 @@ impl DiskSpace {
     }
 
     pub(super) fn free_bytes(&self) -> u64 {
-        self.measured_bytes.map_or(u64::MAX, |bytes| bytes.saturating_sub(self.written_bytes))
+        self.known_free_bytes().unwrap_or(u64::MAX)
+    }
+
+    /// Returns `None` if the storage does not report its free space.
+    pub(super) fn known_free_bytes(&self) -> Option<u64> {
+        self.measured_bytes.map(|bytes| bytes.saturating_sub(self.written_bytes))
     }
 
     /// Whether the write in progress waits for free space.

@@ -65,8 +65,10 @@ impl Snapshots {
     pub(super) fn new(stored: &Stored, program_version: u32, state: &State) -> Snapshots {
         let is_new = state.node.last().index == LogIndex::ZERO && state.node.lost().is_none();
         let database = |_| Database::new(&state.options, program_version, is_new);
+        // A stub replaces the snapshot of a machine with a database, and costs little.
+        let ratio = if stored.bookmark.is_some() { 1 } else { state.options.snapshot_log_ratio };
         Snapshots {
-            compaction: Compaction::new(state.options.snapshot_log_bytes),
+            compaction: Compaction::new(state.options.snapshot_log_bytes, ratio),
             newest: stored.snapshot,
             image_bytes: 0,
             building_since: Duration::ZERO,
@@ -121,6 +123,7 @@ impl Snapshots {
         let now = state.now;
         let log = LogExtent {
             bytes: state.log_bytes,
+            free_bytes: disk.known_free_bytes(),
             snapshot: self.last().index,
             applied: state.applied,
             last: state.node.last().index,
@@ -304,6 +307,18 @@ fn warn_of_full_disk(state: &State) {
 mod tests {
     use super::*;
     use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn snapshot_is_delayed_only_if_the_free_space_is_known() {
+        for (free_bytes, begun) in [(Some(1 << 40), 0), (None, 1)] {
+            let (mut state, disk) = (leader(), DiskSpace::new(free_bytes));
+            let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
+            snapshots.restored(EntryId::ZERO, 1 << 30, &state);
+            (state.applied, state.log_bytes) = (state.node.last().index, 2 << 30);
+            snapshots.run(&mut state, &mut Callers::default(), &disk, &Transfers::new(0));
+            assert_eq!(state.actions.len(), begun);
+        }
+    }
 
     #[test]
     fn caller_during_a_snapshot_waits_for_the_next_one() {

@@ -7,6 +7,8 @@ use raft_core::{LogIndex, WriteId};
 pub(crate) struct LogExtent {
     /// The size on disk, in bytes.
     pub(crate) bytes: u64,
+    /// The free space on the disk, in bytes, if it is known.
+    pub(crate) free_bytes: Option<u64>,
     /// The last entry in the newest snapshot.
     pub(crate) snapshot: LogIndex,
     /// The last applied entry, at which a new snapshot would end.
@@ -37,9 +39,10 @@ impl LogExtent {
 pub(crate) struct Compaction {
     /// How much the log may grow between two snapshots, in bytes.
     growth_bytes_max: u64,
-    /// The size of the newest snapshot's image, in bytes. If the image is larger than
-    /// `growth_bytes_max`, the log may grow by the size of the image instead. Otherwise a large
-    /// state would be written again and again for a few new entries.
+    /// On a disk with enough room, the log may also grow by this many times `image_bytes`.
+    ratio: u32,
+    /// The size of the newest snapshot's image, in bytes. The log may always grow by this size.
+    /// Otherwise a large state would be written again and again for a few new entries.
     image_bytes: u64,
     /// The size of the entries that the last compaction has kept although the snapshot contains
     /// them, in bytes. They are kept for followers that lag.
@@ -64,9 +67,10 @@ enum State {
 }
 
 impl Compaction {
-    pub(crate) fn new(growth_bytes_max: u64) -> Compaction {
+    pub(crate) fn new(growth_bytes_max: u64, ratio: u32) -> Compaction {
         Compaction {
             growth_bytes_max,
+            ratio,
             image_bytes: 0,
             floor_bytes: 0,
             built_at_bytes: 0,
@@ -78,7 +82,12 @@ impl Compaction {
     /// Returns whether to begin a snapshot now.
     pub(crate) fn is_due(&self, log: &LogExtent) -> bool {
         let growth = log.bytes.saturating_sub(self.floor_bytes);
-        let has_grown = growth > self.growth_bytes_max.max(self.image_bytes);
+        // The next image may be as large as the image and the log together. The node waits only
+        // while that much fits twice, so a disk for three times the state is still enough.
+        let used_bytes = self.image_bytes.saturating_add(log.bytes);
+        let has_room = log.free_bytes.is_some_and(|free| free / 2 >= used_bytes);
+        let ratio = if has_room { self.ratio.into() } else { 1 };
+        let has_grown = growth > self.growth_bytes_max.max(self.image_bytes.saturating_mul(ratio));
         self.state == State::Idle && has_grown && log.is_worth_it()
     }
 
@@ -144,19 +153,25 @@ mod tests {
     /// A log whose entries are all applied.
     fn log(bytes: u64) -> LogExtent {
         let last = LogIndex(bytes.max(1));
-        LogExtent { bytes, snapshot: LogIndex::ZERO, applied: last, last }
+        LogExtent { bytes, free_bytes: None, snapshot: LogIndex::ZERO, applied: last, last }
     }
 
     /// A log with entries of ten bytes each after a snapshot up to index 100.
     fn backlog(applied: u64, last: u64) -> LogExtent {
         let snapshot = LogIndex(100);
         let bytes = (last - snapshot.0) * 10;
-        LogExtent { bytes, snapshot, applied: LogIndex(applied), last: LogIndex(last) }
+        LogExtent {
+            bytes,
+            free_bytes: None,
+            snapshot,
+            applied: LogIndex(applied),
+            last: LogIndex(last),
+        }
     }
 
     #[test]
     fn compaction_ignores_entries_that_are_not_applied() {
-        let mut compaction = Compaction::new(1000);
+        let mut compaction = Compaction::new(1000, 3);
         // After a restart, the machine has applied no entry of the log. So a snapshot would contain
         // little or nothing new.
         assert!(!compaction.is_due(&backlog(100, 500)));
@@ -169,6 +184,7 @@ mod tests {
         // All remaining entries are applied, and the last snapshot contains none of them.
         let rest = LogExtent {
             bytes: 2000,
+            free_bytes: None,
             snapshot: LogIndex(300),
             applied: LogIndex(500),
             last: LogIndex(500),
@@ -178,7 +194,7 @@ mod tests {
 
     #[test]
     fn snapshot_is_due_when_the_log_has_grown_by_the_limit() {
-        let mut compaction = Compaction::new(1000);
+        let mut compaction = Compaction::new(1000, 3);
         assert!(!compaction.is_due(&log(1000)));
         assert!(compaction.is_due(&log(1001)));
         compaction.building(&log(5000));
@@ -197,7 +213,7 @@ mod tests {
 
     #[test]
     fn large_image_is_not_written_again_for_few_entries() {
-        let mut compaction = Compaction::new(1000);
+        let mut compaction = Compaction::new(1000, 3);
         compaction.building(&log(0));
         compaction.taken(10_000);
         compaction.drained(None, false, 0);
@@ -206,8 +222,23 @@ mod tests {
     }
 
     #[test]
+    fn log_grows_by_the_ratio_only_on_a_disk_with_room() {
+        let mut compaction = Compaction::new(1000, 3);
+        compaction.restored(10_000, 0);
+        let due_after = |disk_bytes: u64| {
+            let free_bytes = |bytes| Some(disk_bytes - 10_000 - bytes);
+            let log = |bytes| LogExtent { free_bytes: free_bytes(bytes), ..log(bytes) };
+            (0..).find(|bytes| compaction.is_due(&log(bytes + 1))).unwrap()
+        };
+        assert_eq!(
+            [30_000, 60_000, 90_000, 120_000, u64::MAX].map(due_after),
+            [10_000, 10_000, 20_000, 30_000, 30_000]
+        );
+    }
+
+    #[test]
     fn empty_restore_does_not_reset_the_image_size() {
-        let mut compaction = Compaction::new(1000);
+        let mut compaction = Compaction::new(1000, 3);
         compaction.restored(10_000, 0);
         compaction.restored(0, 0);
         assert!(!compaction.is_due(&log(10_000)));
@@ -216,7 +247,7 @@ mod tests {
 
     #[test]
     fn snapshot_is_due_after_a_skipped_one() {
-        let mut compaction = Compaction::new(1000);
+        let mut compaction = Compaction::new(1000, 3);
         compaction.building(&log(0));
         compaction.skipped();
         assert!(compaction.is_due(&log(1001)));
@@ -226,7 +257,7 @@ mod tests {
     /// being built, and this trigger was lost.
     #[test]
     fn growth_during_a_snapshot_makes_the_next_one_due() {
-        let mut compaction = Compaction::new(1000);
+        let mut compaction = Compaction::new(1000, 3);
         compaction.building(&log(1500));
         compaction.taken(10);
         // 4000 bytes were appended during the snapshot. 800 bytes from before the snapshot are kept
