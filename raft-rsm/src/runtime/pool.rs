@@ -1,10 +1,9 @@
 //! A pool of threads for blocking work. An idle thread ends after a while.
 
-use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::thread;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::thread::{self, Thread, ThreadId};
+use std::time::{Duration, Instant};
 
 use crate::sync::lock;
 
@@ -24,15 +23,15 @@ pub(super) struct Pool {
 #[derive(Default)]
 struct Shared {
     state: Mutex<State>,
-    changed: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    /// Work for which an idle thread was woken. The queue is never longer than the number of idle
-    /// threads.
-    queue: VecDeque<Work>,
-    idle: usize,
+    /// The idle threads. The last one gets the next work, because its data is still in the processor's
+    /// cache. The first ones then end if the pool has too many.
+    idle: Vec<Thread>,
+    /// The work for each thread that was woken.
+    assigned: Vec<(ThreadId, Work)>,
     closed: bool,
 }
 
@@ -41,11 +40,10 @@ impl Pool {
     /// the work is dropped.
     pub(super) fn run(&self, work: Work) {
         let mut state = lock(&self.shared.state);
-        if state.idle > state.queue.len() {
-            state.queue.push_back(work);
+        if let Some(idle) = state.idle.pop() {
+            state.assigned.push((idle.id(), work));
             drop(state);
-            self.shared.changed.notify_one();
-            return;
+            return idle.unpark();
         }
         drop(state);
         let shared = Arc::clone(&self.shared);
@@ -61,8 +59,9 @@ impl Pool {
 impl Drop for Pool {
     /// Ends the idle threads at once. Running work continues until it is done.
     fn drop(&mut self) {
-        lock(&self.shared.state).closed = true;
-        self.shared.changed.notify_all();
+        let mut state = lock(&self.shared.state);
+        state.closed = true;
+        state.idle.iter().for_each(Thread::unpark);
     }
 }
 
@@ -78,14 +77,20 @@ impl Shared {
     }
 
     fn wait_for_work(&self) -> Option<Work> {
+        let (own, idle_since) = (thread::current(), Instant::now());
+        let (id, mut left) = (own.id(), IDLE);
         let mut state = lock(&self.state);
-        state.idle += 1;
-        let nothing_to_do = |state: &mut State| state.queue.is_empty() && !state.closed;
-        let (mut state, _) = self
-            .changed
-            .wait_timeout_while(state, IDLE, nothing_to_do)
-            .unwrap_or_else(PoisonError::into_inner);
-        state.idle -= 1;
-        state.queue.pop_front()
+        state.idle.push(own);
+        while !state.closed && !left.is_zero() {
+            drop(state);
+            thread::park_timeout(left);
+            state = lock(&self.state);
+            if let Some(at) = state.assigned.iter().position(|(to, _)| *to == id) {
+                return Some(state.assigned.swap_remove(at).1);
+            }
+            left = IDLE.saturating_sub(idle_since.elapsed());
+        }
+        state.idle.retain(|idle| idle.id() != id);
+        None
     }
 }
