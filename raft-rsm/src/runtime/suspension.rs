@@ -13,6 +13,8 @@ pub(super) struct Suspension {
     lag_at_start: Duration,
     /// The greatest total time of suspension that was measured so far, in nanoseconds.
     measured_nanos: AtomicU64,
+    /// The result of `coarse_date` before the latest measurement.
+    measured_at: AtomicU64,
 }
 
 impl Suspension {
@@ -24,7 +26,11 @@ impl Suspension {
         // An interruption of the thread makes `lag` return too little, but never too much. So the
         // greatest of three readings is the most accurate.
         let lag_at_start = lag().max(lag()).max(lag());
-        Suspension { lag_at_start, measured_nanos: AtomicU64::new(0) }
+        Suspension {
+            lag_at_start,
+            measured_nanos: AtomicU64::new(0),
+            measured_at: AtomicU64::new(0),
+        }
     }
 
     /// Returns for how long the machine was suspended since the start of the runtime. The result
@@ -34,7 +40,14 @@ impl Suspension {
     /// the clock then shows the time before the suspension, and not a later time than the current
     /// one.
     pub(super) fn total(&self) -> Duration {
-        self.measure(lag())
+        // The date advances during a suspension. So a measurement stays valid until the date changes.
+        let date = coarse_date();
+        if date == self.measured_at.load(Ordering::Acquire) {
+            return Duration::from_nanos(self.measured_nanos.load(Ordering::Relaxed));
+        }
+        let total = self.measure(lag().max(lag()));
+        self.measured_at.store(date, Ordering::Release);
+        total
     }
 
     fn measure(&self, lag: Duration) -> Duration {
@@ -71,6 +84,20 @@ fn lag() -> Duration {
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 fn lag() -> Duration {
     Duration::ZERO
+}
+
+/// Returns the date in nanoseconds as of the kernel's last tick, which is a few milliseconds old.
+/// This takes a fraction of the time of `lag`.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+fn coarse_date() -> u64 {
+    let date = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
+    let (seconds, nanos) = (date.tv_sec.cast_unsigned(), u64::try_from(date.tv_nsec).unwrap_or(0));
+    seconds.wrapping_mul(1_000_000_000).wrapping_add(nanos)
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+fn coarse_date() -> u64 {
+    0
 }
 
 #[cfg(test)]
