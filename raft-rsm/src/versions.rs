@@ -45,6 +45,7 @@ thread_local! {
 struct Restore<T: Copy + 'static>(&'static std::thread::LocalKey<Cell<T>>, T);
 
 impl<T: Copy + 'static> Drop for Restore<T> {
+    #[inline]
     fn drop(&mut self) {
         self.0.set(self.1);
     }
@@ -55,6 +56,7 @@ impl<T: Copy + 'static> Drop for Restore<T> {
 ///
 /// Also returns the lowest version that has all fields with a value. If it is greater than
 /// `version`, the result lacks such a field.
+#[inline]
 pub(crate) fn write_in<T>(version: u32, write: impl FnOnce() -> T) -> (T, u32) {
     let form = Form { written: version, needed: FIRST, ..COMPLETE };
     let _restore = Restore(&FORM, FORM.replace(form));
@@ -63,12 +65,14 @@ pub(crate) fn write_in<T>(version: u32, write: impl FnOnce() -> T) -> (T, u32) {
 }
 
 /// Calls `read`, which deserializes values that were written in the form of `version`.
+#[inline]
 pub(crate) fn read_in<T>(version: u32, read: impl FnOnce() -> T) -> T {
     let _restore = Restore(&FORM, FORM.replace(Form { read: version, ..COMPLETE }));
     read()
 }
 
 /// Calls `write` in the lowest version that has all fields with a value. Returns this version, too.
+#[inline]
 pub(crate) fn write_in_lowest<T>(mut write: impl FnMut(u32) -> T) -> (T, u32) {
     let mut version = FIRST;
     loop {
@@ -122,8 +126,14 @@ pub fn decode_row<T: DeserializeOwned>(row: &[u8]) -> Result<T, postcard::Error>
 /// returns it. With this function, a test can call a [`crate::StateMachine`] as a node does during
 /// an upgrade.
 pub fn while_in_force<T>(version: u32, work: impl FnOnce() -> T) -> T {
-    let _restore = Restore(&IN_FORCE, IN_FORCE.replace(version.max(FIRST)));
+    let _restore = put_in_force(version);
     work()
+}
+
+/// Like [`while_in_force`], until the result is dropped.
+#[inline]
+pub(crate) fn put_in_force(version: u32) -> impl Sized {
+    Restore(&IN_FORCE, IN_FORCE.replace(version.max(FIRST)))
 }
 
 /// Returns the version in force, or `u32::MAX` outside of a call of the state machine.

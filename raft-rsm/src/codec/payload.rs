@@ -274,7 +274,7 @@ pub(crate) enum PayloadError {
 }
 
 impl<'a> Payload<'a> {
-    #[inline]
+    #[inline(always)]
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Payload<'a>, PayloadError> {
         let mut fields = Fields { all: bytes.len(), rest: bytes };
         let [kind] = fields.array()?;

@@ -201,6 +201,7 @@ impl Applier {
     }
 
     /// Runs `work`, which calls the state machine, and [reports](report_panic) a panic.
+    #[inline(always)]
     fn watched<T>(
         &mut self,
         place: impl FnOnce() -> String,

@@ -21,6 +21,7 @@
 //! | `proposals.rs` | proposals that the core has not got yet |
 //! | `callers.rs` | the callers of all requests that the core has got, with their deadlines |
 //! | `apply_schedule.rs` | when the applier starts, and on which thread |
+//! | `duty_schedule.rs` | lets a busy node skip the duties in most rounds |
 //! | `commit_notices.rs` | delays messages that carry only the commit index |
 //! | `fetches.rs` | limits the reads of old log entries |
 //! | `peer_message.rs` | the messages between drivers that are not part of Raft |
@@ -32,6 +33,7 @@ mod apply_schedule;
 mod callers;
 mod commit_notices;
 mod duties;
+mod duty_schedule;
 mod effects;
 mod fetches;
 #[cfg(test)]
@@ -52,13 +54,14 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use raft_core::{Effects, EntryId, Node};
+use raft_core::{Effects, EntryId, Node, Role, Term};
 
 use self::apply_schedule::ApplySchedule;
 use self::callers::Callers;
 use self::commit_notices::CommitNotices;
 use self::duties::Duties;
 pub(crate) use self::duties::{is_wait_of_driver, was_member};
+use self::duty_schedule::DutySchedule;
 use self::fetches::Fetches;
 pub(crate) use self::io::{Io, Parts};
 use self::meter::Meter;
@@ -104,7 +107,10 @@ pub(crate) struct Driver {
     notices: CommitNotices,
     fetches: Fetches,
     duties: Duties,
+    duty_schedule: DutySchedule,
     meter: Meter,
+    /// The role and the term that the handles see.
+    published_role: Option<(Role, Term)>,
     /// The fencing number that the handles see. The copy saves a lock in each round.
     published_leadership: Option<u64>,
     /// The inputs of the next round, and the core's effects. The lists are kept for their memory.
@@ -154,6 +160,8 @@ impl Driver {
             notices: CommitNotices::default(),
             fetches: Fetches::default(),
             duties,
+            duty_schedule: DutySchedule::default(),
+            published_role: None,
             published_leadership: None,
             batch: Batch::default(),
             reports: Vec::new(),
@@ -191,7 +199,7 @@ impl Driver {
             // Each round checks all deadlines, so a driver that has inputs needs no timer.
             let is_due = self.poll_inputs(cx).is_ready()
                 || self.duties.are_due_at_once()
-                || self.io.poll_timer(cx, self.next_deadline()).is_ready();
+                || self.poll_timer(cx).is_ready();
             if is_due {
                 self.round(cx)?;
             }
@@ -215,8 +223,12 @@ impl Driver {
     fn round(&mut self, cx: &mut Context<'_>) -> Result<(), StopReason> {
         self.take_inputs()?;
         self.take_requests();
-        let (completed, chunks) = (self.applying.queue.applied(), self.io.chunks());
-        self.duties.run(&mut self.state, &mut self.callers, completed, chunks);
+        let is_urgent =
+            self.duties.are_due_at_once() || self.duties.next_deadline() <= self.state.now;
+        if self.duty_schedule.is_due(&self.state, is_urgent) {
+            let (completed, chunks) = (self.applying.queue.applied(), self.io.chunks());
+            self.duties.run(&mut self.state, &mut self.callers, completed, chunks);
+        }
         self.start_effects(cx)?;
         if self.state.now >= self.shrink_at {
             self.shrink();
@@ -249,6 +261,13 @@ impl Driver {
         if polls.iter().any(Poll::is_ready) { Poll::Ready(()) } else { Poll::Pending }
     }
 
+    fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let at = self.next_deadline();
+        let poll = self.io.poll_timer(cx, at);
+        self.duty_schedule.timer_polled(at, poll);
+        poll
+    }
+
     /// Returns when the next round must begin, even without an input.
     fn next_deadline(&self) -> Duration {
         let deadlines = [
@@ -265,11 +284,12 @@ impl Driver {
     /// Sends the applier's answers to their callers, and returns their number.
     fn answer_callers(&mut self) -> usize {
         let answers = self.applying.take_answers();
-        if !answers.is_empty() {
-            // A caller may send its next request at once, so its place must be free before.
-            let queries = answers.iter().filter(|it| matches!(it, Answer::Query(..))).count();
-            self.io.handle().intake.release(queries, answers.len() - queries);
+        if answers.is_empty() {
+            return 0;
         }
+        // A caller may send its next request at once, so its place must be free before.
+        let queries = answers.iter().filter(|it| matches!(it, Answer::Query(..))).count();
+        self.io.handle().intake.release(queries, answers.len() - queries);
         answers.drain(..).map(|answer| self.callers.answer(answer)).count()
     }
 

@@ -63,12 +63,14 @@ pub(crate) struct Serialized<'a> {
     /// The version of the state machine whose form `command` has.
     pub(crate) version: u32,
     pub(crate) command: &'a [u8],
-    pub(crate) may_have_caller: bool,
+    /// The place for the response, if a caller may wait for it.
+    pub(crate) response: Option<&'a mut Option<Value>>,
 }
 
 impl Serialized<'_> {
     /// Decodes the command. A long command of the type [`Bytes`] shares the buffer of its entry. If that
     /// buffer has other users, the command is copied instead, because the buffer may hold a whole batch.
+    #[inline(always)]
     fn decode<C: DeserializeOwned + 'static>(&self) -> Result<C, PayloadError> {
         let mut shared: Option<C> = None;
         if let Some(shared) = (&mut shared as &mut dyn Any).downcast_mut::<Option<Bytes>>()
@@ -103,14 +105,14 @@ pub(crate) trait Machine: Any + Send {
     fn advance(&mut self, context: &Context);
     fn recovered(&mut self, context: &Context);
     fn due(&self) -> Option<Duration>;
-    /// Applies a command, and passes its response to `record`. Also returns the response if a
-    /// caller may wait for it.
+    /// Applies a command, and passes its response to `record`. The error is boxed, so that the result
+    /// fits into a register.
     fn apply(
         &mut self,
         context: &Context,
         command: Serialized<'_>,
         record: &mut dyn FnMut(&dyn Encode),
-    ) -> Result<Option<Value>, PayloadError>;
+    ) -> Result<(), Box<PayloadError>>;
     /// `response` has the form of `version`.
     fn decode_response(&self, version: u32, response: &[u8]) -> Result<Value, PayloadError>;
     fn is_ready(&self, query: &Value, since: LogIndex) -> bool;
@@ -148,10 +150,13 @@ impl<M: StateMachine> Machine for M {
         context: &Context,
         command: Serialized<'_>,
         record: &mut dyn FnMut(&dyn Encode),
-    ) -> Result<Option<Value>, PayloadError> {
+    ) -> Result<(), Box<PayloadError>> {
         let response = StateMachine::apply(self, context, command.decode()?);
         record(&response);
-        Ok(command.may_have_caller.then(|| Value::new(response)))
+        if let Some(place) = command.response {
+            *place = Some(Value::new(response));
+        }
+        Ok(())
     }
 
     fn decode_response(&self, version: u32, response: &[u8]) -> Result<Value, PayloadError> {
@@ -304,9 +309,7 @@ fn bytes_command_shares_only_a_buffer_of_its_own() {
     let sent = Bytes::from(vec![7; SHORT_BYTES]);
     let is_shared = |entry: &Bytes| {
         let got: Bytes =
-            Serialized { entry, version: FIRST, command: entry, may_have_caller: false }
-                .decode()
-                .unwrap();
+            Serialized { entry, version: FIRST, command: entry, response: None }.decode().unwrap();
         assert_eq!(got, sent);
         entry.as_ptr_range().contains(&got.as_ptr())
     };

@@ -78,13 +78,13 @@ impl Applier {
                 self.answer(Answer::Entry(index, Err(error)));
             }
         }
-        if let Some(last) = entries.last() {
-            self.handed_out = last.id.index;
-            if self.applied == last.id {
+        if let Some(last) = entries.last().map(|entry| entry.id) {
+            self.handed_out = last.index;
+            if self.applied == last {
                 self.configuration = configuration;
             }
             let summary = self.summary();
-            self.shared.queue.report(Report::Applied { last: last.id, summary });
+            self.shared.queue.report(Report::Applied { last, summary, entries });
             self.answer_ready_queries();
         }
         Ok(None)
@@ -102,6 +102,8 @@ impl Applier {
         self.sessions.warm(&ids);
     }
 
+    // The steps for one entry are inlined, because copying their results took a fifth of the time.
+    #[inline(always)]
     fn apply_one(&mut self, entry: &Entry, caller: Option<Form>) -> Result<(), StopReason> {
         let bytes = match &entry.payload {
             Payload::Command(bytes) => bytes,
@@ -124,25 +126,27 @@ impl Applier {
             self.version = activated;
             self.sessions.activate_version(self.version);
         }
-        let serialized = |command| Serialized {
-            entry: bytes,
-            version: payload.version,
-            command,
-            may_have_caller: caller.is_some(),
-        };
-        let outcome = versions::while_in_force(self.version, || {
-            self.machine.advance(&context);
-            match self.decide(&context, &payload.content) {
-                Step::Apply(command, key) => self
-                    .apply_command(&context, payload.body, serialized(command), key)
-                    .map(Outcome::Response),
-                Step::Done(outcome) => {
-                    self.add_to_checksum(&context, payload.body, &outcome);
-                    Ok(outcome)
-                }
+        let in_force = versions::put_in_force(self.version);
+        self.machine.advance(&context);
+        let outcome = match self.decide(&context, &payload.content) {
+            Step::Apply(command, key) => {
+                let mut response = None;
+                let command = Serialized {
+                    entry: bytes,
+                    version: payload.version,
+                    command,
+                    response: caller.map(|_| &mut response),
+                };
+                self.apply_command(&context, payload.body, command, key)
+                    .map_err(|error| unreadable(*error))?;
+                Outcome::Response(response)
             }
-        });
-        let outcome = outcome.map_err(unreadable)?;
+            Step::Done(outcome) => {
+                self.add_to_checksum(&context, payload.body, &outcome);
+                outcome
+            }
+        };
+        drop(in_force);
         if let Some(form) = caller {
             self.answer(Answer::Entry(entry.id.index, self.result(outcome, form)));
         }
@@ -161,6 +165,7 @@ impl Applier {
         versions::write_in(self.version, || self.checksum.applied(context, body, response));
     }
 
+    #[inline(always)]
     fn decide<'a>(&mut self, context: &Context, content: &Content<'a>) -> Step<'a> {
         let (turn, key, command) = match *content {
             Content::Command(command) => return Step::Apply(command, None),
@@ -198,13 +203,14 @@ impl Applier {
 
     /// Applies a command, and adds it to the running checksum. The response counts in the form of the
     /// active version. So replicas with different versions of the program have equal checksums.
+    #[inline(always)]
     fn apply_command(
         &mut self,
         context: &Context,
         body: &[u8],
         command: Serialized<'_>,
         key: Option<AnswerKey<'_>>,
-    ) -> Result<Option<Value>, PayloadError> {
+    ) -> Result<(), Box<PayloadError>> {
         self.machine.apply(context, command, &mut |response| {
             versions::write_in(self.version, || {
                 self.checksum.applied(context, body, response);

@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use raft_core::{Applies, EntryId, LogIndex, SnapshotMeta};
+use raft_core::{Applies, Entries, EntryId, LogIndex, SnapshotMeta};
 
 use super::Applier;
 use crate::deduplication::nanos;
@@ -68,8 +68,9 @@ pub(crate) enum Answer {
 /// News of the applier for the driver itself.
 #[derive(Debug)]
 pub(crate) enum Report {
-    /// The machine has applied all entries up to `last`.
-    Applied { last: EntryId, summary: Summary },
+    /// The machine has applied all entries up to `last`. The driver frees the batch `entries`, because
+    /// the applier is the busier side while a node replays its log.
+    Applied { last: EntryId, summary: Summary, entries: Entries },
     /// The running checksum at an index at which the replicas compare their states.
     Checksum(ChecksumPoint),
     /// The state contains the snapshot up to `last`. `image_bytes` is 0 if no image had to be read.
@@ -175,9 +176,12 @@ impl Queue {
         Some((applier, work.iter().map(items).sum()))
     }
 
-    /// Swaps the queued answers for the list `empty`, so that both lists keep their memory.
-    pub(crate) fn take_answers(&self, empty: &mut Vec<Answer>) {
-        mem::swap(&mut lock(&self.inner).answers, empty);
+    /// Swaps the queued answers for the list `empty`, so that both lists keep their memory. Returns
+    /// whether the applier is idle. It then gives no further answer until it is started again.
+    pub(crate) fn take_answers(&self, empty: &mut Vec<Answer>) -> bool {
+        let mut inner = lock(&self.inner);
+        mem::swap(&mut inner.answers, empty);
+        inner.idle.is_some()
     }
 
     /// Moves the queued reports to `reports`. Is ready if there are any. Otherwise the next report or

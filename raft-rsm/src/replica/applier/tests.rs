@@ -200,7 +200,7 @@ fn log_time_is_the_greatest_stamp_so_far() {
     carry_out(&mut applier, [apply(1, &[(1, 5), (2, 3), (3, 0), (4, 7)])]);
     assert_eq!(machine(&applier).times, [5, 5, 5, 7].map(seconds));
     let reports = reports(&applier);
-    let [.., Report::Applied { last, summary: Summary { time, due: None, .. } }] = reports[..]
+    let [.., Report::Applied { last, summary: Summary { time, due: None, .. }, .. }] = reports[..]
     else {
         panic!("{reports:?}")
     };

@@ -24,6 +24,8 @@ pub(super) struct ApplySchedule {
     is_urgent: bool,
     /// When a follower starts the applier for the queued entries.
     start_at: Duration,
+    /// Whether the applier may still work or have answers. The flag saves a lock in most rounds.
+    is_started: bool,
     /// An empty list, which is kept for its memory.
     answers: Vec<Answer>,
 }
@@ -53,6 +55,7 @@ impl ApplySchedule {
         }
         (self.has_entries, self.start_at) = (false, state.after(state.options.batch_delay_max));
         let (applier, items) = self.queue.take_idle()?;
+        self.is_started = true;
         let inline_max = state.options.apply_inline_max;
         let is_short = items.is_some_and(|items| applier.expects(items) < inline_max);
         Some((applier, is_short.then(|| state.after(inline_max.saturating_mul(2)))))
@@ -60,7 +63,9 @@ impl ApplySchedule {
 
     /// The caller must empty the list.
     pub(super) fn take_answers(&mut self) -> &mut Vec<Answer> {
-        self.queue.take_answers(&mut self.answers);
+        if self.is_started {
+            self.is_started = !self.queue.take_answers(&mut self.answers);
+        }
         &mut self.answers
     }
 
@@ -71,7 +76,7 @@ impl ApplySchedule {
 
     pub(super) fn next_deadline(&self, state: &State, callers: &Callers) -> Duration {
         let start_at = if self.has_entries { self.start_at } else { Duration::MAX };
-        if callers.wait_for_applier() && !self.queue.is_idle() {
+        if self.is_started && callers.wait_for_applier() && !self.queue.is_idle() {
             return start_at.min(state.after(ANSWERS_EACH));
         }
         start_at

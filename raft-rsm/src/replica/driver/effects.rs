@@ -24,6 +24,7 @@ impl Driver {
             // The core holds back committed entries. Another drain starts the read of the next ones.
             self.drain_core(cx);
         }
+        self.publish();
         if let Some((applier, until)) = self.applying.take_due(&self.state) {
             self.io.run_applier(applier, until);
         }
@@ -57,13 +58,17 @@ impl Driver {
         let had_role = self.state.node.role();
         self.state.node.drain(&mut self.effects);
         self.duties.follow_configuration(&mut self.state);
-        self.start_actions();
+        if !self.state.actions.is_empty() {
+            self.start_actions();
+        }
         let (state, duties, callers) = (&mut self.state, &mut self.duties, &mut self.callers);
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } =
             &mut self.effects;
 
-        duties.catch_ups.sending(messages);
-        self.notices.pass(messages, state, |envelope| self.io.send(Packet::Raft(envelope)));
+        if !messages.is_empty() || self.notices.next_deadline() <= state.now {
+            duties.catch_ups.sending(messages);
+            self.notices.pass(messages, state, |envelope| self.io.send(Packet::Raft(envelope)));
+        }
         let new_write = write.as_ref().map(|write| write.id);
         if let Some(write) = write.take() {
             state.writing_since = Some(state.now);
@@ -86,12 +91,16 @@ impl Driver {
             let with_callers = callers.committed(&applies.entries);
             self.applying.push(Work::Apply(applies, with_callers));
         }
-        reads.drain(..).for_each(|read| callers.take_read(read));
+        if !reads.is_empty() {
+            reads.drain(..).for_each(|read| callers.take_read(read));
+        }
         // `Node::handed_out` cannot replace `queued` here: it includes a received snapshot before
         // the applier is told to restore that snapshot.
         let ready = callers.queries.ready(state.queued);
-        self.meter.confirmed(&ready, state.now);
-        self.applying.push_queries(ready);
+        if !ready.is_empty() {
+            self.meter.confirmed(&ready, state.now);
+            self.applying.push_queries(ready);
+        }
 
         if let Some(outcome) = change.take() {
             duties.membership.ended(outcome.map_err(Into::into), state, callers);
@@ -99,26 +108,25 @@ impl Driver {
         self.fetches.start(fetches, state, |fetch| self.io.fetch(fetch));
         if !snapshots.is_empty() || had_role != state.node.role() {
             duties.run_again_at_once();
+            snapshots.drain(..).for_each(|SendSnapshot { to }| duties.transfers.queue(to));
         }
-        snapshots.drain(..).for_each(|SendSnapshot { to }| duties.transfers.queue(to));
         if !state.leads() {
             self.meter.forget_proposals();
         }
-        // The status shows a new role before the node writes in that role.
-        self.publish();
-        let leadership = self.state.leadership();
-        if std::mem::replace(&mut self.published_leadership, leadership) != leadership {
-            self.io.handle().fencing_number.set(leadership);
-        }
         if new_write.is_some() {
+            // The status shows a new role before the node writes in that role.
+            if self.published_role != Some((state.node.role(), state.node.term())) {
+                self.publish();
+            }
             // The first poll starts the write, so that it overlaps with the rest of the round.
             self.io.poll_write(cx);
         }
     }
 
-    /// Updates the status that the handles of this node read.
-    fn publish(&self) {
+    /// Updates the status and the fencing number that the handles of this node read.
+    fn publish(&mut self) {
         let (state, node) = (&self.state, &self.state.node);
+        self.published_role = Some((node.role(), node.term()));
         self.io.handle().published.change(|status| {
             let (before, diverged) = ((status.role, status.term, status.leader), status.diverged);
             (status.role, status.term, status.leader) = (node.role(), node.term(), node.leader());
@@ -144,5 +152,9 @@ impl Driver {
             }
             changed || diverged != status.diverged
         });
+        let leadership = state.leadership();
+        if std::mem::replace(&mut self.published_leadership, leadership) != leadership {
+            self.io.handle().fencing_number.set(leadership);
+        }
     }
 }

@@ -25,6 +25,9 @@ impl Fetches {
         state: &State,
         mut start: impl FnMut(Fetch),
     ) {
+        if new.is_empty() && self.waiting.is_empty() {
+            return;
+        }
         self.waiting.extend(new.drain(..));
         // Without this, fetches would pile up when leaders change while a disk hangs.
         self.waiting.retain(|fetch| state.node.awaits_fetch(fetch.id));

@@ -86,7 +86,8 @@ impl Driver {
     fn take_report(&mut self, report: Report) -> Result<(), StopReason> {
         let (state, duties) = (&mut self.state, &mut self.duties);
         match report {
-            Report::Applied { last, summary } => {
+            Report::Applied { last, summary, entries } => {
+                drop(entries);
                 self.meter.applied(last.index, state.now);
                 if state.leads() && last.term == state.node.term() {
                     state.clock.own_term_applied(last.term, summary.time, state.now);

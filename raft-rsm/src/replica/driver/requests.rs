@@ -16,6 +16,15 @@ use crate::replica::responder::Form;
 impl Driver {
     pub(super) fn take_requests(&mut self) {
         self.state.refused.requests += mem::take(&mut self.batch.refused.requests);
+        if self.batch.requests.is_empty() {
+            self.propose_due();
+        } else {
+            self.take_new_requests();
+        }
+        self.expire_callers();
+    }
+
+    fn take_new_requests(&mut self) {
         let mut requests = mem::take(&mut self.batch.requests);
         let (mut linearizable, mut by_lease, mut stale) = (Vec::new(), Vec::new(), Vec::new());
         let (mut proposals, mut confirmations) = (0, Vec::new());
@@ -67,7 +76,6 @@ impl Driver {
         linearizable.append(&mut self.read_by_lease(by_lease));
         self.read_by_index(linearizable);
         self.confirm_leadership(confirmations);
-        self.expire_callers();
     }
 
     fn expire_callers(&mut self) {
@@ -82,7 +90,9 @@ impl Driver {
         if self.proposals.release_short(&mut self.state) {
             self.propose_batch();
         }
-        if self.proposals.release_large(&self.state) {
+        if self.state.options.large_command_bytes.is_some()
+            && self.proposals.release_large(&self.state)
+        {
             self.propose_batch();
         }
     }

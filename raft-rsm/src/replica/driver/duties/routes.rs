@@ -47,17 +47,19 @@ impl Routes {
                 self.heard.filter(|(term, from, _)| (*term, *from) == (state.node.term(), id));
             (id, heard.map(|(_, _, incarnation)| incarnation))
         });
-        self.accept_any_incarnation(membership.looked_up().to_vec());
-        let peers = self.follow(state.node.configuration(), leader, state.now);
-        state.actions.extend(peers.map(Action::SetPeers));
+        self.accept_any_incarnation(membership.looked_up());
+        if let Some(peers) = self.follow(state.node.configuration(), leader, state.now) {
+            state.actions.push(Action::SetPeers(peers));
+        }
         self.leaving.iter().map(|(_, until)| *until).min().unwrap_or(NEVER)
     }
 
     /// Lets the transport accept any incarnation of these members, and connect to them at these
     /// addresses. Replaces the members of the previous call.
-    fn accept_any_incarnation(&mut self, members: Vec<Member>) {
-        self.is_outdated |= self.any_incarnation != members;
-        self.any_incarnation = members;
+    fn accept_any_incarnation(&mut self, members: &[Member]) {
+        if self.any_incarnation != members {
+            (self.any_incarnation, self.is_outdated) = (members.to_vec(), true);
+        }
     }
 
     /// Returns the peers if they have changed. For a configuration without addresses it returns
@@ -169,10 +171,10 @@ mod tests {
         let follow = |routes: &mut Routes| routes.follow(&configuration, leader, Duration::ZERO);
         assert_eq!(follow(&mut routes), Some(vec![old.clone()]));
         let any = vec![Member::new(NodeId(2), "host:3")];
-        routes.accept_any_incarnation(any.clone());
+        routes.accept_any_incarnation(&any);
         assert_eq!(follow(&mut routes), Some(any));
         assert_eq!(follow(&mut routes), None);
-        routes.accept_any_incarnation(Vec::new());
+        routes.accept_any_incarnation(&[]);
         assert_eq!(follow(&mut routes), Some(vec![old]));
     }
 }
