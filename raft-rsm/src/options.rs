@@ -80,10 +80,11 @@ pub struct Options {
     /// continues on another thread after twice this time. Snapshots always use another thread.
     pub apply_inline_max: Duration,
     /// How long a busy node may delay work to do it in larger batches. Default: 2 ms. An idle node
-    /// delays nothing, and 0 turns the delays off.
+    /// delays nothing, and 0 turns the delays off. Most runtimes round the time up to a millisecond.
     ///
-    /// A leader delays commands while it writes earlier ones, and messages that carry only the commit
-    /// index. A follower delays applying entries, unless a new query needs them.
+    /// A leader delays commands while it writes earlier ones or while many batches are uncommitted. It also
+    /// delays messages that carry only the commit index. A follower delays applying entries, unless a new
+    /// query needs them.
     pub batch_delay_max: Duration,
     /// Shorter commands may overtake commands of at least this length. Default: `None`, with which
     /// commands enter the log in the order of their arrival.

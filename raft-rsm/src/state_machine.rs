@@ -88,15 +88,16 @@ pub trait StateMachine: Send + 'static {
         versions::FIRST
     }
 
-    /// Returns whether applying and querying never wait for a disk, a channel, a future or a lock that
-    /// is held for long. Default: `false`. The node calls this method once, when it starts.
+    /// Returns whether each single command and query is short, and never waits for a disk, a channel, a
+    /// future or a lock that is held for long. Default: `false`. The node calls this method once, when it starts.
     ///
     /// With `true`, the node applies commands and answers queries in its own task, which saves two
     /// switches of threads. Work that the node expects to take 1 ms or more still runs on another thread
     /// ([`crate::Options::apply_inline_max`]), and so do snapshots, restores and saves.
     ///
-    /// If such a machine blocks after all, the node sends no heartbeats and ends no requests meanwhile,
-    /// and occupies a thread of the runtime. The nodes of a cluster may differ in this value.
+    /// The node estimates the time from the previous batch, and cannot interrupt a call. If a call blocks
+    /// or computes for long after all, the node sends no heartbeats and ends no requests meanwhile, and
+    /// occupies a thread of the runtime. The nodes of a cluster may differ in this value.
     fn never_blocks(&self) -> bool {
         false
     }
@@ -147,6 +148,8 @@ pub trait StateMachine: Send + 'static {
     /// The function takes no part in [`StateMachine::apply`], so nodes may use different rules
     /// without diverging. The node calls this method once, when it starts. By default, every
     /// command is admitted.
+    ///
+    /// Keep the function short. It may share its thread with other connections and with the protocol loop.
     fn admission(&self) -> Admission<Self::Command> {
         Arc::new(|_| Ok(()))
     }

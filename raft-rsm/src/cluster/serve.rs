@@ -175,8 +175,8 @@ impl ServeOptions {
     /// Runs the replica on this runtime, with the sockets of the standard library.
     ///
     /// By default, the replica starts its own threads. On Linux, its protocol loop then shares a
-    /// thread with its sockets, which is faster than any runtime that is given here, even a
-    /// [`ThreadRuntime`].
+    /// thread with its sockets, which saves switches of threads. It does not do so on a runtime that is
+    /// given here, not even on a [`ThreadRuntime`].
     #[must_use]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> ServeOptions {
         self.sockets.runtime = RuntimeKind::Std(runtime);

@@ -92,7 +92,10 @@ impl Backups {
         let published = Arc::clone(&handle.published);
         let (for_task, stopped) = (Arc::clone(&runtime), Watcher::new(&handle.published));
         let task = async move {
-            within(&*for_task, write_stall_max, answered_are_durable(&published, &*for_task)).await;
+            let written = answered_are_durable(&published, &*for_task);
+            if within(&*for_task, write_stall_max, written).await.is_none() {
+                tracing::warn!(%node, "the disk is stuck, so the backup lacks the latest commands; back up another node");
+            }
             let opened = blocking(&*for_task, "backup", move || Source::open(&fs, &dir)).await;
             match opened {
                 Ok(Ok(source)) => {

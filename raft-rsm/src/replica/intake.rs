@@ -261,7 +261,8 @@ impl Intake {
     /// Closes the queues, and returns the inputs that were left in them.
     pub(crate) fn close(&self) -> Batch {
         let mut inner = lock(&self.inner);
-        inner.closed = true;
+        // The waker keeps the driver's runtime alive, with its descriptors.
+        (inner.closed, inner.waker) = (true, None);
         mem::take(&mut inner.batch)
     }
 }

@@ -403,8 +403,9 @@ impl<M: StateMachine> Raft<M> {
     /// Stops the replica. Returns when no part of it runs any more, or after
     /// [`Options::shutdown_timeout`].
     ///
-    /// A leader first transfers its leadership, for at most one election timeout. Then all callers
-    /// that still wait are answered at once, and the work in progress is ended.
+    /// A leader first transfers its leadership and writes the commands that it has answered, for at most
+    /// one election timeout. Then all callers that still wait are answered at once, and the work in
+    /// progress is ended.
     pub async fn shutdown(&self) {
         self.handle.intake.complete(Completion::Stop(StopReason::Shutdown));
         self.stopped().await;

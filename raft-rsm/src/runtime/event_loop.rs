@@ -13,7 +13,7 @@
 mod poller;
 mod task;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -35,7 +35,7 @@ use crate::sync::{OnDrop, lock};
 const ROUND_MAX: Duration = Duration::from_millis(10);
 
 /// How long the tasks run on separate threads after the standby thread has taken over.
-const SPREAD_FOR: Duration = Duration::from_millis(100);
+const THREAD_PER_TASK_FOR: Duration = Duration::from_millis(100);
 
 /// A round makes at most this many passes over the ready tasks. So tasks that are always ready do not
 /// delay the sockets and timers.
@@ -63,8 +63,9 @@ struct State {
     ready: VecDeque<Arc<Task>>,
     phase: Phase,
     /// Identifies the thread that runs the loop. A thread with another number must leave the loop.
-    shift: u64,
-    rounds: u64,
+    generation: u64,
+    /// Grows with each round, and with each task that moves to another thread.
+    progress: u64,
     /// Whether the standby thread sleeps until the next round begins.
     is_standby_parked: bool,
 }
@@ -103,11 +104,11 @@ impl Runtime for EventLoop {
             return self.0.interrupt(state);
         }
         state.phase = Phase::Awake;
-        let (shared, shift) = (Arc::clone(&self.0), state.shift);
+        let (shared, generation) = (Arc::clone(&self.0), state.generation);
         drop(state);
-        let abort = shared.abort_on_drop(shift);
+        let abort = shared.abort_on_drop(generation);
         let work = move || {
-            shared.run(shift, Duration::ZERO);
+            shared.run(generation, Duration::ZERO);
             drop(abort);
         };
         self.spawn_blocking("loop", Box::new(work));
@@ -159,13 +160,13 @@ impl Shared {
     }
 
     /// Runs the loop until no task is left, or until another thread has taken over. Until the time
-    /// `spread_until`, the tasks run on other threads.
-    fn run(self: &Arc<Self>, shift: u64, spread_until: Duration) {
-        self.timer.lend(Waker::from(Arc::clone(self)));
+    /// `threads_until`, the tasks run on other threads.
+    fn run(self: &Arc<Self>, generation: u64, threads_until: Duration) {
+        self.timer.attach(Waker::from(Arc::clone(self)));
         let standby = Arc::clone(self);
-        self.threads.spawn_blocking("standby", Box::new(move || standby.stand_by(shift)));
-        let (mut events, mut is_spread) = (Events::new(), !spread_until.is_zero());
-        while let Some(mut state) = self.run_round(shift, is_spread) {
+        self.threads.spawn_blocking("standby", Box::new(move || standby.stand_by(generation)));
+        let (mut events, mut uses_threads) = (Events::new(), !threads_until.is_zero());
+        while let Some(mut state) = self.run_round(generation, uses_threads) {
             if state.tasks.is_empty() {
                 return self.stop(state);
             }
@@ -180,14 +181,14 @@ impl Shared {
             lock(&self.state).phase = Phase::Awake;
             self.poller.wake(&mut events);
             self.timer.wake_due();
-            is_spread = is_spread && self.timer.now() < spread_until;
+            uses_threads = uses_threads && self.timer.now() < threads_until;
         }
     }
 
     /// Runs the ready tasks. Returns `None` if another thread has taken over meanwhile.
-    fn run_round(&self, shift: u64, is_spread: bool) -> Option<MutexGuard<'_, State>> {
+    fn run_round(&self, generation: u64, uses_threads: bool) -> Option<MutexGuard<'_, State>> {
         let mut state = lock(&self.state);
-        (state.phase, state.rounds) = (Phase::Round, state.rounds + 1);
+        (state.phase, state.progress) = (Phase::Round, state.progress + 1);
         if mem::take(&mut state.is_standby_parked) {
             self.changed.notify_all();
         }
@@ -196,7 +197,7 @@ impl Shared {
             for _ in 0..state.ready.len() {
                 let Some(task) = state.ready.pop_front() else { break };
                 drop(state);
-                if is_spread {
+                if uses_threads {
                     // If no thread can start, the runtime drops the work, and the task runs here.
                     let run = OnDrop(move || task.run());
                     self.threads.spawn_blocking("task", Box::new(move || drop(run)));
@@ -204,57 +205,61 @@ impl Shared {
                     task.run();
                 }
                 state = lock(&self.state);
-                if state.shift != shift {
+                if state.generation != generation {
                     return None;
                 }
+                // Starting many threads takes long. That must not cause the next takeover.
+                state.progress += u64::from(uses_threads);
             }
         }
         Some(state)
     }
 
-    /// Watches the thread of this shift, and takes the loop over if a round lasts too long.
-    fn stand_by(self: &Arc<Self>, shift: u64) {
+    /// Watches the thread of this generation, and takes the loop over if a round lasts too long.
+    fn stand_by(self: &Arc<Self>, generation: u64) {
         let mut state = lock(&self.state);
         loop {
-            let rounds = state.rounds;
-            let waited = self.changed.wait_timeout_while(state, ROUND_MAX, |it| it.shift == shift);
+            let progress = state.progress;
+            let waited =
+                self.changed.wait_timeout_while(state, ROUND_MAX, |it| it.generation == generation);
             (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-            if state.shift != shift {
+            if state.generation != generation {
                 return;
             }
             if state.phase != Phase::Round {
                 state.is_standby_parked = true;
-                let is_parked = |it: &mut State| it.is_standby_parked && it.shift == shift;
+                let is_parked =
+                    |it: &mut State| it.is_standby_parked && it.generation == generation;
                 state = self
                     .changed
                     .wait_while(state, is_parked)
                     .unwrap_or_else(PoisonError::into_inner);
-            } else if state.rounds == rounds {
+            } else if state.progress == progress {
                 break;
             }
         }
-        (state.phase, state.shift) = (Phase::Awake, shift + 1);
+        (state.phase, state.generation) = (Phase::Awake, generation + 1);
         drop(state);
-        let _abort = self.abort_on_drop(shift + 1);
-        self.run(shift + 1, self.timer.now() + SPREAD_FOR);
+        let _abort = self.abort_on_drop(generation + 1);
+        self.run(generation + 1, self.timer.now() + THREAD_PER_TASK_FOR);
     }
 
-    /// Returns a value that drops all tasks if the thread of this shift fails or cannot start.
-    fn abort_on_drop(self: &Arc<Self>, shift: u64) -> impl Send + use<> {
+    /// Returns a value that drops all tasks if the thread of this generation fails or cannot start.
+    fn abort_on_drop(self: &Arc<Self>, generation: u64) -> impl Send + use<> {
         let shared = Arc::clone(self);
         OnDrop(move || {
             let state = lock(&shared.state);
-            if state.shift == shift {
+            if state.generation == generation {
                 shared.stop(state);
             }
         })
     }
 
-    /// Ends the shift, and drops the remaining tasks. The next new task starts the loop again.
+    /// Ends the generation, and drops the remaining tasks. The next new task starts the loop again.
     fn stop(&self, mut state: MutexGuard<'_, State>) {
-        (state.phase, state.shift) = (Phase::Stopped, state.shift + 1);
+        (state.phase, state.generation) = (Phase::Stopped, state.generation + 1);
         let (tasks, ready) = (mem::take(&mut state.tasks), mem::take(&mut state.ready));
-        let sleepers = self.timer.take_back();
+        let sleepers = self.timer.detach();
         drop(state);
         self.changed.notify_all();
         drop(ready);

@@ -1,4 +1,4 @@
-//! The default runtime, which uses plain threads.
+//! The runtime on plain threads.
 
 use std::fmt;
 use std::sync::Arc;

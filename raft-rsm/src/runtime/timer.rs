@@ -3,6 +3,7 @@
 //! instead.
 
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -36,7 +37,7 @@ struct State {
     waits_until: Duration,
     running: bool,
     /// Wakes the event loop, while it serves the sleeps.
-    borrower: Option<Waker>,
+    event_loop: Option<Waker>,
 }
 
 impl Timer {
@@ -76,10 +77,10 @@ impl Timer {
         // After a suspension of the machine, the current wait lasts beyond `waits_until`.
         let must_interrupt = wake_at < state.waits_until || state.waits_until <= now;
         state.waits_until = state.waits_until.min(wake_at);
-        if let Some(borrower) = &state.borrower {
-            let borrower = must_interrupt.then(|| borrower.clone());
+        if let Some(event_loop) = &state.event_loop {
+            let event_loop = must_interrupt.then(|| event_loop.clone());
             drop(state);
-            borrower.into_iter().for_each(Waker::wake);
+            event_loop.into_iter().for_each(Waker::wake);
         } else if !state.running {
             let timer = Arc::clone(self);
             let started =
@@ -111,14 +112,17 @@ impl Timer {
         }
         // A waker may panic or poll a sleep, so it is called without the lock.
         drop(state);
-        due.into_iter().for_each(Waker::wake);
+        for waker in due {
+            // The panic of one caller's waker must not end the sleeps of all others.
+            let _ = catch_unwind(AssertUnwindSafe(|| waker.wake()));
+        }
     }
 
     fn serve(&self) {
         loop {
             self.wake_due();
             let mut state = lock(&self.state);
-            if state.borrower.is_some() {
+            if state.event_loop.is_some() {
                 state.running = false;
                 return;
             }
@@ -135,23 +139,23 @@ impl Timer {
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 impl Timer {
-    /// Lets the caller serve the sleeps instead of the timer's thread. The timer wakes `borrower` when
+    /// Lets the caller serve the sleeps instead of the timer's thread. The timer wakes `event_loop` when
     /// the result of [`Timer::next_wait`] has become too long.
-    pub(super) fn lend(&self, borrower: Waker) {
-        lock(&self.state).borrower = Some(borrower);
+    pub(super) fn attach(&self, event_loop: Waker) {
+        lock(&self.state).event_loop = Some(event_loop);
         self.changed.notify_one();
     }
 
-    /// Returns how long the borrower may wait before it calls [`Timer::wake_due`].
+    /// Returns how long the event loop may wait before it calls [`Timer::wake_due`].
     pub(super) fn next_wait(&self) -> Duration {
         lock(&self.state).begin_wait(self.now()).unwrap_or(WAIT_MAX)
     }
 
-    /// Ends the loan. The caller must wake the result, so that the remaining sleeps start the timer's
+    /// Undoes [`Timer::attach`]. The caller must wake the result, so that the remaining sleeps start the timer's
     /// thread.
-    pub(super) fn take_back(&self) -> impl Iterator<Item = Waker> + use<> {
+    pub(super) fn detach(&self) -> impl Iterator<Item = Waker> + use<> {
         let mut state = lock(&self.state);
-        (state.borrower, state.waits_until) = (None, Duration::MAX);
+        (state.event_loop, state.waits_until) = (None, Duration::MAX);
         std::mem::take(&mut state.sleepers).into_values()
     }
 }
@@ -222,7 +226,7 @@ mod tests {
         }
 
         let (timer, interruptions) = (Timer::new(), Arc::new(Count(Mutex::new(0))));
-        timer.lend(Arc::clone(&interruptions).into());
+        timer.attach(Arc::clone(&interruptions).into());
         timer.next_wait();
         let mut sleeps = [2, 3, 1].map(|hours| timer.sleep(Duration::from_secs(hours * 3600)));
         let counts = [0, 0, 1, 2, 2].map(|at| {

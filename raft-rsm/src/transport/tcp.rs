@@ -28,7 +28,7 @@ use super::{
 use crate::{Addresses, Cluster, ClusterId, Identity, TlsStatus};
 
 macro_rules! transport_and_connector {
-    ($transport:ident, $connector:ident, $runtime:ty, $network:path, $node_network:ty, $new_node_network:expr, $sockets:literal) => {
+    ($transport:ident, $connector:ident, $runtime:ty, $network:path, $new_node_network:expr, $sockets:literal) => {
         #[doc = concat!("A node's TCP transport ", $sockets)]
         /// Peers and clients use the same port.
         pub struct $transport(Arc<Endpoint>, Arc<$connector>);
@@ -70,7 +70,7 @@ macro_rules! transport_and_connector {
             }
 
             pub(crate) fn create_on(
-                network: $node_network,
+                network: impl socket::Network,
                 options: TcpOptions,
                 tls: MaybeTls,
                 runtime: Arc<$runtime>,
@@ -277,7 +277,6 @@ transport_and_connector!(
     TcpConnector,
     dyn crate::Runtime,
     socket::threads::ThreadNetwork,
-    socket::NodeNetwork,
     socket::NodeNetwork::new,
     "on `std::net` and threads, for programs without an async runtime."
 );
@@ -287,7 +286,6 @@ transport_and_connector!(
     TokioTransport,
     TokioConnector,
     crate::runtime::TokioRuntime,
-    socket::tokio::TokioNetwork,
     socket::tokio::TokioNetwork,
     |runtime| Ok(socket::tokio::TokioNetwork(runtime)),
     "on tokio."

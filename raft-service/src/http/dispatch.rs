@@ -33,6 +33,7 @@ pub(super) struct Shortcut {
 impl Shortcut {
     pub(super) fn new(method: Method, route: &'static str, handler: Handler) -> Shortcut {
         let prefix = route.split_once("{*").map(|(prefix, _)| prefix);
+        assert!(!prefix.unwrap_or(route).contains('{'), "the shortcut {route} has a parameter");
         Shortcut { method, route, prefix, handler }
     }
 

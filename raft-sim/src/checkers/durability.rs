@@ -43,7 +43,7 @@ impl Durability {
         let Some(known) = view.node(node) else { return Ok(()) };
         let log = &known.stored.durable.log;
         let is_held = last.index < log.start.index || log.id(last.index) == Some(last);
-        if !is_held && !self.sent.contains(&(node, last)) {
+        if !is_held {
             return Err(format!(
                 "node {node} stores its state up to {last}, but its log is durable only up to {}",
                 log.last()
@@ -114,6 +114,7 @@ impl Checker for Durability {
                 }
                 Ok(())
             }
+            Event::SnapshotStored { node, last } if self.sent.contains(&(*node, *last)) => Ok(()),
             Event::SnapshotStored { node, last } | Event::StateSaving { node, last } => {
                 self.stores(before, *node, *last)
             }

@@ -61,7 +61,7 @@ impl<M: StateMachine> Nemesis<M> {
         self.cluster.executor().spawn(WORLD, "fault", task.boxed());
     }
 
-    /// Crashes a node if it has applied more than its disk holds in the second third of the time `lasts`.
+    /// Waits for a third of `lasts`. During the next third, crashes the node as soon as its state is ahead of its disk.
     async fn crash_ahead_of_disk(&self, id: NodeId, crash: Option<Crash>, lasts: Duration) {
         let (Some(crash), cluster) = (crash, &self.cluster) else { return };
         cluster.sleep(lasts / 3).await;

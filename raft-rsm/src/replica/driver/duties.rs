@@ -154,7 +154,8 @@ impl Duties {
         self.deadline = deadlines.into_iter().min();
         // Under steady load, the disk catches up with the applier only if the applier waits.
         let waits_for_disk = self.snapshots.waits_for_disk() || self.leadership.shuts_down();
-        state.node.set_early_apply(!waits_for_disk);
+        // A full disk may never catch up, and the stub that would free it cannot be ahead of the log.
+        state.node.set_early_apply(!waits_for_disk && !self.disk_space.is_full());
     }
 
     /// Updates the routes. This follows each drain of the core, because a drain can append a

@@ -143,7 +143,7 @@ impl Registration {
         let mut sleep = None;
         poll_fn(|cx| {
             loop {
-                let must_wait = self.take_turn(side, cx.waker());
+                let must_wait = self.must_wait(side, cx.waker());
                 if must_wait {
                     // A last call follows the timeout, because the process may have been paused.
                     let timer = &self.event_loop.0.timer;
@@ -166,7 +166,7 @@ impl Registration {
 
     /// Returns whether the task must wait for an event. Otherwise the task may make one call. The flag
     /// is set before this call, so that an event during the call is not lost.
-    fn take_turn(&self, side: Side, waker: &Waker) -> bool {
+    fn must_wait(&self, side: Side, waker: &Waker) -> bool {
         let waiter = &mut lock(&self.readiness).sides[side as usize];
         if waiter.must_wait {
             waiter.waker = Some(waker.clone());

@@ -46,8 +46,12 @@ fn event_loop() -> EventLoop {
     EventLoop::new(Arc::new(ThreadRuntime::new())).unwrap()
 }
 
+pub(crate) fn threads_without(thread: &'static str) -> Arc<dyn Runtime> {
+    Arc::new(Without(thread, ThreadRuntime::new()))
+}
+
 fn without(thread: &'static str) -> EventLoop {
-    EventLoop::new(Arc::new(Without(thread, ThreadRuntime::new()))).unwrap()
+    EventLoop::new(threads_without(thread)).unwrap()
 }
 
 fn spawn<T: Send + 'static>(

@@ -64,7 +64,7 @@ impl Context {
         })
     }
 
-    /// Runs a task that may block. After [`Context::stop`], drops the task instead.
+    /// Calls [`Network::spawn`]. After [`Context::stop`], drops the task instead.
     pub(crate) fn spawn(&self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
         let token = lock(&self.running).as_ref().map(|running| Arc::clone(&running.task_token));
         if let Some(token) = token {

@@ -14,7 +14,7 @@ use super::link::Link;
 use super::moved::left_addresses;
 use super::runs::Runs;
 use super::socket::Listener;
-use crate::runtime::within;
+use crate::runtime::{within, yield_now};
 use crate::sync::lock;
 use crate::transport::budget::open_files_max;
 use crate::transport::listen::{is_public, listen};
@@ -138,6 +138,8 @@ impl Endpoint {
     /// connections at once, they could not know whether their last requests have arrived.
     pub(crate) async fn shutdown(&self) {
         let Context { runtime, limits, tasks_ended, .. } = &*self.context;
+        // The writing tasks may share this thread. They have yet to send the caller's last packets.
+        yield_now().await;
         lock(&self.accepted).leave();
         self.close_links_and_listener();
         let ends_at =

@@ -35,7 +35,7 @@ use super::frame::FrameDecoder;
 /// Opens connections and runs the tasks that use them.
 #[async_trait]
 pub(crate) trait Network: Send + Sync + 'static {
-    /// Runs a task that may block, in parallel to all others.
+    /// Runs a task beside all others. The task may block only in the calls of its sockets.
     fn spawn(&self, name: &str, task: BoxFuture<'static, ()>);
 
     fn listen(&self, listener: TcpListener) -> io::Result<Arc<dyn Listener>>;

@@ -1,4 +1,4 @@
-//! Connections to a node's port, on both kinds of sockets: foreign protocols, wrong nodes, hung
+//! Connections to a node's port, on all kinds of sockets: foreign protocols, wrong nodes, hung
 //! peers and slow clients.
 
 use std::io::{Read, Write};
@@ -30,11 +30,15 @@ const PEER: Hello = Hello {
 };
 const CLIENT: Hello = Hello { dialler: Dialler::Client, ..PEER };
 
-/// Defines each test twice: on the sockets of std, and on those of tokio.
-macro_rules! on_both_backends {
+/// Defines each test for each kind of sockets.
+macro_rules! on_all_backends {
     ($($name:ident)*) => {
         mod std_net {
             $(#[test] fn $name() { super::$name(&super::backend::std()); })*
+        }
+
+        mod blocking {
+            $(#[test] fn $name() { super::$name(&super::backend::blocking()); })*
         }
 
         #[cfg(feature = "tokio")]
@@ -48,9 +52,11 @@ mod addresses;
 mod clones;
 mod harness;
 mod incarnations;
+#[cfg(target_os = "linux")]
+mod one_thread;
 mod slow_links;
 
-on_both_backends! {
+on_all_backends! {
     foreign_protocol_closes_connection
     too_long_frame_closes_connection
     damaged_frame_closes_connection

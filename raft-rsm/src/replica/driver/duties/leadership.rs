@@ -58,7 +58,7 @@ impl LeadershipTransfer {
     }
 
     /// Begins the shutdown. A leader first transfers its leadership, for at most one election
-    /// timeout, and keeps answering callers during this time. In the same time, a node writes the
+    /// timeout, and keeps answering callers during this time. Meanwhile, a node also writes the
     /// entries that it has applied early. Any other node stops at once.
     pub(crate) fn shut_down(
         &mut self,
@@ -105,6 +105,9 @@ impl LeadershipTransfer {
         let Some(until) = self.leaving_until else { return Ok(()) };
         let has_handed_over = !state.leads() && !callers.wait_for_entries();
         let is_done = (has_handed_over || has_failed(state)) && !state.is_ahead_of_disk();
+        if until <= state.now && state.is_ahead_of_disk() {
+            tracing::warn!(node = %node.id(), "the disk is too slow: only other nodes have the latest commands");
+        }
         match until <= state.now || is_done {
             true => Err(StopReason::Shutdown),
             false => Ok(()),

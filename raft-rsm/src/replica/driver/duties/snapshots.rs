@@ -152,6 +152,11 @@ impl Snapshots {
         self.builds_stub = !is_due && !is_requested;
         let is_wanted = !self.builds_stub || self.database.as_ref()?.wants_stub(&node);
         if !is_wanted || !self.may_store(state) {
+            if is_requested && disk.blocks_write(state) {
+                // The log cannot catch up with the state until someone frees space.
+                callers.snapshot_begun();
+                callers.snapshot_ended(&Err(SnapshotError::DiskFull));
+            }
             return None;
         }
         let work = if self.builds_stub {
@@ -340,5 +345,21 @@ mod tests {
         assert_eq!(state.actions.len(), 2);
         snapshots.skipped(&state, &mut callers);
         assert_eq!(second_receipt.error(), Some(SnapshotError::NothingApplied));
+    }
+
+    #[test]
+    fn snapshot_fails_if_the_state_is_ahead_of_a_full_disk() {
+        let (mut state, mut callers) = (leader(), Callers::default());
+        let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
+        let (mut disk, transfers) = (DiskSpace::new(Some(0)), Transfers::new(0));
+        let (caller, mut receipt) = caller();
+        (state.queued, state.writing_since) = (state.queued.next(), Some(state.now));
+        callers.add_snapshot(caller, &state);
+        disk.run(&mut state);
+        snapshots.run(&mut state, &mut callers, &disk, &transfers);
+        assert_eq!(receipt.result(), None);
+        state.now += state.election_timeout() * 2;
+        snapshots.run(&mut state, &mut callers, &disk, &transfers);
+        assert_eq!(receipt.error(), Some(SnapshotError::DiskFull));
     }
 }

@@ -21,7 +21,7 @@ const WAKE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct ThreadNetwork(pub(crate) Arc<dyn Runtime>);
 
-/// The methods of the network that nodes use on Linux.
+/// Only systems without the event loop need these methods.
 #[cfg_attr(any(target_os = "linux", target_os = "android"), expect(dead_code))]
 impl ThreadNetwork {
     pub(crate) fn new(runtime: Arc<dyn Runtime>) -> io::Result<ThreadNetwork> {
@@ -165,26 +165,5 @@ fn retry_interrupted(mut call: impl FnMut() -> io::Result<usize>) -> io::Result<
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             result => return result,
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::runtime::ThreadRuntime;
-
-    /// On Linux, no transport uses this listener.
-    #[test]
-    fn listener_accepts_until_it_is_stopped() {
-        let network = ThreadNetwork(Arc::new(ThreadRuntime::new()));
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let listener = network.listen(listener).unwrap();
-        let accepted = block_on(listener.accept()).unwrap();
-        assert_eq!(accepted.peer_address().unwrap(), client.local_addr().unwrap());
-        std::thread::scope(|scope| {
-            scope.spawn(|| listener.stop());
-            assert!(block_on(listener.accept()).is_err());
-        });
     }
 }

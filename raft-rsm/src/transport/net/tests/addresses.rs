@@ -7,7 +7,7 @@ use super::*;
 
 const THREE: NodeId = NodeId(3);
 
-on_both_backends! {
+on_all_backends! {
     removed_peer_receives_no_packets
     empty_listed_address_keeps_known_one
     node_without_peers_answers_dialling_node

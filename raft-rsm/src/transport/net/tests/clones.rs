@@ -4,7 +4,7 @@
 use super::super::runs::RunId;
 use super::*;
 
-on_both_backends! {
+on_all_backends! {
     clone_that_dials_is_refused
     clone_at_listed_address_gets_no_packets
     run_id_that_arrives_late_is_no_clone

@@ -14,6 +14,8 @@ use super::super::frame::FrameDecoder;
 use super::super::handshake::ANSWER_BYTES;
 use super::super::runs::RunId;
 use super::*;
+use crate::transport::net::socket::Network;
+use crate::transport::net::socket::threads::ThreadNetwork;
 use crate::transport::{
     Connector, Inbox, Reply, Service, SnapshotChunk, TcpOptions, Transport, TransportCounters,
 };
@@ -22,6 +24,10 @@ use crate::{Cluster, Identity};
 /// The kind of sockets under test.
 pub(super) enum Backend {
     Std(Arc<dyn crate::Runtime>),
+    /// The sockets that `Std` has on systems without the event loop.
+    Blocking(Arc<dyn crate::Runtime>),
+    #[cfg(target_os = "linux")]
+    Polled(super::super::socket::NodeNetwork),
     #[cfg(feature = "tokio")]
     Tokio(Arc<crate::runtime::TokioRuntime>),
 }
@@ -31,6 +37,10 @@ pub(super) mod backend {
 
     pub(in super::super) fn std() -> Backend {
         Backend::Std(Arc::new(ThreadRuntime::new()))
+    }
+
+    pub(in super::super) fn blocking() -> Backend {
+        Backend::Blocking(Arc::new(ThreadRuntime::new()))
     }
 
     #[cfg(feature = "tokio")]
@@ -59,12 +69,26 @@ macro_rules! of_any {
     };
 }
 
+fn on(
+    network: impl Network,
+    options: TcpOptions,
+    runtime: &Arc<dyn crate::Runtime>,
+) -> AnyTransport {
+    let runtime = Arc::clone(runtime);
+    AnyTransport::Std(
+        crate::transport::TcpTransport::create_on(network, options, None, runtime).unwrap(),
+    )
+}
+
 impl Backend {
     fn bind(&self, options: TcpOptions) -> AnyTransport {
         match self {
             Backend::Std(runtime) => AnyTransport::Std(
                 crate::transport::TcpTransport::bind(options, Arc::clone(runtime)).unwrap(),
             ),
+            Backend::Blocking(runtime) => on(ThreadNetwork(Arc::clone(runtime)), options, runtime),
+            #[cfg(target_os = "linux")]
+            Backend::Polled(network) => on(network.clone(), options, &network.runtime()),
             #[cfg(feature = "tokio")]
             Backend::Tokio(runtime) => AnyTransport::Tokio(
                 crate::transport::TokioTransport::bind(options, Arc::clone(runtime)).unwrap(),
@@ -79,9 +103,11 @@ impl Backend {
         limits: TcpLimits,
     ) -> Arc<dyn Connector> {
         match self {
-            Backend::Std(runtime) => {
+            Backend::Std(runtime) | Backend::Blocking(runtime) => {
                 crate::transport::TcpConnector::new(nodes, cluster, limits, Arc::clone(runtime))
             }
+            #[cfg(target_os = "linux")]
+            Backend::Polled(_) => backend::std().connector(nodes, cluster, limits),
             #[cfg(feature = "tokio")]
             Backend::Tokio(runtime) => {
                 crate::transport::TokioConnector::new(nodes, cluster, limits, Arc::clone(runtime))
@@ -167,7 +193,11 @@ impl Node {
     }
 
     pub(super) fn shutdown(&self) {
-        of_any!(&self.transport, it => block_on(it.shutdown()));
+        block_on(self.shutdown_async());
+    }
+
+    pub(super) async fn shutdown_async(&self) {
+        of_any!(&self.transport, it => it.shutdown().await);
     }
 
     pub(super) fn set_peers(&self, peers: &[(NodeId, &Node)]) {

@@ -6,7 +6,7 @@ use raft_core::Member;
 
 use super::*;
 
-on_both_backends! {
+on_all_backends! {
     listed_incarnation_replaces_connected_one
     excluded_incarnation_is_refused
     excluded_incarnation_receives_no_packets

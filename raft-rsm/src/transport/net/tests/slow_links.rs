@@ -7,7 +7,7 @@ use raft_core::LogIndex;
 use super::harness::{HungPeer, chunk, packet_frame};
 use super::*;
 
-on_both_backends! {
+on_all_backends! {
     heartbeat_is_repeated_during_a_long_frame
     heartbeat_is_not_repeated_during_a_short_frame
     receiver_of_a_long_frame_sends_keep_alives
