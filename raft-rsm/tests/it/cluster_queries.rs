@@ -1,10 +1,11 @@
 //! Linearizable queries on leaders and followers, lease queries and stale queries.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use raft_rsm::raft_core::{Lease, NodeId};
+use raft_rsm::transport::Faults;
 use raft_rsm::{Consistency, Options, QueryError, Runtime};
 
 use crate::cluster::{Cluster, Command, on_both_runtimes};
@@ -128,7 +129,10 @@ fn many_queries_share_few_rounds_of_heartbeats(runtime: On) {
     const QUERIES: usize = 20_000;
     let cluster = Cluster::new(3, runtime);
     let leader = cluster.leader();
-    let before = cluster.network.counters(leader).packets_out;
+    // On this link, the rounds begin at least a millisecond apart, however slowly the queries arrive.
+    let delay = Duration::from_millis(1);
+    cluster.network.set_faults(Faults { delay: delay..2 * delay, ..Faults::none() });
+    let (began, before) = (Instant::now(), cluster.network.counters(leader).packets_out);
     let raft = cluster.raft(leader).clone();
     let asked = cluster.in_background(async move {
         // Some queries are asked while a round of heartbeats is already in progress.
@@ -137,7 +141,8 @@ fn many_queries_share_few_rounds_of_heartbeats(runtime: On) {
     let answers = cluster.block_on(asked).expect("answered");
     assert!(answers.iter().all(|answer| *answer == Ok(0)));
     let packets = cluster.network.counters(leader).packets_out - before;
-    assert!(packets < QUERIES as u64 / 20, "{packets} packets for {QUERIES} queries");
+    let millis = began.elapsed().as_millis();
+    assert!(u128::from(packets) <= 3 * millis + 10, "{packets} packets in {millis} ms");
 }
 
 fn a_query_appends_nothing_to_the_log(runtime: On) {
