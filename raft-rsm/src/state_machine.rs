@@ -89,7 +89,8 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns whether each single command and query is short, and never waits for a disk, a channel, a
-    /// future or a lock that is held for long. Default: `false`. The node calls this method once, when it starts.
+    /// future or a lock that is held for long. Default: `false`. The node calls this method once, when it
+    /// starts.
     ///
     /// With `true`, the node applies commands and answers queries in its own task, which saves two
     /// switches of threads. Work that the node expects to take 1 ms or more still runs on another thread

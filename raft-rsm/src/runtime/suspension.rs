@@ -40,8 +40,11 @@ impl Suspension {
     /// the clock then shows the time before the suspension, and not a later time than the current
     /// one.
     pub(super) fn total(&self) -> Duration {
+        self.total_at(coarse_date(), lag)
+    }
+
+    fn total_at(&self, date: u64, lag: impl Fn() -> Duration) -> Duration {
         // The date advances during a suspension. So a measurement stays valid until the date changes.
-        let date = coarse_date();
         if date == self.measured_at.load(Ordering::Acquire) {
             return Duration::from_nanos(self.measured_nanos.load(Ordering::Relaxed));
         }
@@ -113,5 +116,15 @@ mod tests {
         let lags = [0, 99, 2_000_000, 1_500_000, 2_000_050, 3_000_000, 0];
         let expected = [0, 0, 2_000_000, 2_000_000, 2_000_000, 3_000_000, 3_000_000];
         assert_eq!(lags.map(measure), expected);
+    }
+
+    #[test]
+    fn any_change_of_the_date_causes_a_measurement() {
+        let suspension = Suspension::new();
+        let total = |(date, seconds)| {
+            let lag = suspension.lag_at_start + Duration::from_secs(seconds);
+            suspension.total_at(date, || lag).as_secs()
+        };
+        assert_eq!([(5, 1), (5, 2), (6, 3), (4, 4)].map(total), [1, 1, 3, 4]);
     }
 }

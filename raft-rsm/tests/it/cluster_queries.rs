@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use raft_rsm::raft_core::{Lease, NodeId};
-use raft_rsm::transport::Faults;
+use raft_rsm::transport::memory::Faults;
 use raft_rsm::{Consistency, Options, QueryError, Runtime};
 
 use crate::cluster::{Cluster, Command, on_both_runtimes};

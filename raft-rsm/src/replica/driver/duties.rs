@@ -1,8 +1,9 @@
 //! Phase 3 of a round: everything that a node does by itself, apart from Raft.
 //!
 //! A duty owns its state, and may log, but performs no other I/O. [`Duties::run`] calls it in every
-//! round, or once in a millisecond if the node is busy (`duty_schedule.rs`). A duty reads the [`State`], may call the core, requests
-//! actions (`State::actions`), and returns the time at which it must run again at the latest.
+//! round, or once in a millisecond if the node is busy (`duty_schedule.rs`). A duty reads the [`State`],
+//! may call the core, requests actions (`State::actions`), and returns the time at which it must run again
+//! at the latest.
 //! `warnings.rs` is a short example, and `storage_check.rs` one with I/O.
 //!
 //! To add a duty, write its file in `duties/`. In this file, add its module, its row in the table, its

@@ -22,9 +22,9 @@ const DELAY_MAX: Duration = Duration::from_millis(2);
 pub(super) struct DutySchedule {
     timer_at: Option<Duration>,
     paused_until: Duration,
-    /// The role, the term and the number of forgetful members in the last round. The duties must see
-    /// each value, even if it lasts for only one round.
-    seen: Option<(Role, Term, usize)>,
+    /// The role and the term in the last round, and whether a member was forgetful. The duties must
+    /// see each value, even if it lasts for only one round.
+    seen: Option<(Role, Term, bool)>,
 }
 
 impl DutySchedule {
@@ -36,8 +36,10 @@ impl DutySchedule {
     /// Returns whether the duties must run in this round. They always do if `is_urgent`.
     pub(super) fn is_due(&mut self, state: &State, is_urgent: bool) -> bool {
         let node = &state.node;
-        let seen = (node.role(), node.term(), node.forgetful().count());
+        let has_forgetful = node.forgetful().next().is_some();
+        let seen = (node.role(), node.term(), has_forgetful);
         let is_due = self.seen.replace(seen) != Some(seen)
+            || has_forgetful
             || is_urgent
             || state.now >= self.paused_until
             || self.timer_at.is_none_or(|at| at > state.after(DELAY_MAX));

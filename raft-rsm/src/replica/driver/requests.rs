@@ -34,6 +34,7 @@ impl Driver {
                 Request::Propose { .. } | Request::Query { .. } | Request::Confirm { .. }
             ) {
                 self.propose_all();
+                self.duties.run_again_at_once();
             }
             let (state, duties, callers) = (&mut self.state, &mut self.duties, &mut self.callers);
             match request {
