@@ -26,14 +26,14 @@ pub struct Options {
     /// machine with a database saves its state at this interval instead.
     pub snapshot_log_bytes: u64,
     /// The log may also grow by this many times the size of the last snapshot before the node takes
-    /// the next one. Default: 3. Must be at least 1.
+    /// the next one. Default: 2. Must be at least 1.
     ///
     /// With a higher value, the node writes a large state less often. With a lower value, a restart,
     /// a backup and a new follower have less log to read.
     ///
     /// The node uses the ratio 1 if the log and the snapshot take more than a third of their room on
-    /// the disk, if [`crate::Storage::room_bytes`] returns `None`, or if the state machine has a
-    /// database. Set 1 if the disk has a limit that the node cannot see, such as some quotas.
+    /// the disk, if the free space is not known, or if the state machine has a database. Set 1 if several
+    /// nodes share a small disk, or if the disk has a limit that the node cannot see, such as some quotas.
     pub snapshot_log_ratio: u32,
     /// The greatest size of the chunks in which a leader sends a snapshot, in bytes. Default: 256
     /// KiB. The transport must be able to carry such a chunk in one packet.
@@ -219,7 +219,7 @@ impl Options {
         Options {
             core: raft_core::Options::new(id),
             snapshot_log_bytes: 16 * MIB as u64,
-            snapshot_log_ratio: 3,
+            snapshot_log_ratio: 2,
             snapshot_chunk_bytes: 256 * KIB,
             snapshot_bytes_per_second_max: None,
             snapshots_sending_max: 4,

@@ -103,11 +103,11 @@ pub struct NodeArgs {
     #[arg(long, value_name = "MS", value_parser = milliseconds)]
     heartbeat_ms: Option<Duration>,
     /// Take a snapshot and compact the log each time the log has grown by this many bytes, and by
-    /// --snapshot-log-ratio [default: 16MiB]
+    /// --snapshot-log-ratio times the last snapshot [default: 16MiB]
     #[arg(long, value_name = "BYTES", value_parser = positive_size)]
     snapshot_log_bytes: Option<u64>,
     /// If the disk has room, let the log grow to this many times the size of the last snapshot. A
-    /// higher number means fewer snapshots, and longer restarts [default: 3]
+    /// higher number means fewer snapshots, and longer restarts [default: 2]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     snapshot_log_ratio: Option<u32>,
     /// Remember each `Idempotency-Key` of an HTTP request for this time. A write that is

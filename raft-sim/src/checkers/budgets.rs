@@ -31,7 +31,7 @@ pub struct Budgets {
     pub packet_bytes_max: usize,
     /// The greatest size of a node's log on disk at the end of the run, in bytes. The limit only
     /// applies to members, and only if all faults have ended. If the snapshot image is large, the
-    /// limit is twice its size times [`Options::snapshot_log_ratio`], because a node does not write
+    /// limit is its size times ([`Options::snapshot_log_ratio`] + 1), because a node does not write
     /// a large snapshot to compact a small log.
     pub log_bytes_max: u64,
     /// A node holds the end of its log in memory. This is the greatest size of that part, in bytes.
@@ -290,7 +290,7 @@ impl Checker for BudgetsChecker {
         // The limit does not apply to a removed member: no leader tells it the commit index, so it
         // cannot compact its log.
         for (id, node) in end.members() {
-            let by_image = node.image_bytes.saturating_mul(2 * u64::from(self.snapshot_log_ratio));
+            let by_image = node.image_bytes.saturating_mul(u64::from(self.snapshot_log_ratio) + 1);
             let max = self.budgets.log_bytes_max.max(by_image);
             let max = max.saturating_add(longest.saturating_mul(2));
             if node.log_bytes > max {
@@ -363,7 +363,7 @@ mod tests {
                 (*log_bytes, *tail_bytes, *image_bytes) = (log, tail, image);
             }
             let story = [&[started(1), progress], rest].concat();
-            check_events(BudgetsChecker::new(BUDGETS).with_snapshot_log_ratio(2), &story)
+            check_events(BudgetsChecker::new(BUDGETS).with_snapshot_log_ratio(3), &story)
         };
         let (entry, healed) = (ENTRY_BYTES as u64, [Event::Healed]);
         assert_eq!(check(5000 + 2 * entry, 600 + entry, 0, &healed), Ok(()));

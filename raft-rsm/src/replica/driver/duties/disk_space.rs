@@ -55,12 +55,12 @@ impl DiskSpace {
     }
 
     pub(super) fn free_bytes(&self) -> u64 {
-        self.known_free_bytes().unwrap_or(u64::MAX)
+        self.measured_bytes.map_or(u64::MAX, |bytes| bytes.saturating_sub(self.written_bytes))
     }
 
-    /// Returns `None` if the storage does not report its free space.
+    /// Returns `None` if the storage does not know its free space. `FileStorage` then reports nearly `u64::MAX`.
     pub(super) fn known_free_bytes(&self) -> Option<u64> {
-        self.measured_bytes.map(|bytes| bytes.saturating_sub(self.written_bytes))
+        Some(self.free_bytes()).filter(|bytes| *bytes <= u64::MAX / 2)
     }
 
     /// Whether the write in progress waits for free space.

@@ -315,11 +315,11 @@ mod tests {
 
     #[test]
     fn snapshot_is_delayed_only_if_the_free_space_is_known() {
-        for (free_bytes, begun) in [(Some(1 << 40), 0), (None, 1)] {
+        for (free_bytes, begun) in [(Some(1 << 40), 0), (None, 1), (Some(u64::MAX - 99), 1)] {
             let (mut state, disk) = (leader(), DiskSpace::new(free_bytes));
             let mut snapshots = Snapshots::new(&Stored::default(), 1, &state);
             snapshots.restored(EntryId::ZERO, 1 << 30, &state);
-            (state.applied, state.log_bytes) = (state.node.last().index, 2 << 30);
+            (state.applied, state.log_bytes) = (state.node.last().index, 3 << 29);
             snapshots.run(&mut state, &mut Callers::default(), &disk, &Transfers::new(0));
             assert_eq!(state.actions.len(), begun);
         }

@@ -33,8 +33,8 @@ impl LogExtent {
     }
 }
 
-/// Decides when to take a snapshot, by the size of the log on disk. The driver checks the size in
-/// each round, so growth during a snapshot is not missed.
+/// Decides when to take a snapshot, by the size of the log on disk. Each run of the duties checks
+/// the size, so growth during a snapshot is not missed.
 #[derive(Debug)]
 pub(crate) struct Compaction {
     /// How much the log may grow between two snapshots, in bytes.
