@@ -63,7 +63,13 @@ pub(crate) async fn ask_once<T: DeserializeOwned>(
     request: Bytes,
     timeout: Duration,
 ) -> Result<T, ClientError> {
-    match call_once(connector, node, request, timeout).await {
+    let result = call_any_release(&request, |it| connector.call(node, it, timeout)).await;
+    answer_of(outcome_of(node, &request, result))
+}
+
+/// Returns the result of an operation that consists of a single call.
+pub(super) fn answer_of<T: DeserializeOwned>(outcome: Outcome) -> Result<T, ClientError> {
+    match outcome {
         Outcome::Answered(answer) => decode(&answer),
         Outcome::Elsewhere(other) => {
             Err(ClientError::Unavailable { reason: format!("redirected to node {other}") })
@@ -75,21 +81,19 @@ pub(crate) async fn ask_once<T: DeserializeOwned>(
     }
 }
 
-pub(super) async fn call_once(
-    connector: &dyn Connector,
+pub(super) fn outcome_of(
     node: NodeId,
-    request: Bytes,
-    timeout: Duration,
+    request: &[u8],
+    result: Result<Bytes, CallError>,
 ) -> Outcome {
-    let versions = protocol::versions_of(&request);
-    let is_for_machine = protocol::is_for_machine(&request);
-    let result = call_any_release(connector, node, request, timeout).await;
-    let is_unreadable = result.as_deref().is_ok_and(protocol::is_unreadable);
-    match (classify(node, result), versions) {
+    if !result.as_deref().is_ok_and(protocol::is_unreadable) {
+        return classify(node, result);
+    }
+    match (classify(node, result), protocol::versions_of(request)) {
         (
             Outcome::Fatal(ClientError::Refused { reason }),
             Some(RequestVersions { client, body }),
-        ) if is_unreadable => {
+        ) => {
             // A command may be a new enum variant without new fields. It is then encoded as version 1,
             // so the error names the version of the client instead.
             let version = if body > FIRST { body } else { client };
@@ -99,7 +103,7 @@ pub(super) async fn call_once(
             Outcome::Incompatible(ClientError::Refused { reason })
         }
         (Outcome::Fatal(ClientError::Refused { reason }), None)
-            if is_unreadable && is_for_machine =>
+            if protocol::is_for_machine(request) =>
         {
             Outcome::Fatal(refused(format!("node {node} {CANNOT_READ}: {reason}")))
         }
@@ -214,7 +218,10 @@ pub(super) fn encode_for<M: StateMachine>(
     kind: Kind,
     body: &impl Serialize,
 ) -> Result<Bytes, ClientError> {
-    protocol::encode_machine_request(kind, M::version(), body).map_err(refused)
+    // Naming the service here saves a copy. But the name must come last, and a poll of a
+    // subscription gets its position later.
+    let service = M::service_name().filter(|_| kind != Kind::Subscribe);
+    protocol::encode_service_request(service, kind, M::version(), body).map_err(refused)
 }
 
 pub(super) fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, ClientError> {

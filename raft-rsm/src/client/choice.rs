@@ -157,7 +157,7 @@ impl Router {
     }
 
     /// Returns `None` if the client must ask the nodes for their cluster. Otherwise returns its cluster.
-    fn settled(&self) -> Option<Option<ClusterId>> {
+    pub(super) fn settled(&self) -> Option<Option<ClusterId>> {
         let cluster = self.connector.cluster_id();
         let is_sure = cluster.is_some() && lock(&self.cache).recheck.is_none();
         if self.has_plain_addresses {

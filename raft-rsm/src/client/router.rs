@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft_core::NodeId;
 use serde::de::DeserializeOwned;
 
-use super::call::{Obstacle, Outcome, ask_once, call_once, maybe_or};
+use super::call::{Obstacle, Outcome, answer_of, maybe_or};
 use super::choice::Rounds;
 use super::leader_cache::{LeaderCache, RequiredNode};
 use super::route::{Route, following, jitter};
@@ -50,6 +50,13 @@ pub(super) struct Plan {
     /// The cluster of the request's session. In another cluster, the same session id may belong to
     /// another client.
     pub(super) session_of: Option<ClusterId>,
+}
+
+/// The first call of an operation, which has brought no answer.
+struct FirstCall {
+    node: NodeId,
+    cluster: Option<ClusterId>,
+    outcome: Outcome,
 }
 
 /// Sends a request to one node after another until one of them carries it out.
@@ -97,7 +104,7 @@ impl Router {
         timeout: Duration,
     ) -> Result<T, ClientError> {
         let left = self.before_call(Some(node), timeout).await?;
-        ask_once(&self.calls, node, request, left).await
+        answer_of(self.calls.call(node, &request, left).await)
     }
 
     /// Finds a node that carries out `request`, and returns its answer.
@@ -110,18 +117,85 @@ impl Router {
         request: Bytes,
         plan: Plan,
     ) -> Result<Answered<Bytes>, ClientError> {
-        let Plan { required, after_maybe, deadline, call_timeout, session_of } = plan;
-        let ends_at = self.runtime.now().saturating_add(deadline);
-        if self.has_plain_addresses {
+        let began_at = self.runtime.now();
+        let mut first_call = None;
+        if let Some((node, cluster)) = self.remembered_node(&plan) {
+            match self.call(node, &request, &plan, began_at, plan.deadline).await {
+                Outcome::Answered(response) => return Ok(Answered { response, resent: false }),
+                outcome @ (Outcome::Elsewhere(_)
+                | Outcome::Retry(..)
+                | Outcome::Maybe { .. }
+                | Outcome::Incompatible(_)
+                | Outcome::Fatal(_)) => first_call = Some(FirstCall { node, cluster, outcome }),
+            }
+        }
+        // The search is rare, and would otherwise enlarge the future of every operation.
+        let ends_at = began_at.saturating_add(plan.deadline);
+        Box::pin(self.search(request, plan, ends_at, first_call)).await
+    }
+
+    /// Returns the node at which an operation starts and its cluster, if the client can call this
+    /// node without further preparation.
+    fn remembered_node(&self, plan: &Plan) -> Option<(NodeId, Option<ClusterId>)> {
+        let cluster = self.settled()?;
+        if plan.deadline.is_zero() || plan.session_of.is_some_and(|of| Some(of) != cluster) {
+            return None;
+        }
+        let nodes = self.connector.nodes();
+        Some((lock(&self.cache).first(plan.required, &nodes)?, cluster))
+    }
+
+    /// Calls `node` once for an operation that has the time `left`. Remembers the node if it carries
+    /// out the request.
+    async fn call(
+        &self,
+        node: NodeId,
+        request: &Bytes,
+        plan: &Plan,
+        now: Duration,
+        left: Duration,
+    ) -> Outcome {
+        // If the caller drops the operation while the call hangs, the next operation starts at
+        // another node. Otherwise a caller that gives up earlier than the client would call the
+        // same hung node each time.
+        let on_cancel = OnDrop(|| {
+            // If this call may take longer than usual, the client also waits that much longer before
+            // it suspects that the node hangs.
+            let usual = self.options.call_timeout;
+            let silent_max = usual / SILENT_PART + plan.call_timeout.saturating_sub(usual);
+            if self.runtime.now() >= now.saturating_add(silent_max) {
+                let nodes = self.members();
+                lock(&self.cache).forget(node, &nodes);
+            }
+        });
+        let outcome = self.calls.call(node, request, left.min(plan.call_timeout)).await;
+        std::mem::forget(on_cancel);
+        match matches!(outcome, Outcome::Answered(_)) {
+            true => self.answered(plan.required, node),
+            false => lock(&self.cache).avoid(node),
+        }
+        outcome
+    }
+
+    /// Calls one node after another. Begins with the outcome of `first_call`, if there was one.
+    async fn search(
+        &self,
+        request: Bytes,
+        plan: Plan,
+        ends_at: Duration,
+        mut first_call: Option<FirstCall>,
+    ) -> Result<Answered<Bytes>, ClientError> {
+        let Plan { required, after_maybe, session_of, .. } = plan;
+        if self.has_plain_addresses && first_call.is_none() {
             self.cluster(ends_at).await?;
         }
         let mut nodes = self.members();
-        let Some(first) = nodes.first().copied() else {
+        let remembered = || lock(&self.cache).first(required, &self.connector.nodes());
+        let called = first_call.as_ref().map(|call| call.node);
+        let Some(mut node) = called.or_else(remembered).or(nodes.first().copied()) else {
             let reason = "the client knows no nodes".to_owned();
             return Err(ClientError::Unavailable { reason });
         };
-        let remembered = lock(&self.cache).first(required, &self.connector.nodes());
-        let mut node = remembered.unwrap_or(first);
         let mut route = Route::new(&self.options);
         let mut maybe: Option<String> = None;
         // The nodes that cannot read the request, and those that were unreachable in this round.
@@ -131,9 +205,9 @@ impl Router {
         // The latest reason why a running node has refused the connection.
         let mut refusal: Option<String> = None;
         let mut denied_since = None;
-        let mut cluster = session_of;
+        let mut cluster = first_call.as_ref().map_or(session_of, |call| call.cluster);
         loop {
-            if self.runtime.now() < ends_at {
+            if first_call.is_none() && self.runtime.now() < ends_at {
                 let chosen = self.cluster(ends_at).await;
                 let chosen = chosen.map_err(|error| maybe_or(maybe.clone(), error))?;
                 // A command that may have taken effect in one cluster is not sent to another one.
@@ -143,8 +217,9 @@ impl Router {
                     return Err(maybe_or(maybe, ClientError::SessionExpired));
                 }
             }
-            let left = ends_at.saturating_sub(self.runtime.now());
-            if left.is_zero() {
+            let now = self.runtime.now();
+            let left = ends_at.saturating_sub(now);
+            if first_call.is_none() && left.is_zero() {
                 if let Some(refusal) = refusal.filter(|refusal| *refusal != last) {
                     last = format!("{last}; earlier, {refusal}");
                 }
@@ -155,25 +230,10 @@ impl Router {
                 }
                 return Err(maybe_or(maybe, ClientError::Unavailable { reason: last }));
             }
-            let timeout = left.min(call_timeout);
-            // If this call may take longer than usual, the client also waits that much longer before
-            // it suspects that the node hangs.
-            let usual = self.options.call_timeout;
-            let silent_max = usual / SILENT_PART + call_timeout.saturating_sub(usual);
-            let silent_until = self.runtime.now().saturating_add(silent_max);
-            // If the caller drops the operation while the call hangs, the next operation starts at
-            // another node. Otherwise a caller that gives up earlier than the client would call the
-            // same hung node each time.
-            let on_cancel = OnDrop(|| {
-                if self.runtime.now() >= silent_until {
-                    lock(&self.cache).forget(node, &nodes);
-                }
-            });
-            let tried = call_once(&self.calls, node, request.clone(), timeout).await;
-            std::mem::forget(on_cancel);
-            if !matches!(tried, Outcome::Answered(_)) {
-                lock(&self.cache).avoid(node);
-            }
+            let tried = match first_call.take() {
+                Some(call) => call.outcome,
+                None => self.call(node, &request, &plan, now, left).await,
+            };
             if let Outcome::Retry(_, reason) = &tried {
                 self.note_if_tls_refusal(Some(node), reason);
             }
@@ -185,7 +245,6 @@ impl Router {
             }
             let pause = match tried {
                 Outcome::Answered(answer) => {
-                    self.answered(required, node);
                     return Ok(Answered { response: answer, resent: maybe.is_some() });
                 }
                 Outcome::Elsewhere(hint) => {
@@ -324,23 +383,21 @@ impl Router {
 
     /// Records that `node` has carried out a request, so that the next operation starts there.
     fn answered(&self, required: RequiredNode, node: NodeId) {
+        let (now, wants_to_learn) = (self.runtime.now(), self.connector.wants_to_learn());
         let mut cache = lock(&self.cache);
         cache.remember(required, node);
         cache.tls_refusal = None;
         let begins_to_stay = required != RequiredNode::AnyNode && !cache.stays;
         cache.stays |= begins_to_stay;
-        let stays = cache.stays;
+        // Asks for the members in the background, so that the client knows live nodes when `node`
+        // fails. It does so only once it is restricted to one cluster. Before that, `node` may
+        // belong to a cluster that the client will not use.
+        let learns = cache.stays && wants_to_learn && cache.should_learn(node, now);
         drop(cache);
         if begins_to_stay && self.connector.cluster_id().is_none() {
             self.connector.stay_with(Some(node));
         }
-        // Asks for the members in the background, so that the client knows live nodes when `node`
-        // fails. It does so only once it is restricted to one cluster. Before that, `node` may
-        // belong to a cluster that the client will not use.
-        if stays
-            && self.connector.wants_to_learn()
-            && lock(&self.cache).should_learn(node, self.runtime.now())
-        {
+        if learns {
             let learning = self.learning(node, self.options.call_timeout);
             self.runtime.spawn("client-learn", Box::pin(learning));
         }

@@ -25,8 +25,8 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::backup::{BackupRequest, Begun, Chunk, Manifest};
 pub(crate) use self::forward::{Forwarded, Origin};
-use self::service::HAS_SERVICE;
-pub(crate) use self::service::{for_service, is_for_machine, split_service};
+use self::service::{HAS_SERVICE, add_service};
+pub(crate) use self::service::{for_service, is_for_machine, split_service, without_service};
 use crate::Access;
 use crate::codec::encode::Encode;
 use crate::codec::payload::decode_body;
@@ -316,12 +316,28 @@ pub(crate) fn encode_status_request() -> Bytes {
 ///
 /// # Errors
 /// The body cannot be serialized, or has a field of a later version than `client`.
+pub(crate) fn encode_service_request<B: Serialize + ?Sized>(
+    service: Option<&str>,
+    kind: Kind,
+    client: u32,
+    body: &B,
+) -> Result<Bytes, ProtocolError> {
+    let mut request =
+        encode_after(client, body, |body| head(kind, RequestVersions { client, body }))?;
+    if let Some(service) = service {
+        add_service(service, &mut request);
+    }
+    Ok(Bytes::from(request))
+}
+
+/// Encodes a request that names no service.
+#[cfg(test)]
 pub(crate) fn encode_machine_request<B: Serialize + ?Sized>(
     kind: Kind,
     client: u32,
     body: &B,
 ) -> Result<Bytes, ProtocolError> {
-    encode_after(client, body, |body| head(kind, RequestVersions { client, body })).map(Bytes::from)
+    encode_service_request(None, kind, client, body)
 }
 
 /// The length of a [`Position`] at the end of a request: the index (u64 LE), whether a digest is known

@@ -17,13 +17,35 @@ pub(crate) fn is_for_machine(request: &[u8]) -> bool {
 }
 
 /// Adds the name of a service to a request that has none.
-pub(crate) fn for_service(service: &str, request: &[u8]) -> Bytes {
+pub(super) fn add_service(service: &str, request: &mut Vec<u8>) {
     let len = u32::try_from(service.len()).unwrap_or(u32::MAX);
-    let mut named = [request, service.as_bytes(), &len.to_le_bytes()].concat();
-    if let Some(kind) = named.get_mut(1) {
+    request.reserve_exact(service.len() + size_of::<u32>());
+    request.extend_from_slice(service.as_bytes());
+    request.extend_from_slice(&len.to_le_bytes());
+    if let Some(kind) = request.get_mut(1) {
         *kind |= HAS_SERVICE;
     }
+}
+
+/// Returns the request with the name of a service. A request that has a name is not copied.
+pub(crate) fn for_service(service: &str, request: &Bytes) -> Bytes {
+    if let Ok((Some(_), _)) = split_service(request) {
+        return request.clone();
+    }
+    let mut named = Vec::with_capacity(request.len() + service.len() + size_of::<u32>());
+    named.extend_from_slice(request);
+    add_service(service, &mut named);
     Bytes::from(named)
+}
+
+/// Returns the request without the name of a service.
+pub(crate) fn without_service(request: Bytes) -> Bytes {
+    match split_service(&request) {
+        Ok((Some(_), [version, kind, rest @ ..])) => {
+            Bytes::from([&[*version, kind & !HAS_SERVICE], rest].concat())
+        }
+        Ok(_) | Err(_) => request,
+    }
 }
 
 /// Returns the service that a request names, if any, and the request without this suffix.
@@ -46,6 +68,8 @@ fn suffix_names_the_service_and_leaves_the_body() {
     let named = for_service("apples", &request);
     assert_eq!(split_service(&named).unwrap().0, Some(b"apples".as_slice()));
     assert_eq!(decode_versioned(&named), decode_versioned(&request));
+    assert_eq!(for_service("apples", &named).as_ptr(), named.as_ptr());
+    assert_eq!(without_service(named), request);
     for damaged in [&[1, 33, 0][..], &[1, 33, 9, 0, 0, 0], &[1, 33, 2, 0, 0, 0]] {
         assert_eq!(decode_versioned(damaged), Err(ProtocolError::TooShort));
     }

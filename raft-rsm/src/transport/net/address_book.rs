@@ -94,8 +94,10 @@ impl AddressBook {
     /// Returns all nodes, sorted.
     pub(crate) fn nodes(&self) -> Vec<NodeId> {
         let given = self.given.addresses().map(|(id, _)| id);
-        let all: BTreeSet<NodeId> = self.learned.keys().copied().chain(given).collect();
-        all.into_iter().collect()
+        let mut all: Vec<NodeId> = self.learned.keys().copied().chain(given).collect();
+        all.sort_unstable();
+        all.dedup();
+        all
     }
 
     /// Returns each address once, with a node that is expected there.
