@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::channel::oneshot;
-use futures::future::{Either, select};
 use raft_core::NodeId;
 
 use super::address_book::AddressBook;
@@ -17,7 +16,7 @@ use super::context::Context;
 use super::dial::{DialError, Dialled, dial};
 use super::handshake::{Hello, Refusal};
 use crate::runtime::within;
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 use crate::transport::{BUSY, CallError, DENIED};
 use crate::{Addresses, Cluster, ClusterId, Identity};
 
@@ -182,21 +181,10 @@ impl Caller {
         request: Bytes,
         deadline: Duration,
     ) -> Result<Bytes, CallError> {
-        // The deadline includes the time for dialling.
-        let timeout = self.context.runtime.sleep(deadline);
         let not_sent = |reason| CallError::NotSent { to, reason };
-        let (calls, (id, outcome)) = self.begin(to, request).map_err(not_sent)?;
-        let _abandon = OnDrop(|| calls.abandon(id));
-        let outcome = match select(outcome, timeout).await {
-            Either::Left((outcome, _)) => outcome.ok(),
-            Either::Right(((), mut outcome)) if calls.expire(id) => {
-                outcome.try_recv().ok().flatten()
-            }
-            Either::Right(_) => {
-                return Err(not_sent("the deadline passed before the request was sent".to_owned()));
-            }
-        };
-        match outcome.unwrap_or_else(|| Outcome::MaybeSent("the deadline has passed".to_owned())) {
+        let mut call = self.begin(to, request).map_err(not_sent)?;
+        // The deadline includes the time for dialling.
+        match call.outcome(&*self.context.runtime, deadline).await {
             Outcome::Answer(answer) => Ok(answer),
             Outcome::NotSent(reason) => Err(not_sent(reason)),
             Outcome::MaybeSent(reason) => Err(CallError::MaybeSent { to, reason }),
@@ -204,11 +192,11 @@ impl Caller {
     }
 
     /// Queues the request on the connection to the node, or on a new one.
-    fn begin(self: &Arc<Self>, to: NodeId, request: Bytes) -> Result<(Arc<Calls>, Call), String> {
+    fn begin(self: &Arc<Self>, to: NodeId, request: Bytes) -> Result<Call, String> {
         let mut state = lock(&self.state);
         if let Some(calls) = state.connections.get(&to) {
             match calls.begin(request.clone()) {
-                Ok(call) => return Ok((Arc::clone(calls), call)),
+                Ok(call) => return Ok(call),
                 Err(BeginError::Closed) => {}
                 Err(error) => return Err(error.to_string()),
             }
@@ -224,16 +212,15 @@ impl Caller {
         let call = calls.begin(request).map_err(|error| error.to_string())?;
         state.connections.insert(to, Arc::clone(&calls));
         drop(state);
-        let (caller, served, closing) =
-            (Arc::clone(self), Arc::clone(&calls), calls.close_on_drop());
+        let (caller, closing) = (Arc::clone(self), calls.close_on_drop());
         self.context.spawn("net-calls", async move {
             match caller.dial_any(to, addresses).await {
-                Ok(dialled) => served.serve(dialled.reader, &caller.context).await,
-                Err(reason) => served.close(&reason),
+                Ok(dialled) => calls.serve(dialled.reader, &caller.context).await,
+                Err(reason) => calls.close(&reason),
             }
             drop(closing);
         });
-        Ok((calls, call))
+        Ok(call)
     }
 
     /// Dials the addresses of a node in order, until one succeeds. The error contains the reason

@@ -2,10 +2,14 @@
 //! were sent, so that a failed call can report whether its request may take effect.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{self, Poll, Wake, Waker};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use futures::channel::oneshot;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 
 use super::batch::WriteBatch;
 use super::context::Context;
@@ -13,24 +17,36 @@ use super::frame::{Frame, FrameKind};
 use super::queue::BatchQueue;
 use super::reader::FrameReader;
 use super::writer::{FrameWriter, KeepAlive};
+use crate::Runtime;
+use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
 use crate::transport::TcpLimits;
 
-/// The id of a call, and the receiver of its outcome.
-pub(crate) type Call = (u64, oneshot::Receiver<Outcome>);
+/// The duration of the alarm: one timer that the calls on a connection share, to save processor time.
+/// A call starts its own timer only if it is still open at the alarm, or if its timeout is shorter than
+/// this duration.
+const ALARM_AFTER: Duration = Duration::from_millis(200);
 
 /// The calls on one connection. The dial of the connection may still be in progress.
 pub(crate) struct Calls {
     /// Requests that the writer has not taken yet.
     queue: BatchQueue<(u64, Bytes)>,
-    state: Mutex<State>,
+    table: Arc<Table>,
+    /// The latest alarm. It wakes `table`.
+    alarm: Mutex<Option<BoxFuture<'static, ()>>>,
     requests_max: usize,
     frame_bytes_max: usize,
 }
 
 #[derive(Default)]
+struct Table(Mutex<State>);
+
+#[derive(Default)]
 struct State {
-    pending: BTreeMap<u64, Pending>,
+    entries: BTreeMap<u64, Entry>,
+    /// The number of entries without an outcome.
+    open: usize,
+    is_alarm_set: bool,
     last_id: u64,
     /// The number of calls that were answered since the writer last took requests.
     answered: usize,
@@ -39,11 +55,26 @@ struct State {
     closed: bool,
 }
 
-struct Pending {
-    /// Passes the outcome to the caller. `None` if the caller has dropped its future.
-    caller: Option<oneshot::Sender<Outcome>>,
+#[derive(Default)]
+struct Entry {
     /// Whether the writer has taken the request. From then on, the request may take effect.
     sent: bool,
+    /// Whether the caller has dropped its future.
+    is_abandoned: bool,
+    /// Whether an alarm has gone off since the call began.
+    is_late: bool,
+    /// The outcome, until the caller takes it.
+    outcome: Option<Outcome>,
+    caller: Option<Waker>,
+}
+
+/// A call whose request is queued. If the call is dropped, its request is still sent.
+pub(crate) struct Call {
+    calls: Arc<Calls>,
+    id: u64,
+    /// Whether this call must set the alarm, on which later calls rely.
+    sets_alarm: bool,
+    has_ended: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,10 +103,15 @@ impl Calls {
                 limits.requests_inflight_max,
                 limits.requests_inflight_bytes_max,
             ),
-            state: Mutex::default(),
+            table: Arc::default(),
+            alarm: Mutex::default(),
             requests_max: limits.requests_inflight_max,
             frame_bytes_max: limits.frame_bytes_max,
         }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.table.0)
     }
 
     /// Sends requests and reads answers until the connection ends.
@@ -100,7 +136,7 @@ impl Calls {
             let taken = writer.encode(|request, batch| self.encode(request, batch));
             // Callers that have just got an answer often send again at once. So the writer lets
             // them run, and adds their requests to this batch.
-            if taken > 0 && std::mem::take(&mut lock(&self.state).answered) > taken {
+            if taken > 0 && std::mem::take(&mut self.state().answered) > taken {
                 writer.take_more().await;
                 writer.encode(|request, batch| self.encode(request, batch));
             }
@@ -158,174 +194,192 @@ impl Calls {
         OnDrop(move || calls.close("the connection was closed"))
     }
 
-    pub(crate) fn begin(&self, request: Bytes) -> Result<Call, BeginError> {
+    /// Queues a request. The caller must poll [`Call::outcome`] at once.
+    pub(crate) fn begin(self: &Arc<Self>, request: Bytes) -> Result<Call, BeginError> {
         let bytes = request.len();
         // The frame also contains the id of the call.
         if bytes > self.frame_bytes_max.saturating_sub(size_of::<u64>()) {
             return Err(BeginError::TooLong);
         }
-        let (caller, outcome) = oneshot::channel();
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         if state.closed {
             return Err(BeginError::Closed);
         }
-        if state.pending.len() >= self.requests_max {
+        if state.open >= self.requests_max {
             return Err(BeginError::Full);
         }
         state.last_id += 1;
         let id = state.last_id;
-        // The lock is held until the call is in `pending`, so that the writer finds it there when
-        // it takes the request from the queue.
+        // The lock is held until the call has its entry, so that the writer finds the entry when it
+        // takes the request from the queue.
         self.queue.push((id, request), bytes).map_err(|_| BeginError::Full)?;
-        state.pending.insert(id, Pending { caller: Some(caller), sent: false });
+        state.entries.insert(id, Entry::default());
+        state.open += 1;
         state.used = true;
-        Ok((id, outcome))
+        let sets_alarm = !std::mem::replace(&mut state.is_alarm_set, true);
+        Ok(Call { calls: Arc::clone(self), id, sets_alarm, has_ended: false })
     }
 
-    /// Marks a request as sent. Returns false if the call has expired: the writer must not send the
+    fn set_alarm(&self, runtime: &dyn Runtime) {
+        let waker = Waker::from(Arc::clone(&self.table));
+        let mut alarm = lock(&self.alarm);
+        let sleep = alarm.insert(runtime.sleep(ALARM_AFTER));
+        if sleep.poll_unpin(&mut task::Context::from_waker(&waker)).is_ready() {
+            drop(alarm);
+            waker.wake();
+        }
+    }
+
+    /// Marks a request as sent. Returns false if the call has ended: the writer must not send the
     /// request.
     fn send(&self, id: u64) -> bool {
-        let mut state = lock(&self.state);
-        let Some(pending) = state.pending.get_mut(&id) else { return false };
-        pending.sent = true;
-        // The caller has dropped its future. The request is sent, but its answer is not needed.
-        if pending.caller.is_none() {
-            state.pending.remove(&id);
+        let mut state = self.state();
+        let Some(entry) = state.open_entry(id) else { return false };
+        entry.sent = true;
+        if entry.is_abandoned {
+            state.remove(id);
         }
         true
     }
 
     /// Passes the outcome to the caller. Does nothing if the call has ended.
     fn complete(&self, id: u64, outcome: Outcome) {
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         state.answered = state.answered.saturating_add(1);
-        let pending = state.pending.remove(&id);
+        let caller = state.end(id, |_| outcome);
         drop(state);
-        if let Some(caller) = pending.and_then(|pending| pending.caller) {
-            // The send fails if the caller has just dropped its future.
-            let _ = caller.send(outcome);
-        }
+        caller.into_iter().for_each(Waker::wake);
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        lock(&self.state).closed
-    }
-
-    /// Ends a call after its deadline. Returns false if the request was not sent, and will never be
-    /// sent. Returns true if the request was sent, or if the call has just got an outcome.
-    pub(crate) fn expire(&self, id: u64) -> bool {
-        lock(&self.state).pending.remove(&id).is_none_or(|pending| pending.sent)
-    }
-
-    /// Handles a caller that has dropped its future. Its request is still sent.
-    pub(crate) fn abandon(&self, id: u64) {
-        let mut state = lock(&self.state);
-        match state.pending.get_mut(&id) {
-            Some(pending) if pending.sent => drop(state.pending.remove(&id)),
-            Some(pending) => pending.caller = None,
-            None => {}
-        }
+        self.state().closed
     }
 
     /// Ends all calls: as [`Outcome::MaybeSent`] if the request was sent, otherwise as
     /// [`Outcome::NotSent`].
     pub(crate) fn close(&self, reason: &str) {
-        let mut state = lock(&self.state);
+        let outcome = |sent| match sent {
+            true => Outcome::MaybeSent(reason.to_owned()),
+            false => Outcome::NotSent(reason.to_owned()),
+        };
+        let mut state = self.state();
         state.closed = true;
-        let pending = std::mem::take(&mut state.pending);
+        let ids: Vec<u64> = state.entries.keys().copied().collect();
+        let callers: Vec<Waker> = ids.into_iter().filter_map(|id| state.end(id, outcome)).collect();
         drop(state);
         self.queue.close();
-        for Pending { caller, sent } in pending.into_values() {
-            let outcome = if sent { Outcome::MaybeSent } else { Outcome::NotSent };
-            if let Some(caller) = caller {
-                let _ = caller.send(outcome(reason.to_owned()));
-            }
-        }
+        callers.into_iter().for_each(Waker::wake);
     }
 
     /// Makes later calls use a new connection. Returns whether all calls on this one have ended.
     fn retire(&self) -> bool {
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         state.closed = true;
-        state.pending.is_empty()
+        state.open == 0
     }
 
-    /// Refuses later calls if no call is pending and none began since the last check. Returns whether
+    /// Refuses later calls if no call is open and none began since the last check. Returns whether
     /// it did so. The writer then ends the connection.
     fn close_if_unused(&self) -> bool {
-        let mut state = lock(&self.state);
-        let is_unused = !std::mem::take(&mut state.used) && state.pending.is_empty();
+        let mut state = self.state();
+        let is_unused = !std::mem::take(&mut state.used) && state.open == 0;
         state.closed |= is_unused;
         is_unused
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn calls() -> Calls {
-        Calls::new(&TcpLimits { requests_inflight_max: 3, ..TcpLimits::default() })
+impl State {
+    fn open_entry(&mut self, id: u64) -> Option<&mut Entry> {
+        self.entries.get_mut(&id).filter(|entry| entry.outcome.is_none())
     }
 
-    fn outcome(mut receiver: oneshot::Receiver<Outcome>) -> Outcome {
-        receiver.try_recv().unwrap().expect("the call has ended")
+    fn remove(&mut self, id: u64) -> Option<Entry> {
+        let entry = self.entries.remove(&id)?;
+        self.open -= usize::from(entry.outcome.is_none());
+        Some(entry)
     }
 
-    #[test]
-    fn close_distinguishes_sent_and_unsent_calls() {
-        let calls = calls();
-        let (left, left_outcome) = calls.begin(Bytes::new()).unwrap();
-        let (_, stayed_outcome) = calls.begin(Bytes::new()).unwrap();
-        assert!(calls.send(left));
-        calls.close("gone");
-        assert_eq!(outcome(left_outcome), Outcome::MaybeSent("gone".to_owned()));
-        assert_eq!(outcome(stayed_outcome), Outcome::NotSent("gone".to_owned()));
-        assert_eq!(calls.begin(Bytes::new()).unwrap_err(), BeginError::Closed);
-    }
-
-    #[test]
-    fn expired_request_is_not_sent() {
-        let calls = calls();
-        let (id, _outcome) = calls.begin(Bytes::new()).unwrap();
-        assert!(!calls.expire(id));
-        assert!(!calls.send(id));
-        let (id, _outcome) = calls.begin(Bytes::new()).unwrap();
-        assert!(calls.send(id));
-        assert!(calls.expire(id));
-    }
-
-    #[test]
-    fn abandoned_request_is_still_sent() {
-        let calls = calls();
-        let (id, _outcome) = calls.begin(Bytes::new()).unwrap();
-        calls.abandon(id);
-        assert!(calls.send(id));
-        assert!(!calls.send(id), "the request is sent only once");
-        calls.close_if_unused();
-        assert!(calls.close_if_unused(), "no call is pending");
-    }
-
-    #[test]
-    fn calls_beyond_inflight_limit_are_refused() {
-        let calls = calls();
-        let begun: Vec<_> = (0..3).map(|_| calls.begin(Bytes::new()).unwrap()).collect();
-        assert_eq!(calls.begin(Bytes::new()).unwrap_err(), BeginError::Full);
-        for (id, _) in &begun {
-            calls.send(*id);
+    /// Ends an open call, and returns the waker of its caller. `outcome` gets [`Entry::sent`].
+    fn end(&mut self, id: u64, outcome: impl FnOnce(bool) -> Outcome) -> Option<Waker> {
+        let entry = self.open_entry(id)?;
+        entry.outcome = Some(outcome(entry.sent));
+        let caller = entry.caller.take();
+        if entry.is_abandoned {
+            self.entries.remove(&id);
         }
-        calls.complete(begun[1].0, Outcome::Answer(Bytes::new()));
-        let mut out = Default::default();
-        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
-        assert!(calls.queue.poll_take(&mut context, &mut out, usize::MAX).is_ready());
-        assert!(calls.begin(Bytes::new()).is_ok());
-    }
-
-    #[test]
-    fn too_long_request_is_refused() {
-        let limits = TcpLimits { frame_bytes_max: 100, ..TcpLimits::default() };
-        let calls = Calls::new(&limits);
-        assert!(calls.begin(Bytes::from(vec![0; 92])).is_ok());
-        assert_eq!(calls.begin(Bytes::from(vec![0; 93])).unwrap_err(), BeginError::TooLong);
+        self.open -= 1;
+        caller
     }
 }
+
+impl Wake for Table {
+    /// Handles the alarm. An early alarm does no harm: the open calls only start their own timers.
+    fn wake(self: Arc<Self>) {
+        let mut state = lock(&self.0);
+        state.is_alarm_set = false;
+        let mark = |entry: &mut Entry| {
+            entry.is_late = true;
+            entry.caller.take()
+        };
+        let callers: Vec<Waker> = state.entries.values_mut().filter_map(mark).collect();
+        drop(state);
+        callers.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl Call {
+    /// Waits for the outcome, for at most `timeout`.
+    pub(crate) async fn outcome(&mut self, runtime: &dyn Runtime, timeout: Duration) -> Outcome {
+        let ends_at = runtime.now().saturating_add(timeout);
+        if self.sets_alarm {
+            self.calls.set_alarm(runtime);
+        }
+        if timeout >= ALARM_AFTER
+            && let Some(outcome) = poll_fn(|cx| self.poll(cx)).await
+        {
+            return outcome;
+        }
+        let ended = poll_fn(|cx| task::ready!(self.poll(cx)).map_or(Poll::Pending, Poll::Ready));
+        let outcome = within(runtime, ends_at.saturating_sub(runtime.now()), ended).await;
+        outcome.unwrap_or_else(|| self.expire())
+    }
+
+    /// Takes the outcome, or registers the waker. Returns `None` if the call is open and late.
+    fn poll(&mut self, cx: &task::Context<'_>) -> Poll<Option<Outcome>> {
+        let mut state = self.calls.state();
+        if let Some(entry) = state.open_entry(self.id) {
+            entry.caller = Some(cx.waker().clone());
+            return if entry.is_late { Poll::Ready(None) } else { Poll::Pending };
+        }
+        self.has_ended = true;
+        Poll::Ready(state.remove(self.id).and_then(|entry| entry.outcome))
+    }
+
+    /// Ends the call after its deadline. A request that was not sent until now is never sent.
+    fn expire(&mut self) -> Outcome {
+        self.has_ended = true;
+        match self.calls.state().remove(self.id) {
+            Some(Entry { outcome: Some(outcome), .. }) => outcome,
+            Some(Entry { sent: false, .. }) => {
+                Outcome::NotSent("the deadline passed before the request was sent".to_owned())
+            }
+            Some(_) | None => Outcome::MaybeSent("the deadline has passed".to_owned()),
+        }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        if self.has_ended {
+            return;
+        }
+        let mut state = self.calls.state();
+        match state.open_entry(self.id).filter(|entry| !entry.sent) {
+            Some(entry) => (entry.is_abandoned, entry.caller) = (true, None),
+            None => drop(state.remove(self.id)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,165 @@
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures::channel::oneshot;
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A runtime whose clock only the test advances.
+#[derive(Default)]
+struct Clock {
+    now: Mutex<Duration>,
+    sleeps: Mutex<Vec<(Duration, oneshot::Sender<()>)>>,
+    sleeps_begun: AtomicUsize,
+}
+
+impl Clock {
+    fn advance_to(&self, now: Duration) {
+        *lock(&self.now) = now;
+        lock(&self.sleeps).retain(|(until, _)| *until > now);
+    }
+}
+
+impl Runtime for Clock {
+    fn spawn(&self, _name: &str, _task: BoxFuture<'static, ()>) {}
+
+    fn spawn_blocking(&self, _name: &str, _work: Box<dyn FnOnce() + Send>) {}
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let (sender, dropped) = oneshot::channel();
+        self.sleeps_begun.fetch_add(1, Ordering::Relaxed);
+        lock(&self.sleeps).push((self.now() + duration, sender));
+        self.advance_to(self.now());
+        dropped.map(drop).boxed()
+    }
+
+    fn now(&self) -> Duration {
+        *lock(&self.now)
+    }
+
+    fn random(&self) -> u64 {
+        0
+    }
+}
+
+fn calls() -> Arc<Calls> {
+    Arc::new(Calls::new(&TcpLimits { requests_inflight_max: 3, ..TcpLimits::default() }))
+}
+
+fn outcome(mut call: Call) -> Outcome {
+    call.outcome(&Clock::default(), SECOND).now_or_never().expect("the call has ended")
+}
+
+fn empty_queue(calls: &Calls) {
+    let mut context = task::Context::from_waker(Waker::noop());
+    assert!(calls.queue.poll_take(&mut context, &mut Default::default(), usize::MAX).is_ready());
+}
+
+#[test]
+fn close_distinguishes_sent_and_unsent_calls() {
+    let calls = calls();
+    let [left, stayed, answered] = [(); 3].map(|()| calls.begin(Bytes::new()).unwrap());
+    assert!(calls.send(left.id) && calls.send(answered.id));
+    calls.complete(answered.id, Outcome::Answer(Bytes::new()));
+    calls.close("gone");
+    assert!(!calls.send(stayed.id));
+    assert_eq!(outcome(left), Outcome::MaybeSent("gone".to_owned()));
+    assert_eq!(outcome(stayed), Outcome::NotSent("gone".to_owned()));
+    assert_eq!(outcome(answered), Outcome::Answer(Bytes::new()));
+    assert_eq!(calls.begin(Bytes::new()).err(), Some(BeginError::Closed));
+}
+
+#[test]
+fn expired_request_is_not_sent() {
+    let calls = calls();
+    let mut call = calls.begin(Bytes::new()).unwrap();
+    assert!(matches!(call.expire(), Outcome::NotSent(_)));
+    assert!(!calls.send(call.id));
+    let mut call = calls.begin(Bytes::new()).unwrap();
+    assert!(calls.send(call.id));
+    assert!(matches!(call.expire(), Outcome::MaybeSent(_)));
+}
+
+#[test]
+fn abandoned_request_is_still_sent() {
+    let calls = calls();
+    let id = calls.begin(Bytes::new()).unwrap().id;
+    assert!(calls.send(id));
+    assert!(!calls.send(id), "the request is sent only once");
+    calls.close_if_unused();
+    assert!(calls.close_if_unused(), "no call is pending");
+}
+
+#[test]
+fn dropped_calls_leave_no_entries() {
+    let calls = calls();
+    let [unsent, sent, answered] = [(); 3].map(|()| calls.begin(Bytes::new()).unwrap());
+    assert!(calls.send(sent.id) && calls.send(answered.id));
+    calls.complete(answered.id, Outcome::Answer(Bytes::new()));
+    drop((unsent, sent, answered));
+    calls.close("gone");
+    let state = calls.state();
+    assert_eq!((state.entries.len(), state.open), (0, 0));
+}
+
+#[test]
+fn calls_beyond_inflight_limit_are_refused() {
+    let calls = calls();
+    let begun: Vec<_> = (0..3).map(|_| calls.begin(Bytes::new()).unwrap()).collect();
+    assert_eq!(calls.begin(Bytes::new()).err(), Some(BeginError::Full));
+    for call in &begun {
+        calls.send(call.id);
+    }
+    calls.complete(begun[1].id, Outcome::Answer(Bytes::new()));
+    empty_queue(&calls);
+    assert!(calls.begin(Bytes::new()).is_ok());
+}
+
+#[test]
+fn too_long_request_is_refused() {
+    let limits = TcpLimits { frame_bytes_max: 100, ..TcpLimits::default() };
+    let calls = Arc::new(Calls::new(&limits));
+    assert!(calls.begin(Bytes::from(vec![0; 92])).is_ok());
+    assert_eq!(calls.begin(Bytes::from(vec![0; 93])).err(), Some(BeginError::TooLong));
+}
+
+#[test]
+fn quick_calls_share_one_timer() {
+    let (calls, clock) = (calls(), Clock::default());
+    for _ in 0..100 {
+        let mut call = calls.begin(Bytes::new()).unwrap();
+        let id = call.id;
+        let mut outcome = pin!(call.outcome(&clock, SECOND));
+        assert_eq!(outcome.as_mut().now_or_never(), None);
+        empty_queue(&calls);
+        calls.complete(id, Outcome::Answer(Bytes::new()));
+        assert_eq!(outcome.now_or_never(), Some(Outcome::Answer(Bytes::new())));
+    }
+    assert_eq!(clock.sleeps_begun.load(Ordering::Relaxed), 1);
+}
+
+#[test]
+fn each_call_ends_exactly_at_its_own_deadline() {
+    use futures::task::LocalSpawnExt;
+
+    let (calls, clock) = (Arc::new(Calls::new(&TcpLimits::default())), Arc::new(Clock::default()));
+    let (mut tasks, ended) = (futures::executor::LocalPool::new(), Arc::new(AtomicUsize::new(0)));
+    let timeouts = [1000, 10, 190, 200, 210, 400, 3000].map(Duration::from_millis);
+    for step in 0..400 {
+        let now = Duration::from_millis(10) * step;
+        clock.advance_to(now);
+        for timeout in timeouts.into_iter().filter(|_| step < 50) {
+            let (calls, clock, ended) = (calls.clone(), clock.clone(), ended.clone());
+            let call = async move {
+                calls.begin(Bytes::new()).unwrap().outcome(&*clock, timeout).await;
+                assert_eq!(clock.now(), now + timeout);
+                ended.fetch_add(1, Ordering::Relaxed);
+            };
+            tasks.spawner().spawn_local(call).unwrap();
+        }
+        tasks.run_until_stalled();
+    }
+    assert_eq!(ended.load(Ordering::Relaxed), 50 * timeouts.len());
+}
