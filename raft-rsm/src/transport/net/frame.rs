@@ -95,9 +95,12 @@ pub(crate) fn header(kind: FrameKind, body_bytes: u32, parts: &[&[u8]]) -> [u8; 
 }
 
 fn checksum(header: &[u8], parts: &[&[u8]]) -> u32 {
+    // One piece of 16 bytes needs no lookup table, unlike two pieces of 8 bytes.
+    let mut fields = [0; 16];
+    fields[..8].copy_from_slice(&header[0..8]);
+    fields[8..].copy_from_slice(&header[12..20]);
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&header[0..8]);
-    hasher.update(&header[12..20]);
+    hasher.update(&fields);
     parts.iter().for_each(|part| hasher.update(part));
     hasher.finalize()
 }

@@ -92,8 +92,7 @@ impl FrameReader {
     /// Returns the next frame if it has arrived completely.
     pub(crate) fn buffered(&mut self) -> Result<Option<Frame>, ReadError> {
         let frame = self.decoder.next_frame().map_err(ReadError::bad_frame)?;
-        self.context.counters.frames_in.add(u64::from(frame.is_some()));
-        Ok(frame)
+        Ok(frame.inspect(|_| self.context.counters.frames_in.add(1)))
     }
 
     /// Waits for more data, and returns its length on the wire.

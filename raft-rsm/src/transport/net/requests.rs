@@ -117,12 +117,18 @@ impl Requests {
         reader: &mut FrameReader,
         delivery: Option<Delivery>,
     ) -> Result<Infallible, ReadError> {
-        let mut said_goodbye = false;
+        let Context { runtime, limits, .. } = &*self.context;
+        let (mut said_goodbye, mut read_at) = (false, runtime.now());
         loop {
             if !said_goodbye && reader.connection.is_outdated() {
                 said_goodbye = self.say_goodbye();
             }
-            let mut body = match reader.next().await? {
+            let Some(frame) = reader.buffered()? else {
+                reader.read(limits.silence_max).await?;
+                read_at = runtime.now();
+                continue;
+            };
+            let mut body = match frame {
                 Frame { kind: FrameKind::Request, body } => body,
                 Frame { kind: FrameKind::KeepAlive, .. } => continue,
                 Frame { kind, .. } => return Err(ReadError::unexpected(kind)),
@@ -131,7 +137,7 @@ impl Requests {
                 return Err(ReadError::bad_frame("received a request without an id"));
             };
             let request_bytes = body.len();
-            if !self.reserve(request_bytes).await {
+            if !self.reserve(request_bytes, read_at).await {
                 return Err(ReadError::bad_frame("the answers could not be written"));
             }
             self.context.counters.requests.add(1);
@@ -152,11 +158,11 @@ impl Requests {
     }
 
     /// Waits until the limits allow another request. Returns false if the connection has ended.
-    async fn reserve(&self, request_bytes: usize) -> bool {
-        let Context { limits, runtime, .. } = &*self.context;
+    async fn reserve(&self, request_bytes: usize, read_at: Duration) -> bool {
+        let limits = &self.context.limits;
         poll_fn(|cx| {
             let mut inflight = lock(&self.inflight);
-            inflight.active_at = runtime.now();
+            inflight.active_at = read_at;
             if inflight.closed {
                 return Poll::Ready(false);
             }

@@ -1,24 +1,30 @@
 //! Sockets of tokio (feature `tokio`).
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::pin::pin;
-use std::sync::Arc;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::{Buf, BufMut, BytesMut};
-use futures::future::{BoxFuture, Either, select};
+use futures::future::BoxFuture;
+use futures::task::AtomicWaker;
 use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Notify;
-use tokio::time::timeout;
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::{Listener, Network, Socket, refuse_self};
 use crate::Runtime;
 use crate::runtime::TokioRuntime;
+use crate::sync::lock;
 use crate::transport::net::batch::{SLICES_MAX, WriteBatch};
+
+/// The longest wait for data: 30 years. A longer one could overflow an `Instant`.
+const WAIT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 
 pub(crate) struct TokioNetwork(pub(crate) Arc<TokioRuntime>);
 
@@ -46,13 +52,15 @@ impl Network for TokioNetwork {
 #[derive(Default)]
 pub(super) struct Closed {
     is_set: AtomicBool,
-    notify: Notify,
+    reader: AtomicWaker,
+    writer: AtomicWaker,
 }
 
 impl Closed {
     pub(super) fn set(&self) {
         self.is_set.store(true, Ordering::Release);
-        self.notify.notify_waiters();
+        self.reader.wake();
+        self.writer.wake();
     }
 
     fn check(&self) -> io::Result<()> {
@@ -60,16 +68,10 @@ impl Closed {
         if is_set { Err(io::ErrorKind::NotConnected.into()) } else { Ok(()) }
     }
 
-    /// Returns the output of `future`, or an error if the flag is set first.
-    async fn or<T>(&self, future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-        let mut notified = pin!(self.notify.notified());
-        // `enable` registers the waiter, so that a later `set` is not missed.
-        notified.as_mut().enable();
-        self.check()?;
-        match select(notified, pin!(future)).await {
-            Either::Left(_) => Err(io::ErrorKind::NotConnected.into()),
-            Either::Right((output, _)) => output,
-        }
+    /// Fails if the flag is set. Otherwise [`Closed::set`] wakes the task, through `waker`.
+    fn watch(&self, waker: &AtomicWaker, cx: &Context<'_>) -> io::Result<()> {
+        waker.register(cx.waker());
+        self.check()
     }
 }
 
@@ -81,7 +83,11 @@ struct TokioListener {
 #[async_trait]
 impl Listener for TokioListener {
     async fn accept(&self) -> io::Result<Socket> {
-        socket(self.closed.or(self.listener.accept()).await?.0)
+        let accept = poll_fn(|cx| {
+            self.closed.watch(&self.closed.reader, cx)?;
+            self.listener.poll_accept(cx)
+        });
+        socket(accept.await?.0)
     }
 
     fn stop(&self) {
@@ -92,11 +98,14 @@ impl Listener for TokioListener {
 pub(crate) struct TokioSocket {
     pub(super) stream: TcpStream,
     pub(super) closed: Closed,
+    /// All reads share one timer, because tokio postpones a timer without a lock.
+    read_timer: Mutex<Pin<Box<Sleep>>>,
 }
 
 fn socket(stream: TcpStream) -> io::Result<Socket> {
     stream.set_nodelay(true)?;
-    Ok(Socket::Tokio(TokioSocket { stream, closed: Closed::default() }))
+    let read_timer = Mutex::new(Box::pin(sleep(WAIT_MAX)));
+    Ok(Socket::Tokio(TokioSocket { stream, closed: Closed::default(), read_timer }))
 }
 
 impl TokioSocket {
@@ -108,14 +117,30 @@ impl TokioSocket {
         limit: Duration,
     ) -> io::Result<usize> {
         loop {
-            // Other tasks get their turn, however busy this connection is.
-            tokio::task::consume_budget().await;
-            timeout(limit, self.closed.or(self.stream.readable())).await??;
+            self.readable(limit).await?;
             match self.try_read(buffer, wanted) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 read => return read,
             }
         }
+    }
+
+    /// Waits until the socket may have data. This uses up tokio's budget for the task, so other tasks
+    /// get their turn, however busy the connection is.
+    async fn readable(&self, limit: Duration) -> io::Result<()> {
+        let mut is_timer_set = false;
+        poll_fn(|cx| {
+            self.closed.watch(&self.closed.reader, cx)?;
+            if let ready @ Poll::Ready(_) = self.stream.poll_read_ready(cx) {
+                return ready;
+            }
+            let mut timer = lock(&self.read_timer);
+            if !std::mem::replace(&mut is_timer_set, true) {
+                timer.as_mut().reset(Instant::now() + limit.min(WAIT_MAX));
+            }
+            timer.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        })
+        .await
     }
 
     fn try_read(&self, buffer: &mut BytesMut, wanted: usize) -> io::Result<usize> {
@@ -147,7 +172,11 @@ impl TokioSocket {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 written => return written,
             }
-            timeout(limit, self.closed.or(self.stream.writable())).await??;
+            let writable = poll_fn(|cx| {
+                self.closed.watch(&self.closed.writer, cx)?;
+                self.stream.poll_write_ready(cx)
+            });
+            timeout(limit, writable).await??;
         }
     }
 }
