@@ -85,10 +85,14 @@ struct State {
     hidden: Option<HiddenChanges>,
 }
 
+/// A key of up to 23 bytes is stored in place, so a search in the map follows no pointer to compare it.
+/// The map and the history share a longer key.
+type Key = smol_str::SmolStr;
+
 /// The values are behind an `Arc` for two reasons. The map and the history share each value. And
 /// the tree nodes of the map always have unused slots, which waste less memory if a slot is only a
 /// pointer.
-type Map = OrdMap<Arc<str>, Arc<Versioned>>;
+type Map = OrdMap<Key, Arc<Versioned>>;
 
 impl Store {
     /// Creates an empty store on a node with these limits.
@@ -256,11 +260,11 @@ impl Store {
                 if let Some(before) = before.lease {
                     leases.untie(key, before);
                 }
-                (Arc::clone(key), Some(before.modified), Arc::clone(stored))
+                (key.clone(), Some(before.modified), Arc::clone(stored))
             }
             None => {
-                let (key, versioned) = (Arc::from(key), new(Version::ABSENT.next(), at));
-                map.insert(Arc::clone(&key), Arc::clone(&versioned));
+                let (key, versioned) = (Key::from(key), new(Version::ABSENT.next(), at));
+                map.insert(key.clone(), Arc::clone(&versioned));
                 (key, None, versioned)
             }
         };
@@ -286,7 +290,7 @@ impl Store {
     fn happened(
         &mut self,
         revision: Revision,
-        key: Arc<str>,
+        key: Key,
         written: Option<Revision>,
         happened: Happened,
     ) {
@@ -294,7 +298,7 @@ impl Store {
         if let Some(hidden) = &mut self.state.hidden {
             let is_deletion = matches!(happened, Happened::Deleted(_));
             for _ in 0..usize::from(is_deletion) + usize::from(written == Some(revision)) {
-                hidden.push(revision, Arc::clone(&key));
+                hidden.push(revision, key.clone());
             }
             let repeats = &mut self.state.repeats;
             if repeats.changed(before, revision) | (is_deletion && repeats.deleted(&key, revision))

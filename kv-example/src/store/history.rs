@@ -14,6 +14,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::Key;
 use super::command::{Change, Changes, Cursor, Event, Revision, Version, Versioned};
 use super::recent::RECENT_BYTES_MAX;
 
@@ -48,7 +49,7 @@ struct Remembered {
     revision: Revision,
     /// The log time of the event.
     time: Duration,
-    key: Arc<str>,
+    key: Key,
     happened: Happened,
     /// The total size of this event and all earlier ones, including the discarded ones, in bytes.
     bytes_ever: u64,
@@ -81,7 +82,7 @@ impl History {
     /// keys that changed between `oldest` and `revision`.
     pub(super) fn after_restore(
         revision: Revision,
-        (oldest, recent): (Revision, Vec<(Revision, Arc<str>)>),
+        (oldest, recent): (Revision, Vec<(Revision, Key)>),
     ) -> History {
         // After a disaster recovery, `oldest` is greater than the revision of the last change. The
         // history then starts at `oldest`.
@@ -104,7 +105,7 @@ impl History {
         self.last = self.last.max(revision);
     }
 
-    pub(super) fn push(&mut self, at: At, key: Arc<str>, happened: Happened, bytes_max: usize) {
+    pub(super) fn push(&mut self, at: At, key: Key, happened: Happened, bytes_max: usize) {
         let revision = at.revision;
         self.passed(revision);
         self.remember(at, key, happened);
@@ -128,7 +129,7 @@ impl History {
         }
     }
 
-    fn remember(&mut self, At { revision, time }: At, key: Arc<str>, happened: Happened) {
+    fn remember(&mut self, At { revision, time }: At, key: Key, happened: Happened) {
         let cost = cost(&key, &happened);
         self.bytes += cost;
         self.bytes_ever += cost as u64;
@@ -257,7 +258,7 @@ impl Remembered {
             Happened::Deleted(version) => Change::Deleted { version: *version },
             Happened::Forgotten => return None,
         };
-        Some(Event { revision: self.revision, key: Arc::clone(&self.key), change })
+        Some(Event { revision: self.revision, key: self.key.clone().into(), change })
     }
 }
 

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use super::leases::Leases;
 use super::recent::HiddenChanges;
 use super::repeats::Repeats;
-use super::{LeaseId, Map, Revision, State, Version, Versioned};
+use super::{Key, LeaseId, Map, Revision, State, Version, Versioned};
 
 const MAGIC: &[u8; 7] = b"KVSTORE";
 const FORMAT: u8 = 3;
@@ -137,9 +137,9 @@ fn read_hidden(image: &mut impl Read, revision: Revision) -> io::Result<HiddenCh
     Ok(hidden)
 }
 
-fn read_key(image: &mut impl Read, key_bytes: u32) -> io::Result<Arc<str>> {
+fn read_key(image: &mut impl Read, key_bytes: u32) -> io::Result<Key> {
     let key = String::from_utf8(bytes(image, key_bytes)?);
-    key.map(Arc::from).map_err(|_| inconsistent("a key of the image is not UTF-8"))
+    key.map(Key::from).map_err(|_| inconsistent("a key of the image is not UTF-8"))
 }
 
 fn read_leases(image: &mut impl Read) -> io::Result<Leases> {
@@ -158,7 +158,7 @@ fn read_leases(image: &mut impl Read) -> io::Result<Leases> {
 fn read_map(image: &mut impl Read, leases: &mut Leases) -> io::Result<Map> {
     let keys = number(image)?;
     let mut map = Map::new();
-    let mut last: Option<Arc<str>> = None;
+    let mut last: Option<Key> = None;
     for at in 0..keys {
         let key_bytes = u32::from_le_bytes(array(image)?);
         let value_bytes = u32::from_le_bytes(array(image)?);
@@ -182,7 +182,7 @@ fn read_map(image: &mut impl Read, leases: &mut Leases) -> io::Result<Map> {
         }
         let value = Bytes::from(bytes(image, value_bytes)?);
         let versioned = Versioned { version, value, created, modified, lease };
-        map.insert(Arc::clone(&key), Arc::new(versioned));
+        map.insert(key.clone(), Arc::new(versioned));
         last = Some(key);
     }
     Ok(map)

@@ -3,11 +3,11 @@
 //! Leases use only log time (the time that leaders write into the log), so a lease ends at the same
 //! log entry on every node.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use imbl::{OrdMap, OrdSet};
 
+use super::Key;
 use super::command::LeaseId;
 
 /// The maximum number of leases.
@@ -29,7 +29,7 @@ pub(super) struct Leases {
 pub(super) struct Lease {
     pub(super) ttl: Duration,
     pub(super) ends_at: Duration,
-    pub(super) keys: OrdSet<Arc<str>>,
+    pub(super) keys: OrdSet<Key>,
 }
 
 /// The maximum number of leases is reached.
@@ -96,9 +96,9 @@ impl Leases {
     }
 
     /// Ties a key to a lease, if the lease exists.
-    pub(super) fn tie(&mut self, key: &Arc<str>, id: LeaseId) {
+    pub(super) fn tie(&mut self, key: &Key, id: LeaseId) {
         if let Some(lease) = self.by_id.get_mut(&id) {
-            lease.keys.insert(Arc::clone(key));
+            lease.keys.insert(key.clone());
         }
     }
 

@@ -3,13 +3,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::sync::Arc;
 
 use imbl::Vector;
 
-use super::Map;
 use super::command::Revision;
 use super::history::EVENT_OVERHEAD_BYTES;
+use super::{Key, Map};
 
 /// The maximum size of the recent keys, in bytes. Each key is counted like an event of the history.
 /// So a watch that is fast enough for the history is also fast enough for this list.
@@ -24,7 +23,7 @@ pub(super) struct HiddenChanges {
     /// The list is complete from this revision on.
     pub(super) oldest: Revision,
     /// The revision and the key of each change, oldest first.
-    pub(super) changes: Vector<(Revision, Arc<str>)>,
+    pub(super) changes: Vector<(Revision, Key)>,
     bytes: usize,
 }
 
@@ -34,7 +33,7 @@ impl HiddenChanges {
         HiddenChanges { oldest, changes: Vector::new(), bytes: 0 }
     }
 
-    pub(super) fn push(&mut self, at: Revision, key: Arc<str>) {
+    pub(super) fn push(&mut self, at: Revision, key: Key) {
         self.bytes += cost(&key);
         self.changes.push_back((at, key));
         // As in the history, keep the latest revision, and discard only whole revisions.
@@ -49,17 +48,14 @@ impl HiddenChanges {
 }
 
 /// Returns a revision, and the keys of all changes from that revision on, oldest first.
-pub(super) fn recent_keys(
-    map: &Map,
-    hidden: &HiddenChanges,
-) -> (Revision, Vec<(Revision, Arc<str>)>) {
+pub(super) fn recent_keys(map: &Map, hidden: &HiddenChanges) -> (Revision, Vec<(Revision, Key)>) {
     let HiddenChanges { mut oldest, ref changes, .. } = *hidden;
     let written = map.iter().map(|(key, value)| (value.modified, key));
     let hidden = changes.iter().map(|(revision, key)| (*revision, key));
     let (mut recent, mut bytes) = (BinaryHeap::new(), 0);
     for (revision, key) in written.chain(hidden) {
         if revision >= oldest {
-            recent.push(Reverse((revision, Arc::clone(key))));
+            recent.push(Reverse((revision, key.clone())));
             bytes += cost(key);
         }
         while bytes > RECENT_BYTES_MAX
