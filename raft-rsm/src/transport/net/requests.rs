@@ -159,10 +159,13 @@ impl Requests {
 
     /// Waits until the limits allow another request. Returns false if the connection has ended.
     async fn reserve(&self, request_bytes: usize, read_at: Duration) -> bool {
-        let limits = &self.context.limits;
+        let Context { limits, runtime, .. } = &*self.context;
+        let mut read_at = Some(read_at);
         poll_fn(|cx| {
             let mut inflight = lock(&self.inflight);
-            inflight.active_at = read_at;
+            // A connection that has waited at the limit was not idle meanwhile.
+            let now = read_at.take().unwrap_or_else(|| runtime.now());
+            inflight.active_at = inflight.active_at.max(now);
             if inflight.closed {
                 return Poll::Ready(false);
             }
