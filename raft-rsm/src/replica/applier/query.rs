@@ -10,7 +10,9 @@ use raft_core::LogIndex;
 use super::{Answer, Applier, Query};
 use crate::codec::encode::Encode;
 use crate::replica::machine::Value;
+use crate::replica::responder::Form;
 use crate::subscription::{Position, digest};
+use crate::versions;
 
 /// The result of a poll. Its serialized form is that of [`crate::subscription::Polled`].
 pub(crate) struct PollResult {
@@ -95,8 +97,15 @@ impl Applier {
             return PollResult { position: Position { index, ..seen }, answer: None };
         };
         let mut bytes = Vec::new();
+        // The digest covers what the subscriber gets. So a field that a new version reveals is a change.
+        let written = match query.form {
+            Form::Value => answer.append_to(&mut bytes),
+            Form::Encoded(version) => {
+                versions::write_in(version.min(self.version), || answer.append_to(&mut bytes)).0
+            }
+        };
         // An answer that cannot be serialized counts as changed at each index.
-        let digest = Some(answer.append_to(&mut bytes).map_or(index.0, |()| digest(&bytes)));
+        let digest = Some(written.map_or(index.0, |()| digest(&bytes)));
         let is_new = index > seen.index && digest != seen.digest;
         PollResult { position: Position { index, digest }, answer: is_new.then_some(answer) }
     }
