@@ -16,7 +16,7 @@ mod task;
 pub(crate) mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 use std::{io, mem};
@@ -36,6 +36,9 @@ const ROUND_MAX: Duration = Duration::from_millis(10);
 
 /// How long the tasks run on separate threads after the standby thread has taken over.
 const THREAD_PER_TASK_FOR: Duration = Duration::from_millis(100);
+
+/// The pause before the next attempt to start the standby thread.
+const STANDBY_AGAIN: Duration = Duration::from_secs(1);
 
 /// A round makes at most this many passes over the ready tasks. So tasks that are always ready do not
 /// delay the sockets and timers.
@@ -163,8 +166,7 @@ impl Shared {
     /// `threads_until`, the tasks run on other threads.
     fn run(self: &Arc<Self>, generation: u64, threads_until: Duration) {
         self.timer.attach(Waker::from(Arc::clone(self)));
-        let standby = Arc::clone(self);
-        self.threads.spawn_blocking("standby", Box::new(move || standby.stand_by(generation)));
+        let (mut standby, mut standby_at) = (self.start_standby(generation), Duration::ZERO);
         let (mut events, mut uses_threads) = (Events::new(), !threads_until.is_zero());
         while let Some(mut state) = self.run_round(generation, uses_threads) {
             if state.tasks.is_empty() {
@@ -182,7 +184,23 @@ impl Shared {
             self.poller.wake(&mut events);
             self.timer.wake_due();
             uses_threads = uses_threads && self.timer.now() < threads_until;
+            if standby.strong_count() == 0 && self.timer.now() >= standby_at {
+                standby_at = self.timer.now() + STANDBY_AGAIN;
+                standby = self.start_standby(generation);
+            }
         }
+    }
+
+    /// Returns a reference that ends with the standby thread, or at once if no thread can start.
+    fn start_standby(self: &Arc<Self>, generation: u64) -> Weak<()> {
+        let (shared, alive) = (Arc::clone(self), Arc::new(()));
+        let reference = Arc::downgrade(&alive);
+        let work = move || {
+            shared.stand_by(generation);
+            drop(alive);
+        };
+        self.threads.spawn_blocking("standby", Box::new(work));
+        reference
     }
 
     /// Runs the ready tasks. Returns `None` if another thread has taken over meanwhile.

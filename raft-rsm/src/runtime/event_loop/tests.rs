@@ -2,7 +2,7 @@ use std::future::poll_fn;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::sync::Barrier;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 
@@ -15,8 +15,8 @@ use crate::runtime::{ThreadRuntime, yield_now};
 
 const HANG: Duration = Duration::from_secs(30);
 
-/// Drops all blocking work with this name, as if no thread could start.
-struct Without(&'static str, ThreadRuntime);
+/// Drops blocking work with this name so many times, as if no thread could start.
+struct Without(&'static str, ThreadRuntime, AtomicI64);
 
 impl Runtime for Without {
     fn spawn(&self, name: &str, task: BoxFuture<'static, ()>) {
@@ -24,7 +24,7 @@ impl Runtime for Without {
     }
 
     fn spawn_blocking(&self, name: &str, work: Box<dyn FnOnce() + Send>) {
-        if name != self.0 {
+        if name != self.0 || self.2.fetch_sub(1, Ordering::Relaxed) <= 0 {
             self.1.spawn_blocking(name, work);
         }
     }
@@ -47,7 +47,7 @@ fn event_loop() -> EventLoop {
 }
 
 pub(crate) fn threads_without(thread: &'static str) -> Arc<dyn Runtime> {
-    Arc::new(Without(thread, ThreadRuntime::new()))
+    Arc::new(Without(thread, ThreadRuntime::new(), i64::MAX.into()))
 }
 
 fn without(thread: &'static str) -> EventLoop {
@@ -123,6 +123,22 @@ fn tasks_run_on_the_loop_if_they_get_no_thread() {
     let (event_loop, (sender, receiver)) = (without("task"), channel());
     let blocked = spawn(&event_loop, async move { receiver.recv() });
     spawn(&event_loop, async move { sender.send(7) });
+    assert_eq!(blocked.recv_timeout(HANG), Ok(Ok(7)));
+}
+
+#[test]
+fn standby_thread_starts_after_a_failed_attempt() {
+    let threads = Without("standby", ThreadRuntime::new(), 1.into());
+    let (event_loop, (sender, receiver)) = (EventLoop::new(Arc::new(threads)).unwrap(), channel());
+    let other = event_loop.clone();
+    let blocked = spawn(&event_loop, async move {
+        // The loop runs the task a few times in one round, and tries again before the next round.
+        for _ in 0..PASSES_MAX {
+            yield_now().await;
+        }
+        spawn(&other, async move { sender.send(7) });
+        receiver.recv()
+    });
     assert_eq!(blocked.recv_timeout(HANG), Ok(Ok(7)));
 }
 
