@@ -66,6 +66,23 @@ fn checker_finds_no_violation_with_overlapping_reads() {
     assert!(exhaust("reads") > 10_000);
 }
 
+/// The second read waits behind the round of the first one, until the leader's timer starts another.
+#[test]
+fn bounds_reach_overlapping_read_rounds() {
+    let (cluster, leader) = (Cluster { bounds: bounds("reads"), fault: None }, NodeId(1));
+    let round_of = |(action, _): (Action, _)| {
+        let Action::Deliver(envelope) = action else { return None };
+        if let Message::Heartbeat { round, .. } = envelope.message { round } else { None }
+    };
+    let mut state = cluster.init_states().remove(0);
+    let rounds =
+        [Action::Read(leader), Action::Read(leader), Action::Heartbeat(leader)].map(|it| {
+            state = cluster.next_state(&state, it).unwrap();
+            cluster.next_steps(&state).into_iter().filter_map(round_of).max().unwrap()
+        });
+    assert!(rounds[0] == rounds[1] && rounds[1] < rounds[2], "{rounds:?}");
+}
+
 #[test]
 fn checker_finds_no_violation_in_a_readmission() {
     assert!(exhaust("readmission") > 20_000);

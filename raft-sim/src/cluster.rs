@@ -311,8 +311,8 @@ impl<M: StateMachine> Cluster<M> {
         self.shared.ledger.log()
     }
 
-    pub(crate) fn applied_inline(&self) -> u64 {
-        self.shared.ledger.inline()
+    pub(crate) fn inline_counts(&self) -> [(String, u64); 2] {
+        self.shared.ledger.inline_counts()
     }
 
     /// Looks for two state machines that received the same entry with different contexts, for

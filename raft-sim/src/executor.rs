@@ -137,6 +137,12 @@ impl Executor {
         self.lock().now
     }
 
+    /// Lets the current step take `time`. No other task runs meanwhile, so timers may fire late.
+    pub(crate) fn stall(&self, time: Duration) {
+        let mut state = self.lock();
+        state.now = state.now.saturating_add(time);
+    }
+
     /// Returns the number of steps so far.
     #[must_use]
     pub fn steps(&self) -> u64 {

@@ -494,7 +494,7 @@ impl<M: StateMachine> Run<M> {
 
     fn counts(&self) -> Counts {
         let mut counts = self.recorder.counts();
-        counts.workload.insert("commands applied inline".to_owned(), self.cluster.applied_inline());
+        counts.workload.extend(self.cluster.inline_counts());
         counts.network = self.cluster.network().totals();
         for id in self.cluster.ids() {
             counts.disks.add(&self.cluster.disk(id).counters());

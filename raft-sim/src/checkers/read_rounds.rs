@@ -27,8 +27,8 @@ pub(super) struct ReadRounds {
 struct Leader {
     /// The latest round that the leader has sent.
     sent: Option<u64>,
-    /// The latest round that any peer has answered while a read was pending.
-    answered: Option<u64>,
+    /// The latest round that each peer has answered while a read was pending.
+    answered: BTreeMap<NodeId, u64>,
     /// The pending reads by sender and context, each with the value of `sent` at its arrival.
     reads: BTreeMap<(NodeId, u64), Option<u64>>,
 }
@@ -49,17 +49,15 @@ impl ReadRounds {
                 self.in_flight.insert(parcel, envelope.clone());
             }
             Message::ReadIndexResponse { context, outcome } => {
-                // The view can lack a leader's latest configuration, in which it may be the only voter.
-                let needs_answer =
-                    view.node(from).is_some_and(|node| node.configuration.voters().len() > 2);
+                // The view can lack the leader's latest configuration, which may have one voter less.
+                let voters = view.node(from).map_or(0, |node| node.configuration.voters().len());
+                let needed = voters.saturating_sub(1) / 2;
                 let leader = self.leader(from, term);
-                if let Some(before) = leader.reads.remove(&(to, context))
-                    && matches!(outcome, ReadOutcome::Confirmed(_))
-                    && needs_answer
-                    && leader.answered <= before
-                {
+                let Some(before) = leader.reads.remove(&(to, context)) else { return Ok(()) };
+                let fresh = leader.answered.values().filter(|round| Some(**round) > before).count();
+                if matches!(outcome, ReadOutcome::Confirmed(_)) && fresh < needed {
                     return Err(format!(
-                        "node {from} confirms a read of node {to}, although no peer has answered a heartbeat round that started after the read"
+                        "node {from} confirms a read of node {to}, although only {fresh} of {needed} peers have answered a heartbeat round that started after the read"
                     ));
                 }
             }
@@ -76,7 +74,8 @@ impl ReadRounds {
         if let Message::ReadIndex { context } = message {
             leader.reads.insert((from, context), leader.sent);
         } else if let Message::HeartbeatResponse { round, .. } = message {
-            leader.answered = leader.answered.max(Some(round_number(round)));
+            let answered = leader.answered.entry(from).or_default();
+            *answered = round_number(round).max(*answered);
         }
     }
 }
@@ -106,12 +105,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checker_reports_read_confirmed_by_an_older_round() {
+    fn checker_reports_read_confirmed_by_an_older_round_or_a_minority() {
         let (node, index) = (NodeId(1), LogIndex(1));
         let heartbeat = |round| sent(1, 2, 1, Message::Heartbeat { commit: index, round });
         let arrives = Event::Delivered { parcel: ParcelId(0), to: node };
-        let check = |round| {
-            let configuration = Configuration::new([1, 2, 3].map(NodeId), []);
+        let check = |voters, round| {
+            let configuration = Configuration::new((1..=voters).map(NodeId), []);
             let (incarnation, outcome) = (Incarnation(0), ReadOutcome::Confirmed(index));
             let story = [
                 started(1),
@@ -126,7 +125,8 @@ mod tests {
             ];
             check_events(ReadRounds::default(), &story)
         };
-        assert_eq!(check(8), Ok(()));
-        assert_caught(check(7), "node 1 confirms a read of node 3");
+        assert_eq!(check(3, 8), Ok(()));
+        assert_caught(check(3, 7), "node 1 confirms a read of node 3");
+        assert_caught(check(5, 8), "only 1 of 2 peers");
     }
 }

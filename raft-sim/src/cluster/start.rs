@@ -75,7 +75,7 @@ impl Start {
         let machine = Arc::new(Mutex::new((shared.machine)()));
         let is_quick = self.setup.apply_time.end <= Duration::from_millis(1);
         let observed = ObservedMachine::new(Arc::clone(&machine), observer)
-            .may_run_inline(is_quick && cluster.random_of(id, "inline").chance(0.5));
+            .draw_inline(is_quick, cluster.random_of(id, "inline"));
         let observed = cluster
             .with_database(observed, &self.setup.options, &self.disk, storage.log_bytes() > 0)
             .map_err(|error| format!("cannot open the database: {error}"))?;

@@ -39,6 +39,8 @@ struct Inner {
     difference: Option<String>,
     /// The number of commands that the nodes have applied in their own tasks.
     inline: u64,
+    /// How many of them took long.
+    stalled: u64,
 }
 
 impl Ledger {
@@ -69,12 +71,16 @@ impl Ledger {
         }
     }
 
-    pub(super) fn count_inline(&self) {
-        self.lock().inline += 1;
+    pub(super) fn count_inline(&self, stalls: bool) {
+        let mut inner = self.lock();
+        inner.inline += 1;
+        inner.stalled += u64::from(stalls);
     }
 
-    pub(crate) fn inline(&self) -> u64 {
-        self.lock().inline
+    /// Returns the numbers of inline commands, with their names in the report.
+    pub(crate) fn inline_counts(&self) -> [(String, u64); 2] {
+        let Inner { inline, stalled, .. } = *self.lock();
+        [("commands applied inline".into(), inline), ("slow inline commands".into(), stalled)]
     }
 
     /// Returns the index of the first command that a state machine has applied.

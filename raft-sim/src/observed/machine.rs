@@ -12,11 +12,16 @@ use super::database::last_of;
 use super::{Database, Observer};
 use crate::event::{Digest, Event};
 use crate::model::machine::save;
+use crate::random::Random;
 
 const RESTART: &str = "restart from a bookmark";
 
 /// The name under which a node spawns its own task.
 const DRIVER_TASK: &str = "raft";
+
+/// Some commands in that task take this long. The node then moves its work to another thread.
+const STALL: Duration = Duration::from_millis(2);
+const STALL_PROBABILITY: f64 = 0.02;
 
 /// A user's state machine that reports to an [`Observer`] what it applies and restores. The inner
 /// machine is shared, so that the simulator can read its state between two steps.
@@ -28,17 +33,21 @@ pub struct ObservedMachine<M> {
     database: Option<Database>,
     /// If `false`, the node does not learn that the state machine never blocks.
     may_run_inline: bool,
+    /// Chooses the commands that take the time [`STALL`].
+    stalls: Option<Random>,
 }
 
 impl<M> ObservedMachine<M> {
     /// Wraps `machine`.
     #[must_use]
     pub fn new(machine: Arc<Mutex<M>>, observer: Observer) -> ObservedMachine<M> {
-        ObservedMachine { machine, observer, database: None, may_run_inline: true }
+        ObservedMachine { machine, observer, database: None, may_run_inline: true, stalls: None }
     }
 
-    pub(crate) fn may_run_inline(self, may_run_inline: bool) -> ObservedMachine<M> {
-        ObservedMachine { may_run_inline, ..self }
+    /// Draws whether the node learns that the state machine never blocks. A slow machine hides it.
+    pub(crate) fn draw_inline(self, is_quick: bool, mut random: Random) -> ObservedMachine<M> {
+        let may_run_inline = is_quick && random.chance(0.5);
+        ObservedMachine { may_run_inline, stalls: Some(random), ..self }
     }
 
     fn machine(&self) -> MutexGuard<'_, M> {
@@ -93,7 +102,11 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         let digest = Digest::of(&encode_command(&command).unwrap_or_default());
         let ledger = &self.observer.ledger;
         if self.observer.executor.last_run().is_some_and(|(_, name)| &*name == DRIVER_TASK) {
-            ledger.count_inline();
+            let stalls = self.stalls.as_mut().is_some_and(|it| it.chance(STALL_PROBABILITY));
+            ledger.count_inline(stalls);
+            if stalls {
+                self.observer.executor.stall(STALL);
+            }
         }
         let needs_command = ledger.needs_command(context);
         let encoded = needs_command.then(|| postcard::to_allocvec(&command).ok()).flatten();

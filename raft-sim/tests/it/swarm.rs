@@ -128,6 +128,7 @@ fn swarm(seeds: Range<u64>) {
     }
     let inline = counts.workload["commands applied inline"];
     assert!((counts.applied / 10..counts.applied * 9 / 10).contains(&inline), "inline: {inline}");
+    assert!(counts.workload["slow inline commands"] >= count);
     let overlaps = counts.workload.get("overlapping read rounds").copied();
     assert!(overlaps >= Some(count / 4), "overlapping read rounds: {overlaps:?}");
     let reads = |kind: &str| counts.reads.get(kind).copied().unwrap_or(0);
