@@ -128,3 +128,36 @@ fn page_under_a_foreign_name_cannot_use_the_node() {
     browser.wait_for("result === '403 403'");
     get(node, "/v1/kv/k").fails(404, "no-key");
 }
+
+/// With an allowed origin, all requests pass through the router. Otherwise most take a shortcut.
+#[test]
+fn router_and_shortcuts_give_the_same_responses() {
+    let requests: [(_, _, &[_], &[u8]); _] = [
+        ("GET", "/v1/kv/a", &[], b""),
+        ("PUT", "/v1/kv/a", &[("if-none-match", "*")], b"1"),
+        ("PUT", "/v1/kv/a", &[("if-none-match", "*")], b"2"),
+        ("PUT", "/v1/kv/a%2Fb/%C3%A4", &[("idempotency-key", "k")], b"3"),
+        ("GET", "/v1/kv/a/b/%C3%A4", &[], b""),
+        ("GET", "/v1/kv/a?consistency=stale", &[], b""),
+        ("GET", "/v1/kv/a?consistency=other", &[], b""),
+        ("GET", "/v1/kv/a?other=1", &[], b""),
+        ("GET", "/v1/kv/%FF", &[], b""),
+        ("GET", "/v1/kv//", &[], b""),
+        ("PUT", "/v1/kv/a", &[("if-match", "text")], b"4"),
+        ("PUT", "/v1/kv/a", &[("origin", "http://other.example")], b"5"),
+    ];
+    let responses = |options| {
+        let cluster = cluster(1, options);
+        let node = leader(&cluster);
+        // Revisions and addresses differ between two clusters.
+        let without_digits = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "");
+        requests.map(|(method, path, headers, body)| {
+            let Response { status, mut headers, body, .. } = ask(node, method, path, headers, body);
+            headers.retain(|name, _| name != "date" && name != "vary");
+            headers.retain(|name, _| !name.starts_with("access-control-"));
+            let text = format!("{headers:?} {}", String::from_utf8_lossy(&body));
+            (status, without_digits(&text))
+        })
+    };
+    assert_eq!(responses(&[]), responses(&["--http-origin", APP]));
+}
