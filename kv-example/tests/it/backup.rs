@@ -1,6 +1,7 @@
 //! Tests of the commands `inspect`, `backup` and `restore`.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
@@ -180,8 +181,11 @@ fn backup_to_url_aborts_its_upload_at_a_signal() {
 
 /// Makes a backup of a node, and returns its warnings.
 fn warnings(cluster: &Cluster, id: usize) -> String {
-    let to = tempfile::tempdir_in(cluster.dir()).unwrap();
-    let (data, to) = (cluster.data(id), to.path().to_str().unwrap());
+    back_up(&cluster.data(id), tempfile::tempdir_in(cluster.dir()).unwrap().path())
+}
+
+fn back_up(data: &Path, to: &Path) -> String {
+    let to = to.to_str().unwrap();
     let args =
         ["backup", "--data", data.to_str().unwrap(), "--to", to, "--timeout", "30", "--json"];
     let ran = run(&args).ok();
@@ -208,6 +212,19 @@ fn backup_warns_of_outdated_removed_or_lone_node() {
     eventually("a warning", || warnings(&cluster, 3).contains("not a member").then_some(()));
     (1..=2).for_each(|id| cluster.kill(id));
     assert!(warnings(&cluster, 1).contains("no leader of its cluster answers"));
+}
+
+/// An earlier backup stands for the directory of a leader whose disk is stuck.
+#[test]
+fn outdated_backup_of_the_leader_names_another_node() {
+    let cluster = Cluster::start(3, &[]);
+    let (leader, stuck) = (cluster.leader(), cluster.dir().join("stuck"));
+    back_up(&cluster.data(leader), &stuck);
+    cluster.run(&["put", "key", "value"]).ok();
+    eventually("the warning names a follower", || {
+        let text = back_up(&stuck, tempfile::tempdir_in(cluster.dir()).unwrap().path());
+        (text.contains("is outdated") && !text.contains(&format!("node {leader} "))).then_some(())
+    });
 }
 
 #[test]

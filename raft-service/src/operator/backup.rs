@@ -183,9 +183,9 @@ fn warnings(copy: &Inspection, statuses: &[Status], refusal: Option<String>) -> 
     // Compare the terms too. Even a long log is outdated if its last term is old, because a later
     // leader may have replaced its last entries.
     let is_ahead = |other: &&Status| other.commit > last.index || other.last.term > last.term;
-    if let Some(ahead) =
-        statuses.iter().filter(is_ahead).max_by_key(|s| (s.commit, s.role == Role::Leader))
-    {
+    // A leader with a slow disk is ahead of its own directory, so another node is the better advice.
+    let rank = |other: &&Status| (other.id != node, other.commit, other.role == Role::Leader);
+    if let Some(ahead) = statuses.iter().filter(is_ahead).max_by_key(rank) {
         warnings.push(format!(
             "the backup is outdated: it ends with entry {} of term {}, but node {} has reached entry {} in term {}; \
              back up that node instead",
