@@ -12,6 +12,11 @@ use crate::process::{Cluster, PROGRAM};
 /// The nodes take many snapshots, so that each program also reads the snapshots of the other.
 const OPTIONS: [&str; 2] = ["--snapshot-log-bytes", "20000"];
 
+fn program_of(release: &str) -> String {
+    let name = format!("examples/node-{}", release.replace('.', "-"));
+    Path::new(PROGRAM).with_file_name(name).display().to_string()
+}
+
 /// A cluster that was created by the program of a release, and its clients.
 struct Upgrade {
     old: String,
@@ -22,11 +27,10 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    fn start(release: &str) -> Upgrade {
-        let name = format!("examples/node-{}", release.replace('.', "-"));
-        let old = Path::new(PROGRAM).with_file_name(name).display().to_string();
+    fn start(release: &str, clients: usize) -> Upgrade {
+        let old = program_of(release);
         let cluster = Cluster::start_as(&old, 3, &OPTIONS);
-        let load = Load::start(&cluster.members, 1);
+        let load = Load::start(&cluster.members, clients);
         let mut upgrade = Upgrade { old, cluster, load, keys: 0 };
         upgrade.use_both_clients();
         upgrade
@@ -57,13 +61,17 @@ impl Upgrade {
         for &id in ids {
             self.cluster.replace(id, program);
             self.use_both_clients();
-            let transfer = ["transfer", "--to", &id.to_string()];
-            eventually("the node leads", || {
-                (self.cluster.run(&transfer).code == Some(0)).then_some(())
-            });
+            self.lead(id);
             self.use_both_clients();
             self.run(&self.old, &["snapshot"]);
         }
+    }
+
+    fn lead(&self, id: usize) {
+        let transfer = ["transfer", "--to", &id.to_string()];
+        eventually("the node leads", || {
+            (self.cluster.run(&transfer).code == Some(0)).then_some(())
+        });
     }
 
     /// Waits until at least this version of the store is active on all nodes.
@@ -82,7 +90,8 @@ impl Upgrade {
         }
         assert!(self.load.end() > 0);
         for id in 1..=3 {
-            assert!(self.cluster.node(id).runs(), "{}", self.cluster.node(id).logged());
+            let log = self.cluster.node(id).logged();
+            assert!(self.cluster.node(id).runs() && !log.contains("diverged"), "{log}");
         }
     }
 }
@@ -90,7 +99,7 @@ impl Upgrade {
 /// Upgrades a cluster from a release, and downgrades it again. `version` is the version of the
 /// store in that release.
 fn upgrade_and_return(release: &str, version: &str) {
-    let mut upgrade = Upgrade::start(release);
+    let mut upgrade = Upgrade::start(release, 1);
     let old = upgrade.old.clone();
     // A downgrade is possible as long as one node still runs the old program.
     upgrade.replace(&[1, 2], PROGRAM, &[]);
@@ -117,4 +126,20 @@ fn upgrade_from_0_1_0_and_back_serves_both_clients() {
 #[ignore = "it needs a program that .ci/released builds"]
 fn upgrade_from_0_1_1_and_back_serves_both_clients() {
     upgrade_and_return("0.1.1", "2");
+}
+
+/// Each of the three programs leads while the nodes compare their checksums at least twice.
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_with_both_releases_at_once_shows_no_divergence() {
+    let mut upgrade = Upgrade::start("0.1.0", 16);
+    upgrade.replace(&[2], &program_of("0.1.1"), &[]);
+    upgrade.replace(&[3], PROGRAM, &[]);
+    let distance = raft_rsm::Options::new(raft_rsm::NodeId(1)).divergence_check_entries;
+    for id in 1..=3 {
+        upgrade.lead(id);
+        let enough = upgrade.load.writes() + 2 * distance;
+        eventually("the clients write", || (upgrade.load.writes() > enough).then_some(()));
+    }
+    upgrade.end();
 }
