@@ -54,7 +54,7 @@ impl ThreadsNode {
         })
     }
 
-    /// Combines the same parts as `serve`, which takes no other storage.
+    /// `serve` takes no other storage. Unlike there, the driver gets a thread of its own.
     async fn start_with_slow_disk(&self, delay: Duration) -> Result<Raft<Store>> {
         let (id, cluster) = (NodeId(self.id), &self.cluster);
         let runtime: Arc<dyn Runtime> = Arc::new(ThreadRuntime::new());

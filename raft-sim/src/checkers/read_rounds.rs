@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checker_reports_read_confirmed_by_an_older_round_or_a_minority() {
+    fn checker_reports_read_confirmed_by_old_round_or_minority() {
         let (node, index) = (NodeId(1), LogIndex(1));
         let heartbeat = |round| sent(1, 2, 1, Message::Heartbeat { commit: index, round });
         let arrives = Event::Delivered { parcel: ParcelId(0), to: node };
