@@ -9,7 +9,7 @@
 //! | a disk that acknowledges a write before it is durable | durability | election safety, log matching, leader completeness, state machine safety, exactly once, linearizability |
 //! | a disk that loses synced writes | durability | the same checkers as in the row above |
 //! | a disk that returns to an older state, so that its node loses its vote | durability | the same checkers as in the row above |
-//! | a network that delivers a node's answers a second time under another node's name | leader completeness, liveness | leader completeness, state machine safety, exactly once, linearizability |
+//! | a network that delivers a node's answers a second time under another node's name | linearizability, leader completeness, liveness | leader completeness, state machine safety, exactly once, linearizability |
 //! | a network that repeats requests | exactly once | linearizability |
 //! | a network that delivers an answer to the wrong call | linearizability | |
 //! | a state machine that is not deterministic | state machine safety, linearizability | state machine safety, linearizability; without checkers, the node itself stops |

@@ -77,8 +77,9 @@ pub(super) fn network_that_lies(
 
 #[test]
 fn checkers_report_answers_under_wrong_node_name() {
+    // A forged answer to a heartbeat confirms a read, and one to an append commits an entry.
     network_that_lies(network::Lie::AnswersForAnother)
-        .is_seen_first_by(&["leader completeness", "liveness"])
+        .is_seen_first_by(&["linearizability", "leader completeness", "liveness"])
         .is_seen_by(&[
             "leader completeness",
             "state machine safety",
