@@ -34,6 +34,8 @@ pub(crate) struct Server {
     /// The time that the node's latest tick reported.
     ticked: Duration,
     lives: u64,
+    /// Whether the process applies early while it leads. Two of three processes do.
+    applies_early: bool,
     /// Whether this machine has taken over the node id from another one. Such a machine may have
     /// run earlier, and the checker has forgotten its pending reads. The checker therefore ignores
     /// the outcomes of reads that it does not know.
@@ -119,11 +121,6 @@ happened! {
 const NETWORK_MAX: usize = 400;
 
 impl Server {
-    /// Two of three processes apply early while they lead.
-    fn applies_early(&self, id: NodeId) -> bool {
-        !(id.0 + self.lives).is_multiple_of(3)
-    }
-
     /// A server with a node that is not started yet.
     fn new(disk: Disk, lives: u64) -> Server {
         Server {
@@ -137,6 +134,7 @@ impl Server {
             change: None,
             ticked: Duration::ZERO,
             lives,
+            applies_early: false,
             was_away: false,
         }
     }
@@ -199,7 +197,8 @@ impl Cluster {
         options.seed = id.0 * 1_000 + server.lives;
         let mut node = Node::new(options, server.disk.restored()).expect("the disk is consistent");
         node.set_clock_counts_suspension(true);
-        node.set_early_apply(server.applies_early(id));
+        server.applies_early = !(id.0 + server.lives).is_multiple_of(3);
+        node.set_early_apply(server.applies_early);
         server.state = MachineState { applied: LogIndex::ZERO, check: 0 };
         node.step(Input::Tick(now));
         server.ticked = now;
@@ -391,7 +390,7 @@ impl Cluster {
 
     pub(crate) fn drain(&mut self, id: NodeId) {
         let server = self.servers.get_mut(&id).unwrap();
-        let applies_early = server.applies_early(id);
+        let applies_early = server.applies_early;
         let Some(node) = &mut server.node else { return };
         let (mut effects, role) = (Effects::default(), node.role());
         let was_joint = role == Role::Leader && node.configuration().is_joint();

@@ -573,6 +573,31 @@ fn lost_acknowledgement_of_compacted_entries_is_recovered() {
     tell(&Story { settings: 8358 & 0xff, lazy: 98, events }, &voters(3), 0);
 }
 
+/// A machine comes back with its process still running, and then leads and applies early.
+#[test]
+fn returned_machine_keeps_applying_early() {
+    let events = vec![
+        Event::Wipe { node: 255, runs_on: false },
+        Event::Calm { ms: 175 },
+        Event::Wipe { node: 3, runs_on: true },
+        Event::Change { node: 50, voters: 36, learners: 168, named: 67 },
+        Event::BringBack { at: 113, as_it_was: true },
+        Event::BringBack { at: 19, as_it_was: true },
+        Event::Calm { ms: 134 },
+        Event::Change { node: 233, voters: 106, learners: 175, named: 114 },
+        Event::Calm { ms: 21 },
+        Event::Change { node: 255, voters: 252, learners: 105, named: 7 },
+        Event::Calm { ms: 99 },
+        Event::Change { node: 55, voters: 164, learners: 253, named: 26 },
+        Event::Deliver { at: 6 },
+        Event::Persist { node: 42 },
+        Event::Deliver { at: 104 },
+        Event::Persist { node: 184 },
+    ];
+    let happened = tell(&Story { settings: 38569, lazy: 81, events }, &voters(3), 2);
+    assert!(happened.exchanged > 0 && happened.applied_early > 0);
+}
+
 #[test]
 fn only_voter_leads_although_its_disk_is_slow() {
     let mut cluster = Cluster::new(voters(1), 0, Options::new);
