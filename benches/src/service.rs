@@ -10,6 +10,7 @@
 //! | `kv` | this library in three processes |
 //! | `http` | the same processes with clients that use HTTP |
 //! | `threads_node` | a server with the same store on plain threads, optionally with a slow disk |
+//! | `sql` | inserts into SQLite, in three processes of `raft-sqlite` or of hiqlite |
 //! | `bare_log` | the least that a replicated log can do, in three processes |
 //! | `peers` | the other implementations, with the feature `peers` |
 //! | `load` | concurrent clients, in a closed or an open loop |
@@ -31,6 +32,7 @@ mod network;
 mod peers;
 mod process;
 mod replicas;
+mod sql;
 mod threads_node;
 
 pub use self::compare::compare;

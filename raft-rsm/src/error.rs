@@ -386,7 +386,7 @@ pub enum StartError {
     #[error("{0}")]
     Options(&'static str),
     /// The state machine's own database does not fit the storage: see
-    /// [`crate::StateMachine::saved_bookmark`].
+    /// [`crate::Database`].
     #[error("the database of the state machine cannot be used: {problem}")]
     Database {
         /// The reason.

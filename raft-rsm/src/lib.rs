@@ -71,13 +71,13 @@
 //! | Task | Items |
 //! |---|---|
 //! | Write a state machine | [`StateMachine`], [`snapshot_of`], [`restore_into`], [`guide::state_machine`] |
-//! | Keep a large state in a database | [`StateMachine::saved_bookmark`], [`guide::databases`] |
+//! | Keep a large state in a database | the crate `raft-sqlite`, [`Database`], [`guide::databases`] |
 //! | Run a replica | [`serve`], or [`ServeOptions`] for other options or tokio |
 //! | Use the replica in its own process | [`Raft::propose`], [`Raft::query`], [`Raft::status`], [`Raft::shutdown`] |
 //! | Accept commands at any node | [`Raft::forwarding`] |
 //! | Run work only on the leader, or prefer a node as the leader | [`Raft::while_leading`], [`Options::priority`] |
 //! | Monitor a replica | [`Raft::metrics`]; the crate `raft-dashboard` serves a live page and metrics |
-//! | Change the machine in a later release | [`StateMachine::version`], [`Since`], [`guide::upgrades`] |
+//! | Change the machine in a later release | [`StateMachine::version`], [`Since`], [`StateMachine::migrate`], [`guide::upgrades`] |
 //! | Use the cluster from another process | [`connect`] or [`ConnectOptions`], [`Client`] |
 //! | Follow the answers to a query | [`Client::subscribe`], [`Raft::subscribe`] |
 //! | Run each command exactly once | [`Client::session`], [`Client::propose_once`] |
@@ -115,6 +115,7 @@ mod client;
 mod cluster;
 mod codec;
 mod consistency;
+mod database;
 mod deduplication;
 mod error;
 #[cfg(any(test, fuzzing))]
@@ -150,6 +151,7 @@ pub use cluster::serve::{ServeOptions, serve};
 pub use codec::state::{restore_into, snapshot_of};
 pub use codec::wire;
 pub use consistency::Consistency;
+pub use database::{Database, Reader};
 pub use deduplication::{IN_FLIGHT_MAX, ONCE_KEY_BYTES_MAX, SessionId, SessionRequest};
 pub use error::{
     ConfirmError, MembershipError, ProposeError, QueryError, SnapshotError, StartError, StopReason,

@@ -16,12 +16,14 @@
 //! | `snapshot_transfer.rs` | the tasks that send and receive a snapshot |
 //! | `leadership.rs` | runs work of the user while the node leads |
 //! | `backups.rs` | sends the files of the data directory to a client |
+//! | `bookmark.rs` | the format in which a database keeps the sessions and its place in the log |
 //! | `checksum.rs` | the running checksum by which replicas compare their states |
 //! | `handle.rs` | the status, the metrics (`metrics.rs`) and the intake, which all of the above share |
 //! | `tasks.rs` | counts the tasks of the replica, so that a shutdown can wait for them |
 
 pub(crate) mod applier;
 mod backups;
+pub(crate) mod bookmark;
 mod checksum;
 mod driver;
 mod forwarder;

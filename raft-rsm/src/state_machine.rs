@@ -8,7 +8,7 @@ use raft_core::{LogIndex, Term};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Principal, versions};
+use crate::{Database, Principal, versions};
 
 /// A deterministic state machine that is replicated.
 ///
@@ -120,6 +120,29 @@ pub trait StateMachine: Send + 'static {
         let _ = context;
     }
 
+    /// Changes the state for a new version of the machine, for example the schema of its database.
+    /// By default, it does nothing.
+    ///
+    /// Every node calls this method at the entry that puts the version in force, before
+    /// [`StateMachine::advance`]. It does so once for each version from 2 on, in ascending order, and
+    /// [`Context::version`] returns that version. A new cluster also begins with version 1. The method
+    /// must be as deterministic as [`StateMachine::apply`], and commands wait until it returns.
+    fn migrate(&mut self, context: &Context) {
+        let _ = context;
+    }
+
+    /// Returns a digest of the state or of a part of it. The nodes compare it together with their
+    /// responses ([`crate::Options::divergence_check_entries`]), and so find a difference that no response
+    /// shows. Default: `None`.
+    ///
+    /// Commands wait until this method returns. So keep a running sum, or choose a part by
+    /// [`Context::index`]. If you add or change a digest, do so from a new [version](Context::version)
+    /// on. Otherwise the nodes differ during the upgrade, and one of them stops.
+    fn digest(&self, context: &Context) -> Option<u64> {
+        let _ = context;
+        None
+    }
+
     /// Tells the machine that a new cluster begins here, from a backup or from one surviving node
     /// ([`crate::storage::Recovery`]). Clients may have seen changes that the state lacks. Their
     /// positions, such as those of watches, are below [`Context::index`], and should get an error.
@@ -216,7 +239,16 @@ pub trait StateMachine: Send + 'static {
     /// The image cannot be read or is invalid. The node stops.
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()>;
 
-    /// For a machine with a database of its own: returns the bookmark (checkpoint) of the last
+    /// Returns the embedded database that holds the state: `Some(self)`, if the machine implements
+    /// [`Database`]. The default is `None`. The result must not change.
+    ///
+    /// With a database, the node does not call the next two methods.
+    fn database(&mut self) -> Option<&mut dyn Database<Self::Query, Self::Answer>> {
+        None
+    }
+
+    /// For a machine that opens a database by itself, outside of the data directory. Such a machine gets
+    /// no commits, so prefer [`StateMachine::database`]. Returns the bookmark (checkpoint) of the last
     /// [`StateMachine::save_with_bookmark`], or no bytes if the database is new. By default, the
     /// method returns `None`, which means that the state is only in memory.
     ///

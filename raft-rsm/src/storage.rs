@@ -9,6 +9,7 @@
 //! | `wal.rs` | the write-ahead log |
 //! | `snapshots.rs` | the snapshot files |
 //! | `data_dir.rs` | the identity and the lock of the data directory |
+//! | `state_folder.rs` | the folder for the database of the state machine |
 //! | `incomplete.rs` | the marker of an interrupted backup or restore |
 //! | `empty_dir.rs` | the directory of an automatic node that has no data yet |
 //! | `reserve.rs` | disk space that the log can use when the disk is full |
@@ -44,6 +45,7 @@ pub(crate) mod repair;
 mod reserve;
 mod scan;
 pub(crate) mod snapshots;
+mod state_folder;
 mod wal;
 
 use std::io;
@@ -65,6 +67,7 @@ pub use inspection::{DataFile, Inspection};
 pub use memory::MemoryStorage;
 #[cfg(feature = "redb")]
 pub use redb::RedbStorage;
+pub(crate) use state_folder::StateFolder;
 
 pub use crate::error::StorageError;
 
@@ -142,8 +145,8 @@ pub trait Storage: Send + Sync + 'static {
     }
 
     /// Returns the data directory of a [`FileStorage`], with its file system. The node sends these files
-    /// to a client that asks for a [backup](crate::Client::back_up). With the default, `None`, it
-    /// refuses such backups. A storage that wraps a [`FileStorage`] should forward the call.
+    /// to a client that asks for a [backup](crate::Client::back_up). It also gives a folder in it to a
+    /// [`crate::Database`]. With the default, `None`, it does neither. A storage that wraps a [`FileStorage`] should forward the call.
     fn data_dir(&self) -> Option<(Arc<dyn fs::FileSystem>, PathBuf)> {
         None
     }

@@ -2,8 +2,8 @@
 //!
 //! The modules are conformance suites for the traits [`Storage`](crate::Storage),
 //! [`Transport`](crate::transport::Transport) and [`Runtime`](crate::Runtime). Run them on your own
-//! implementations. [`while_in_force`] helps to test a state machine of several versions, and
-//! [`check_database`] tests one that has a database of its own.
+//! implementations. [`while_in_force`], [`to_bytes_in`] and [`from_bytes_in`] help to test a state machine
+//! of several versions, and [`check_database`] tests one that has a database of its own.
 
 mod cluster;
 mod counter;
@@ -16,4 +16,4 @@ pub use self::cluster::TestCluster;
 #[doc(hidden)]
 pub use self::counter::Counter;
 pub use self::database::check_database;
-pub use crate::versions::while_in_force;
+pub use crate::versions::{from_bytes_in, to_bytes_in, while_in_force};

@@ -118,16 +118,43 @@ pub fn encode_row<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, postcard:
 /// The row does not contain exactly one `T`.
 pub fn decode_row<T: DeserializeOwned>(row: &[u8]) -> Result<T, postcard::Error> {
     let (version, body) = postcard::take_from_bytes(row)?;
-    let (value, rest) = read_in(version, || postcard::take_from_bytes(body))?;
-    if rest.is_empty() { Ok(value) } else { Err(postcard::Error::DeserializeBadEncoding) }
+    from_bytes_in(version, body)
 }
 
 /// Calls `work` as if `version` of a state machine were in force: [`crate::Context::version`]
 /// returns it. With this function, a test can call a [`crate::StateMachine`] as a node does during
 /// an upgrade.
+///
+/// As in a node, values that `work` serializes keep all their fields ([`Since`]). For the bytes of an
+/// earlier version, use [`to_bytes_in`] and [`from_bytes_in`].
 pub fn while_in_force<T>(version: u32, work: impl FnOnce() -> T) -> T {
     let _restore = put_in_force(version);
     work()
+}
+
+/// Serializes a command, response, query, answer or state as `version` of its state machine does. A test
+/// can compare the result with the bytes of that release.
+///
+/// # Errors
+/// The `Serialize` implementation of the value has failed.
+pub fn to_bytes_in<T: Serialize + ?Sized>(
+    version: u32,
+    value: &T,
+) -> Result<Vec<u8>, postcard::Error> {
+    write_in(version, || postcard::to_allocvec(value)).0
+}
+
+/// Deserializes bytes that `version` of a state machine has written. Fields of later versions get their
+/// default values ([`Since`]).
+///
+/// # Errors
+/// The bytes do not contain exactly one `T`.
+pub fn from_bytes_in<T: DeserializeOwned>(
+    version: u32,
+    bytes: &[u8],
+) -> Result<T, postcard::Error> {
+    let (value, rest) = read_in(version, || postcard::take_from_bytes(bytes))?;
+    if rest.is_empty() { Ok(value) } else { Err(postcard::Error::DeserializeBadEncoding) }
 }
 
 /// Like [`while_in_force`], until the result is dropped.

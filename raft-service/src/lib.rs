@@ -69,7 +69,7 @@
 //! The last four rows are the operator's commands. The program `raftctl` of this crate has them
 //! too. They work on any service and any version of its state machine, because they treat commands
 //! and snapshots as bytes. So they cannot tell whether a program can read a restored backup, and
-//! they do not touch a database that a state machine keeps beside the data directory.
+//! they do not touch a database that a state machine has opened outside of the data directory.
 //!
 //! The exit code is 1 if the cluster refuses a request, and 2 after any other error. `--json` prints
 //! the result as JSON. With [`Service`], a command that fails without a result then prints

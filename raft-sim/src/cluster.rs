@@ -311,8 +311,11 @@ impl<M: StateMachine> Cluster<M> {
         self.shared.ledger.log()
     }
 
-    pub(crate) fn inline_counts(&self) -> [(String, u64); 2] {
-        self.shared.ledger.inline_counts()
+    pub(crate) fn machine_counts(&self) -> Vec<(String, u64)> {
+        let mut counts = self.shared.ledger.counts();
+        counts
+            .extend(self.shared.databases.get().map(|databases| (databases.name().to_owned(), 1)));
+        counts
     }
 
     /// Looks for two state machines that received the same entry with different contexts, for
@@ -553,13 +556,15 @@ impl<M: StateMachine> Cluster<M> {
 }
 
 /// Returns a function that gets the name of a piece of blocking work and returns how long it takes.
-/// The work `apply` executes commands, and its time is drawn from [`NodeSetup::apply_time`]. The
+/// The work `apply` and `query` calls the machine, and its time is drawn from [`NodeSetup::apply_time`]. The
 /// time of all other work depends on the disk.
 fn work_time<M: StateMachine>(executor: &Executor, node: &Node<M>, random: Random) -> WorkTime {
     let (disk, now) = (node.disk.clone(), executor.clone());
     let (apply_time, random) = (node.setup.apply_time.clone(), Mutex::new(random));
     Arc::new(move |name| match name {
-        "apply" => random.lock().unwrap_or_else(PoisonError::into_inner).duration(&apply_time),
+        "apply" | "query" => {
+            random.lock().unwrap_or_else(PoisonError::into_inner).duration(&apply_time)
+        }
         name => disk.work_time(now.now(), name),
     })
 }

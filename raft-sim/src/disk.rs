@@ -34,6 +34,7 @@ use std::time::Duration;
 use raft_rsm::storage::fs::FileSystem;
 
 pub use self::counters::DiskCounters;
+pub(crate) use self::database::DatabaseFile;
 use self::directory::{Directory, Node};
 use self::faults::Faults;
 pub use self::faults::{Operation, Speed};
@@ -409,6 +410,12 @@ pub(crate) struct Flip {
     bit: usize,
     /// The content of the file after the flip.
     content: Vec<u8>,
+}
+
+impl Flip {
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
 }
 
 impl fmt::Display for Flip {

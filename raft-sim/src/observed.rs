@@ -4,13 +4,16 @@
 //! - `machine.rs`, `storage.rs`: the wrappers.
 //! - `ledger.rs`: the log entries that the state machines have received.
 //! - `database.rs`: keeps the saved state of a state machine on the simulated disk.
+//! - `folder.rs`: the same for a state machine that commits, in the folder that its node provides.
 
 mod database;
+mod folder;
 mod ledger;
 mod machine;
 mod storage;
 
-pub(crate) use self::database::{DATABASE_FAILED, Database, SaveFile};
+pub(crate) use self::database::{DATABASE_FAILED, Database};
+pub(crate) use self::folder::{FOLDER_FILE, Folder, last_in_file};
 pub(crate) use self::ledger::Ledger;
 pub use self::ledger::Told;
 pub use self::machine::ObservedMachine;
@@ -54,6 +57,12 @@ impl Observer {
 
     fn emit(&self, event: Event) {
         self.listener.event(self.executor.now(), event);
+    }
+
+    /// Reports an event that counts as a fault, and ends at once.
+    fn emit_fault(&self, kind: &'static str, what: String) {
+        self.emit(Event::Fault { kind, what });
+        self.emit(Event::FaultEnded { kind });
     }
 
     fn opened(&self) -> std::sync::MutexGuard<'_, EntryId> {

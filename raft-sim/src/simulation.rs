@@ -36,6 +36,7 @@ use crate::executor::Executor;
 use crate::faults::Faults;
 use crate::history::History;
 use crate::model::Model;
+use crate::model::machine::create;
 use crate::nemesis::Nemesis;
 use crate::network::Network;
 use crate::plan::{Bounds, Plan, PlanError, has_read_bursts};
@@ -345,7 +346,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
             // This check relies on the log, so it comes after all checks of the log and needs them.
             if checkers::NAMES.iter().all(|name| is_watching(name))
                 && !run.recorder.is_violated()
-                && let Err(problem) = subscribers.check((self.machine)())
+                && let Err(problem) = subscribers.check(create(&*self.machine))
             {
                 run.violate(SUBSCRIPTIONS, problem);
             }
@@ -494,7 +495,7 @@ impl<M: StateMachine> Run<M> {
 
     fn counts(&self) -> Counts {
         let mut counts = self.recorder.counts();
-        counts.workload.extend(self.cluster.inline_counts());
+        counts.workload.extend(self.cluster.machine_counts());
         counts.network = self.cluster.network().totals();
         for id in self.cluster.ids() {
             counts.disks.add(&self.cluster.disk(id).counters());

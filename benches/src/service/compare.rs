@@ -21,7 +21,7 @@ use self::measure::Measurement;
 use self::report::{Series, rounded};
 use super::bare_log::BareNode;
 use super::threads_node::ThreadsNode;
-use super::{kv, process};
+use super::{kv, process, sql};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -61,7 +61,7 @@ struct Arguments {
     /// The contestants, separated by commas. Ratios need a variant of `this`. Default: all
     #[arg(long, value_delimiter = ',', value_name = "CONTESTANTS")]
     only: Vec<Contestant>,
-    /// Other numbers of clients for `runtime`, `durable`, `large-values` and `disk-bytes`,
+    /// Other numbers of clients for `runtime`, `durable`, `large-values`, `disk-bytes` and SQL,
     /// separated by commas
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
     clients: Vec<u16>,
@@ -75,6 +75,9 @@ struct Arguments {
     /// The program etcd, 3.5 or later. Default: the one on the PATH, if any
     #[arg(long, value_name = "PATH")]
     etcd: Option<PathBuf>,
+    /// The program that `cargo build --release` makes in benches/hiqlite. Default: none
+    #[arg(long, value_name = "PATH")]
+    hiqlite: Option<PathBuf>,
     /// The program kv-example. Default: the one beside this program
     #[arg(long, value_name = "PATH")]
     kv_example: Option<PathBuf>,
@@ -90,6 +93,7 @@ pub fn compare() -> Result<ExitCode> {
     match std::env::args_os().nth(1).unwrap_or_default().to_str() {
         Some("measure") => measure_once(&Measurement::parse_from(rest))?,
         Some("node") => return Ok(Service::new(Node::new(Store::default())).run()),
+        Some("sql") => return Ok(sql::service().run_with(rest)),
         Some("threads-node") => ThreadsNode::parse_from(rest).run()?,
         Some("bare-node") => BareNode::parse_from(rest).run()?,
         _ => process::block_on(Arguments::parse().run())?,
@@ -161,6 +165,9 @@ impl Arguments {
     }
 
     fn obstacle(&self, scenario: Scenario, contestant: Contestant) -> Result<Option<&str>> {
+        if contestant == Contestant::Hiqlite {
+            return Ok(self.hiqlite.is_none().then_some("name its program with --hiqlite"));
+        }
         if !contestant.is_ours() && contestant != Contestant::BareLog && !cfg!(feature = "peers") {
             return Ok(Some("this program was built without `--features peers`"));
         }
@@ -182,6 +189,8 @@ impl Arguments {
     fn server(&self, scenario: Scenario, contestant: Contestant) -> Result<Option<PathBuf>> {
         let given = if contestant.runs_kv_example() {
             self.kv_example.as_deref()
+        } else if contestant == Contestant::Hiqlite {
+            self.hiqlite.as_deref()
         } else {
             self.etcd.as_deref().filter(|_| contestant == Contestant::Etcd)
         };

@@ -1,144 +1,148 @@
 //! A state machine that keeps numbered blobs in a redb database.
-//!
-//! All commands between two saves share one write transaction. A crash aborts this transaction, so
-//! the database always has the state of its bookmark.
 
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
+use std::sync::Arc;
 
-use raft_rsm::{Context, SnapshotView, StateMachine};
-use redb::{
-    Database, Error, ReadTransaction, ReadableDatabase, ReadableTable, ReadableTableMetadata,
-    Table, TableDefinition, WriteTransaction,
-};
+use raft_rsm::{Context, Database, Reader, SnapshotView, StateMachine};
+use redb::{Durability, Error, ReadableDatabase, ReadableTable, ReadableTableMetadata};
 
-const BLOBS: TableDefinition<'_, u64, &str> = TableDefinition::new("blobs");
-const BOOKMARK: TableDefinition<'_, (), &[u8]> = TableDefinition::new("bookmark");
-/// redb writes the changes of a larger transaction to the file before the commit.
-const CACHE_BYTES: usize = 32 * 1024 * 1024;
+const BLOBS: redb::TableDefinition<'_, u64, &str> = redb::TableDefinition::new("blobs");
+/// The bookmark consists of the bytes of the last save, and of those of the later commits.
+const SAVED: redb::TableDefinition<'_, (), &[u8]> = redb::TableDefinition::new("bookmark");
+const ADDED: redb::TableDefinition<'_, u64, &[u8]> = redb::TableDefinition::new("commits");
 
-pub(crate) struct Blobs {
-    /// The changes since the last save. `None` after a failed save.
-    changes: Option<WriteTransaction>,
-    database: Database,
-    bookmark_at_start: Vec<u8>,
-}
+/// The changes since the last commit, and their database. `None` until the node opens it.
+#[derive(Default)]
+pub(crate) struct Blobs(Option<(redb::WriteTransaction, Arc<redb::Database>)>);
 
-impl Blobs {
-    pub(crate) fn open(path: &Path) -> Result<Blobs, Error> {
-        let database = Database::builder().set_cache_size(CACHE_BYTES).create(path)?;
-        // The name of a new file is durable only after a sync of its directory.
-        #[cfg(unix)]
-        std::fs::File::open(path.with_file_name("."))?.sync_all()?;
-        Blobs::new(database)
-    }
-
-    pub(crate) fn new(database: Database) -> Result<Blobs, Error> {
-        let changes = database.begin_write()?;
-        changes.open_table(BLOBS)?;
-        let saved = changes.open_table(BOOKMARK)?.get(())?.map(|saved| saved.value().to_vec());
-        Ok(Blobs { changes: Some(changes), database, bookmark_at_start: saved.unwrap_or_default() })
-    }
-
-    fn changes(&self) -> Result<&WriteTransaction, Error> {
-        self.changes.as_ref().ok_or(Error::PreviousIo)
-    }
-
-    /// An error of this node's disk must not become a response, because the other nodes would give
-    /// another one. The panic stops only this node.
-    fn with_blobs<T>(
-        &self,
-        work: impl FnOnce(Table<'_, u64, &'static str>) -> Result<T, Error>,
-    ) -> T {
-        let done = self.changes().and_then(|changes| work(changes.open_table(BLOBS)?));
-        done.unwrap_or_else(|error| panic!("the database has failed: {error}"))
-    }
-
-    fn save(&mut self, bookmark: &[u8]) -> Result<(), Error> {
-        let mut changes = self.changes.take().ok_or(Error::PreviousIo)?;
-        changes.open_table(BOOKMARK)?.insert((), bookmark)?;
-        // Without this setting, redb reads the whole file after a crash.
-        changes.set_quick_repair(true);
-        changes.commit()?;
-        self.changes = Some(self.database.begin_write()?);
-        Ok(())
-    }
-
-    fn read_image(&self, image: &mut dyn Read) -> Result<(), Error> {
-        self.changes()?.delete_table(BLOBS)?;
-        let mut blobs = self.changes()?.open_table(BLOBS)?;
-        for number in 0..read_number(image)? {
-            let length = read_number(image)?;
-            let blob = io::read_to_string(image.take(length))?;
-            if blob.len() as u64 != length {
-                return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-            }
-            blobs.insert(number, &*blob)?;
-        }
-        Ok(())
-    }
-}
+/// The count of all blobs, and the requested one.
+type Answer = (u64, Option<String>);
 
 impl StateMachine for Blobs {
-    /// A new blob.
     type Command = String;
-    /// The number of the new blob.
     type Response = u64;
-    /// The number of a blob.
     type Query = u64;
-    /// The count of all blobs, and the requested one.
-    type Answer = (u64, Option<String>);
+    type Answer = Answer;
 
     fn apply(&mut self, _: &Context, blob: String) -> u64 {
-        self.with_blobs(|mut blobs| {
-            let number = blobs.len()?;
-            blobs.insert(number, &*blob)?;
-            Ok(number)
+        or_stop(|| {
+            let mut blobs = self.changes()?.open_table(BLOBS)?;
+            blobs.insert(blobs.len()?, &*blob)?;
+            Ok(blobs.len()? - 1)
         })
     }
 
-    fn query(&self, number: u64) -> (u64, Option<String>) {
-        self.with_blobs(|blobs| {
-            Ok((blobs.len()?, blobs.get(number)?.map(|blob| blob.value().to_owned())))
-        })
-    }
-
-    fn saved_bookmark(&self) -> Option<Vec<u8>> {
-        Some(self.bookmark_at_start.clone())
-    }
-
-    fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()> {
-        self.save(bookmark).map_err(io::Error::other)
+    fn query(&self, number: u64) -> Answer {
+        or_stop(|| answer(&self.changes()?.open_table(BLOBS)?, number))
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        // The node has just saved the state, so a read transaction sees all of it.
-        let frozen = self.database.begin_read();
-        Box::new(move |image: &mut dyn Write| match &frozen {
-            Ok(frozen) => write_image(frozen, image).map_err(io::Error::other),
-            Err(error) => Err(io::Error::other(error.to_string())),
+        let view = or_stop(|| Ok(self.0.as_ref().ok_or(Error::PreviousIo)?.1.begin_read()?));
+        Box::new(move |image: &mut dyn Write| {
+            as_io(|| {
+                image.write_all(&view.open_table(BLOBS)?.len()?.to_le_bytes())?;
+                view.open_table(BLOBS)?.iter()?.try_for_each(|row| {
+                    let (_, blob) = row?;
+                    image.write_all(&(blob.value().len() as u64).to_le_bytes())?;
+                    Ok(image.write_all(blob.value().as_bytes())?)
+                })
+            })
         })
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        self.read_image(image).map_err(io::Error::other)
+        let mut bytes = [0; 8];
+        let mut read_number =
+            |image: &mut dyn Read| image.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes));
+        as_io(|| {
+            self.changes()?.delete_table(BLOBS)?;
+            let mut blobs = self.changes()?.open_table(BLOBS)?;
+            (0..read_number(image)?).try_for_each(|number| {
+                let length = read_number(image)?;
+                Ok(blobs.insert(number, &*io::read_to_string(image.take(length))?).map(drop)?)
+            })
+        })
+    }
+
+    fn database(&mut self) -> Option<&mut dyn Database<u64, Answer>> {
+        Some(self)
     }
 }
 
-fn write_image(frozen: &ReadTransaction, image: &mut dyn Write) -> Result<(), Error> {
-    let blobs = frozen.open_table(BLOBS)?;
-    image.write_all(&blobs.len()?.to_le_bytes())?;
-    for row in blobs.iter()? {
-        let (_, blob) = row?;
-        let blob = blob.value().as_bytes();
-        image.write_all(&(blob.len() as u64).to_le_bytes())?;
-        image.write_all(blob)?;
+impl Database<u64, Answer> for Blobs {
+    fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>> {
+        self.0 = None;
+        let mut builder = redb::Database::builder();
+        as_io(|| {
+            let database = Arc::new(match folder {
+                Some(dir) => builder.set_cache_size(32 << 20).create(dir.join("blobs.redb"))?,
+                None => builder.create_with_backend(redb::backends::InMemoryBackend::new())?,
+            });
+            self.0 = Some((database.begin_write()?, database));
+            self.changes()?.open_table(BLOBS)?;
+            let saved = self.changes()?.open_table(SAVED)?.get(())?.map(|it| it.value().to_vec());
+            let mut bookmark = saved.unwrap_or_default();
+            for row in self.changes()?.open_table(ADDED)?.iter()? {
+                bookmark.extend(row?.1.value());
+            }
+            self.end_changes(Durability::None).map(|()| bookmark)
+        })
     }
-    Ok(())
+
+    fn commit(&mut self, addition: &[u8]) -> io::Result<()> {
+        as_io(|| {
+            let count = self.changes()?.open_table(ADDED)?.len()?;
+            self.changes()?.open_table(ADDED)?.insert(count, addition)?;
+            self.end_changes(Durability::None)
+        })
+    }
+
+    fn save(&mut self, bookmark: &[u8]) -> io::Result<()> {
+        as_io(|| {
+            self.changes()?.delete_table(ADDED)?;
+            self.changes()?.open_table(SAVED)?.insert((), bookmark)?;
+            self.end_changes(Durability::Immediate)
+        })
+    }
+
+    fn reader(&self) -> Option<Reader<u64, Answer>> {
+        let database = Arc::clone(&self.0.as_ref()?.1);
+        let read = move |number| answer(&database.begin_read()?.open_table(BLOBS)?, number);
+        Some(Arc::new(move |number, _| or_stop(|| read(number))))
+    }
 }
 
-fn read_number(image: &mut dyn Read) -> io::Result<u64> {
-    let mut bytes = [0; 8];
-    image.read_exact(&mut bytes)?;
-    Ok(u64::from_le_bytes(bytes))
+impl Blobs {
+    fn changes(&self) -> Result<&redb::WriteTransaction, Error> {
+        self.0.as_ref().map(|(changes, _)| changes).ok_or(Error::PreviousIo)
+    }
+
+    fn end_changes(&mut self, durability: Durability) -> Result<(), Error> {
+        let (mut changes, database) = self.0.take().ok_or(Error::PreviousIo)?;
+        // Without this setting, redb reads the whole file after a crash.
+        changes.set_quick_repair(matches!(durability, Durability::Immediate));
+        changes.set_durability(durability)?;
+        changes.commit()?;
+        self.0 = Some((database.begin_write()?, database));
+        Ok(())
+    }
+}
+
+fn answer(blobs: &impl ReadableTable<u64, &'static str>, number: u64) -> Result<Answer, Error> {
+    Ok((blobs.len()?, blobs.get(number)?.map(|blob| blob.value().to_owned())))
+}
+
+/// An error of this node's disk must not become a response. The panic stops only this node.
+fn or_stop<T>(work: impl FnOnce() -> Result<T, Error>) -> T {
+    work().unwrap_or_else(|error| panic!("the database has failed: {error}"))
+}
+
+/// The kind `InvalidData` makes the node rebuild the database. Any other error stops it.
+fn as_io<T>(work: impl FnOnce() -> Result<T, Error>) -> io::Result<T> {
+    work().map_err(|error| {
+        let is_damage = matches!(&error, Error::Corrupted(_))
+            || matches!(&error, Error::Io(cause) if cause.kind() == ErrorKind::InvalidData);
+        io::Error::new(if is_damage { ErrorKind::InvalidData } else { ErrorKind::Other }, error)
+    })
 }

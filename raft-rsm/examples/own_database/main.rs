@@ -72,8 +72,12 @@ async fn run(args: &[&str]) -> Result<(), Box<dyn Error>> {
 /// Starts the node, and waits until it answers a linearizable query.
 async fn start(dir: &Path) -> Result<Raft<Blobs>, Box<dyn Error>> {
     let began = Instant::now();
-    std::fs::create_dir_all(dir)?;
-    let (machine, data) = (Blobs::open(&dir.join("blobs.redb"))?, dir.join("raft"));
+    let (machine, data) = (Blobs::default(), dir.join("raft"));
+    if dir.join("blobs.redb").exists() {
+        // Release 0.1.1 keeps the database beside the data directory.
+        std::fs::create_dir_all(data.join("state"))?;
+        std::fs::rename(dir.join("blobs.redb"), data.join("state/blobs.redb"))?;
+    }
     let begin = if is_unused(&data) { Begin::Anew } else { Begin::Again };
     let raft = serve(&"1=127.0.0.1:0".parse()?, NodeId(1), data, begin, machine).await?;
     raft.status_changes().any(async |status| status.leader.is_some()).await;

@@ -3,14 +3,8 @@
 use std::time::Duration;
 
 use raft_sim::{Operation, Random, Requests, Simulation};
-use redb::backends::InMemoryBackend;
 
 use crate::blobs::Blobs;
-
-fn blobs() -> Blobs {
-    let database = redb::Database::builder().create_with_backend(InMemoryBackend::new());
-    Blobs::new(database.unwrap()).unwrap()
-}
 
 fn draw(random: &mut Random) -> Operation<String, u64> {
     match random.chance(0.7) {
@@ -23,7 +17,7 @@ fn draw(random: &mut Random) -> Operation<String, u64> {
 fn machine_with_redb_passes_and_restarts_from_bookmarks() {
     let restarts = |seed| {
         let simulation = Simulation::new(seed).operations(40).duration(Duration::from_secs(15));
-        let report = simulation.machine(blobs).workload(Requests::new(draw)).run();
+        let report = simulation.machine(Blobs::default).workload(Requests::new(draw)).run();
         let report = report.unwrap_or_else(|failure| panic!("{failure}"));
         report.counts.faults.get("restart from a bookmark").copied().unwrap_or(0)
     };

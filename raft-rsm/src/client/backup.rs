@@ -58,7 +58,7 @@ impl<M: StateMachine> Client<M> {
     /// [`raft_core::Options::write_stall_max`].
     ///
     /// On Unix, only its owner can read the backup. If the state is only in the machine's
-    /// [own database](StateMachine::saved_bookmark), the node takes a snapshot first.
+    /// [own database](StateMachine::database), the node takes a snapshot first.
     ///
     /// `progress` gets the bytes that have arrived, and the bytes in all. The copy needs a few megabytes
     /// of memory, and continues after a lost connection. Until it ends, the node cannot free the disk

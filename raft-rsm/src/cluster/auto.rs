@@ -71,7 +71,7 @@ impl Automatic {
         waits_for: &(dyn Fn(String) + Sync),
     ) -> Result<Option<FileStorage>, ServeError> {
         let (node, pinned) = (options.node, options.cluster);
-        let mut env = Env { options, fs, runtime: Arc::clone(&self.runtime) };
+        let mut env = Env::new(options, fs, Arc::clone(&self.runtime));
         let Some(dir) = EmptyDir::open(&env).await? else { return Ok(None) };
         let identity = Identity { cluster: NO_CLUSTER, node, incarnation: dir.incarnation };
         let own = Own { pinned, ..self.own(identity) };

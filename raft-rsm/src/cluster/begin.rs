@@ -3,15 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Configuration, NodeId};
+use raft_core::{Configuration, LogIndex, NodeId};
 
 use crate::cluster::copy::refuse_copy;
 use crate::cluster::join::{cluster_of_majority, known_already};
 use crate::cluster::restart;
+use crate::replica::raft::database::last_in;
+use crate::runtime::blocking;
 use crate::storage::fs::FileSystem;
-use crate::storage::{Env, FileStorage, FileStorageOptions, IDENTITY, INCOMPLETE, StorageError};
+use crate::storage::{
+    Env, FileStorage, FileStorageOptions, IDENTITY, INCOMPLETE, StateFolder, StorageError,
+};
 use crate::transport::{BindError, Connector};
-use crate::{Cluster, Incarnation, JoinError, Runtime, StartError, cluster_to_join};
+use crate::{Cluster, Incarnation, JoinError, Runtime, StartError, StateMachine, cluster_to_join};
 
 /// How long a joining node waits for the other nodes to answer with the id of their cluster. If the
 /// first name server does not answer, many systems ask the second one after five seconds.
@@ -80,8 +84,23 @@ impl Begin {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, ServeError> {
+        self.storage_for(&mut None::<()>, cluster, options, connector, fs, runtime).await
+    }
+
+    /// Like [`Begin::storage`], but a restart also looks at the [`crate::Database`] of `machine`, and
+    /// repairs its loss. The machine is gone afterwards only if it has panicked.
+    #[doc(hidden)]
+    pub async fn storage_for<M: StateMachine>(
+        self,
+        machine: &mut Option<M>,
+        cluster: &Cluster,
+        options: FileStorageOptions,
+        connector: &dyn Connector,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<FileStorage, ServeError> {
         let own = options.node;
-        let mut env = Env { options, fs, runtime: Arc::clone(&runtime) };
+        let mut env = Env::new(options, fs, Arc::clone(&runtime));
         if self != Begin::Again {
             FileStorage::check_new(&env).await?;
         } else if env.options.cluster.is_none()
@@ -94,6 +113,7 @@ impl Begin {
         }
         let (members, id) = match (self, env.options.cluster) {
             (Begin::Again, _) => {
+                env.database = last_in_database(machine, &env).await?;
                 let storage = restart::open(&env, connector).await?;
                 refuse_copy(&storage, cluster, connector).await?;
                 return Ok(storage);
@@ -139,6 +159,21 @@ impl Begin {
         }
         error
     }
+}
+
+/// Returns the last entry of the database in the data directory, if `machine` keeps one there.
+async fn last_in_database<M: StateMachine>(
+    machine: &mut Option<M>,
+    env: &Env,
+) -> Result<Option<LogIndex>, StorageError> {
+    let Some(mut taken) = machine.take_if(|it| it.database().is_some()) else { return Ok(None) };
+    let for_work = env.clone();
+    let work =
+        move || (StateFolder::while_locked(&for_work, |folder| last_in(&mut taken, folder)), taken);
+    let done = blocking(&*env.runtime, "open database", work).await;
+    let (last, taken) = done.map_err(|_| StorageError::Stopped)?;
+    *machine = Some(taken);
+    last.map(Some).map_err(StorageError::at_start)
 }
 
 /// The reason why a replica could not start. After this error, no part of the replica is running.

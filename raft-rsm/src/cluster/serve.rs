@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{Either, select};
+use futures::lock::Mutex;
 use raft_core::NodeId;
 
 use super::sockets::{RuntimeKind, Sockets, retry_while_held};
@@ -276,8 +277,9 @@ impl ServeOptions {
             runtime: Arc::clone(&runtime),
         };
         let waits_for = |text| raft.set_waits_for(Some(text));
+        let machine = Mutex::new(Some(machine));
         let opened = async {
-            let storage = self.open_with_room(&automatic, &waits_for).await?;
+            let storage = self.open_with_room(&machine, &automatic, &waits_for).await?;
             Ok::<_, ServeError>((self.sockets.bind(storage.identity()).await?, storage))
         };
         let Some(opened) = starting.refuse_during(opened).await else { return Ok(()) };
@@ -286,6 +288,7 @@ impl ServeOptions {
         tracing::info!(node = %identity.node, cluster = %identity.cluster, incarnation = %identity.incarnation, "starting");
         starting.listens_on(address, identity.cluster);
         let others = Some(self.sockets.connector(Some(identity.cluster)));
+        let machine = machine.into_inner().ok_or(StorageError::Stopped)?;
         starting.launch(machine, Arc::new(storage), transport, runtime, others).await?;
         let has_waited_for_room =
             raft.status().waits_for.is_some_and(|text| text.starts_with(ROOM));
@@ -299,8 +302,9 @@ impl ServeOptions {
     }
 
     /// Opens or creates the data directory, and waits while the disk has no room for that.
-    async fn open_with_room(
+    async fn open_with_room<M: StateMachine>(
         &self,
+        machine: &Mutex<Option<M>>,
         automatic: &Automatic,
         waits_for: &(dyn Fn(String) + Sync),
     ) -> Result<FileStorage, ServeError> {
@@ -309,7 +313,7 @@ impl ServeOptions {
             |error: &_| matches!(error, ServeError::Storage(StorageError::InUse { .. }));
         loop {
             let began_at = runtime.now();
-            let open = || self.open(begin, automatic, waits_for);
+            let open = || self.open(begin, machine, automatic, waits_for);
             match retry_while_held(&*runtime, is_locked, open).await {
                 Err(ServeError::Storage(error)) if error.is_full() => {
                     // The remedy after the semicolon is for a start that has failed.
@@ -328,9 +332,10 @@ impl ServeOptions {
         }
     }
 
-    async fn open(
+    async fn open<M: StateMachine>(
         &self,
         begin: Option<Begin>,
+        machine: &Mutex<Option<M>>,
         automatic: &Automatic,
         waits_for: &(dyn Fn(String) + Sync),
     ) -> Result<FileStorage, ServeError> {
@@ -353,9 +358,9 @@ impl ServeOptions {
         };
         let (sockets, options) = (&self.sockets, self.storage.clone());
         let others = sockets.connector(None);
-        let opened =
-            begin.storage(&sockets.cluster, options, &*others, fs, sockets.runtime()).await;
-        opened.map_err(|error| begin.explain(error))
+        let (machine, runtime) = (&mut *machine.lock().await, sockets.runtime());
+        let opened = begin.storage_for(machine, &sockets.cluster, options, &*others, fs, runtime);
+        opened.await.map_err(|error| begin.explain(error))
     }
 }
 

@@ -11,7 +11,7 @@ use raft_core::{
     Effects, Entries, EntryId, Input, LogIndex, Node, NodeId, Options, Term, Write, WriteId,
 };
 
-use crate::replica::applier::bookmark::read_state;
+use crate::replica::bookmark::read_state;
 use crate::runtime::ThreadRuntime;
 use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::repair::{self, Opened};
@@ -40,7 +40,7 @@ pub fn log(dir: &Path, input: &[u8]) {
         block_on(crate::storage::FileStorage::open(options.clone(), disk.clone(), RUNTIME.clone()))
     };
     let Ok(storage) = open() else {
-        let env = Env { options: options.clone(), fs: disk.clone(), runtime: RUNTIME.clone() };
+        let env = Env::new(options.clone(), disk.clone(), RUNTIME.clone());
         if let Ok(Opened::Damaged(damage)) = repair::open(&env)
             && damage.repair(&env).map(drop).is_ok()
         {

@@ -11,10 +11,10 @@
 //! | `apply.rs` | applies entries, and calls [`crate::StateMachine::apply`] |
 //! | `query.rs` | answers queries |
 //! | `snapshot.rs` | takes and restores snapshots |
-//! | `bookmark.rs` | saves the state of a machine that has a database |
+//! | `database.rs` | saves and commits the state of a machine that has a database |
 
 mod apply;
-pub(crate) mod bookmark;
+mod database;
 mod query;
 mod queue;
 mod snapshot;
@@ -26,15 +26,17 @@ use std::time::Duration;
 
 use raft_core::{Configuration, EntryId, LogIndex};
 
-pub(crate) use self::bookmark::Bookmark;
+pub(crate) use self::database::Opened;
+use self::database::{Commits, Read};
 pub(crate) use self::query::PollResult;
 pub(crate) use self::queue::{Answer, Query, QueryId, Queue, Report, Summary, Work};
+pub(crate) use self::snapshot::Frozen;
 use crate::error::StopReason;
 use crate::replica::checksum::RunningChecksum;
 use crate::replica::machine::Machine;
 use crate::replica::sessions::Sessions;
 use crate::replica::tasks::Tasks;
-use crate::{Storage, versions};
+use crate::{ClusterId, Storage, versions};
 
 /// While [`Applier::pace`] is below this time, the applier wakes the driver only once for a whole
 /// batch of answers.
@@ -76,6 +78,10 @@ pub(crate) struct Applier {
     handed_out: LogIndex,
     /// Whether the machine keeps its state in a database of its own.
     has_database: bool,
+    /// The cluster that a bookmark names.
+    cluster: Option<ClusterId>,
+    /// Set if that database is a [`crate::Database`].
+    commits: Option<Box<Commits>>,
     /// The average time that one entry or query took in the latest batch of work.
     pace: Duration,
     /// The result of [`Machine::due`] after the latest entries.
@@ -120,6 +126,8 @@ impl Applier {
             waited_for: LogIndex::ZERO,
             handed_out: LogIndex::ZERO,
             has_database: false,
+            cluster: None,
+            commits: None,
             pace: Duration::MAX,
             due: None,
             items: 0,
@@ -175,6 +183,9 @@ impl Applier {
                         break;
                     }
                 }
+                Work::Query(query) if self.has_reader() && query.is_plain() => {
+                    self.after_commit(Read::Query(query))?;
+                }
                 Work::Query(query) => {
                     self.query(query);
                     if self.count_item() {
@@ -186,7 +197,9 @@ impl Applier {
                 Work::Stub => self.save_with_stub()?,
                 // The database is ahead of these entries, so it has no changes.
                 Work::Save if self.applied.index > self.handed_out => {}
-                Work::Save => self.save()?,
+                Work::Save => _ = self.save_if_room()?,
+                Work::Commit => self.commit()?,
+                Work::Freeze(sender) => self.after_commit(Read::Freeze(sender))?,
             }
         }
         Ok(())

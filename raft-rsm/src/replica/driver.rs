@@ -21,6 +21,7 @@
 //! | `proposals.rs` | proposals that the core has not got yet |
 //! | `callers.rs` | the callers of all requests that the core has got, with their deadlines |
 //! | `apply_schedule.rs` | when the applier starts, and on which thread |
+//! | `commit_schedule.rs` | when the machine's database commits |
 //! | `duty_schedule.rs` | lets a busy node skip the duties in most rounds |
 //! | `commit_notices.rs` | delays messages that carry only the commit index |
 //! | `fetches.rs` | limits the reads of old log entries |
@@ -32,6 +33,7 @@
 mod apply_schedule;
 mod callers;
 mod commit_notices;
+mod commit_schedule;
 mod duties;
 mod duty_schedule;
 mod effects;
@@ -69,7 +71,7 @@ use self::proposals::Proposals;
 use self::state::State;
 use crate::error::StopReason;
 use crate::options::Options;
-use crate::replica::applier::{Answer, Applier, Bookmark, Report, Shared};
+use crate::replica::applier::{Answer, Applier, Opened, Report, Shared, Work};
 use crate::replica::intake::{Batch, Pending};
 use crate::replica::machine::Machine;
 use crate::transport::Packet;
@@ -83,13 +85,26 @@ const INLINE_MAX: Duration = Duration::from_millis(1);
 /// The time between two calls of [`Driver::shrink`].
 const SHRINK_EACH: Duration = Duration::from_secs(1);
 
+/// Where the state of the machine survives a restart.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Home {
+    /// In whole snapshots.
+    #[default]
+    Snapshots,
+    /// In a database that the machine has opened by itself.
+    OwnDatabase,
+    /// In a [`crate::Database`] within the data directory.
+    Folder,
+}
+
 /// The data that a node has read from its disk at its start, apart from its log.
 #[derive(Default)]
 pub(crate) struct Stored {
     /// The last entry of the newest snapshot.
     pub(crate) snapshot: Option<EntryId>,
-    /// The state of the machine's own database, if it has one.
-    pub(crate) bookmark: Option<Bookmark>,
+    /// The machine's own database, if it has one.
+    pub(crate) database: Option<Opened>,
+    pub(crate) home: Home,
     /// The result of [`crate::Storage::room_bytes`].
     pub(crate) free_bytes: Option<u64>,
     /// The result of [`was_member`].
@@ -125,19 +140,23 @@ impl Driver {
     pub(crate) fn new(
         node: Node,
         mut options: Options,
-        machine: Box<dyn Machine>,
+        mut machine: Box<dyn Machine>,
         own_version: u32,
         stored: Stored,
         io: Io,
     ) -> Box<Driver> {
-        if machine.never_blocks() && options.apply_inline_max.is_zero() {
+        if machine.commits() {
+            // Any work of the applier may include a commit.
+            options.apply_inline_max = Duration::ZERO;
+        } else if machine.never_blocks() && options.apply_inline_max.is_zero() {
             options.apply_inline_max = INLINE_MAX;
         }
         let mut state = State::new(node, options, own_version, io.now());
         let listed = io.parts.connector.as_ref().map(|connector| connector.nodes());
         let duties =
             Duties::new(&mut state, &stored, machine.version(), listed, io.parts.runtime.random());
-        let schedule = ApplySchedule::default();
+        let mut schedule = ApplySchedule::default();
+        schedule.commits = machine.commits().then(Box::default);
         let shared = Shared {
             queue: Arc::clone(&schedule.queue),
             storage: Arc::clone(&io.parts.storage),
@@ -145,8 +164,8 @@ impl Driver {
         };
         let check_entries = state.options.divergence_check_entries;
         let mut applier = Box::new(Applier::new(machine, own_version, check_entries, shared));
-        if let Some(bookmark) = stored.bookmark {
-            applier.continue_from(bookmark);
+        if let Some(database) = stored.database {
+            applier.continue_from(database, state.options.snapshot_log_bytes);
         }
         // The queue is empty, so `run` only stores the idle applier in it.
         applier.run(None);
@@ -184,9 +203,13 @@ impl Driver {
         for notice in self.notices.take_all() {
             self.io.send(Packet::Raft(notice));
         }
+        if reason == StopReason::Shutdown && self.applying.commits.is_some() {
+            self.applying.follow_disk(&self.state);
+            self.applying.push(Work::Commit);
+        }
         if let Some(applier) = self.applying.queue.close() {
-            // Dropping a large machine takes long.
-            self.io.tasks.spawn_blocking("drop machine", || drop(applier));
+            // The last commit may block, and dropping a large machine takes long.
+            self.io.tasks.spawn_blocking("drop machine", || drop(applier.run(None)));
         }
         self.abandon();
         let skips_write = self.duties.disk_space.blocks_write(&self.state);
@@ -227,7 +250,8 @@ impl Driver {
             self.duties.are_due_at_once() || self.duties.next_deadline() <= self.state.now;
         if self.duty_schedule.is_due(&self.state, is_urgent) {
             let (completed, chunks) = (self.applying.queue.applied(), self.io.chunks());
-            self.duties.run(&mut self.state, &mut self.callers, completed, chunks);
+            let commit_waits = self.applying.waits_for_disk(&self.state);
+            self.duties.run(&mut self.state, &mut self.callers, completed, chunks, commit_waits);
         }
         self.start_effects(cx)?;
         if self.state.now >= self.shrink_at {

@@ -7,6 +7,7 @@
 
 use std::any::{Any, TypeId};
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -104,6 +105,8 @@ pub(crate) trait Machine: Any + Send {
     fn never_blocks(&self) -> bool;
     fn advance(&mut self, context: &Context);
     fn recovered(&mut self, context: &Context);
+    fn migrate(&mut self, context: &Context);
+    fn digest(&self, context: &Context) -> Option<u64>;
     fn due(&self) -> Option<Duration>;
     /// Applies a command, and passes its response to `record`. The error is boxed, so that the result
     /// fits into a register.
@@ -121,8 +124,18 @@ pub(crate) trait Machine: Any + Send {
     fn query_with_time(&self, query: Value, time: Duration) -> Option<Value>;
     fn snapshot(&self) -> Box<dyn SnapshotView>;
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()>;
+    fn saved_bookmark(&self) -> Option<Vec<u8>>;
+    /// Calls [`crate::Database::save`] if the machine has a [`crate::Database`].
     fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()>;
+    /// Whether the machine has a [`crate::Database`], to which the remaining methods belong.
+    fn commits(&mut self) -> bool;
+    fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
+    fn commit(&mut self, addition: &[u8]) -> io::Result<()>;
+    fn reader(&mut self) -> Option<Reader>;
 }
+
+/// The [`crate::Reader`] of any machine. It answers like [`Machine::query_with_time`].
+pub(crate) type Reader = crate::Reader<Value, Option<Value>>;
 
 impl<M: StateMachine> Machine for M {
     fn version(&self) -> u32 {
@@ -139,6 +152,14 @@ impl<M: StateMachine> Machine for M {
 
     fn recovered(&mut self, context: &Context) {
         StateMachine::recovered(self, context);
+    }
+
+    fn migrate(&mut self, context: &Context) {
+        StateMachine::migrate(self, context);
+    }
+
+    fn digest(&self, context: &Context) -> Option<u64> {
+        StateMachine::digest(self, context)
     }
 
     fn due(&self) -> Option<Duration> {
@@ -179,8 +200,32 @@ impl<M: StateMachine> Machine for M {
         StateMachine::restore(self, image)
     }
 
+    fn saved_bookmark(&self) -> Option<Vec<u8>> {
+        StateMachine::saved_bookmark(self)
+    }
+
     fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()> {
-        StateMachine::save_with_bookmark(self, bookmark)
+        match self.database() {
+            Some(database) => database.save(bookmark),
+            None => StateMachine::save_with_bookmark(self, bookmark),
+        }
+    }
+
+    fn commits(&mut self) -> bool {
+        self.database().is_some()
+    }
+
+    fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>> {
+        self.database().ok_or(io::ErrorKind::Unsupported)?.open(folder)
+    }
+
+    fn commit(&mut self, addition: &[u8]) -> io::Result<()> {
+        self.database().ok_or(io::ErrorKind::Unsupported)?.commit(addition)
+    }
+
+    fn reader(&mut self) -> Option<Reader> {
+        let reader = self.database()?.reader()?;
+        Some(Arc::new(move |query: Value, time| Some(Value::new(reader(query.take()?, time)))))
     }
 }
 

@@ -1,5 +1,6 @@
 //! The handle of a replica.
 
+pub(crate) mod database;
 mod forwarding;
 mod start;
 mod subscribe;
@@ -61,7 +62,7 @@ impl<M: StateMachine> Raft<M> {
     ///
     /// The newest snapshot is restored into `machine`, and the committed entries after the snapshot
     /// are applied to it. The state machine must be in its initial state, which must be the same on
-    /// every replica, unless it has a database of its own ([`StateMachine::saved_bookmark`]). The
+    /// every replica, unless it has a database of its own ([`StateMachine::database`]). The
     /// replica also serves the clients that connect through `transport`.
     ///
     /// # Errors

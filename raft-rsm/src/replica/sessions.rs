@@ -12,8 +12,10 @@
 //! earlier, its client could not learn whether a command took effect.
 //!
 //! `expiry.rs` ends old sessions and names, and `image.rs` stores the table in a snapshot.
-//! `shards.rs` is the map behind the table, and `response.rs` holds one response.
+//! `changes.rs` stores only its changes. `shards.rs` is the map behind the table, and `response.rs`
+//! holds one response.
 
+mod changes;
 mod expiry;
 mod image;
 mod response;
@@ -27,6 +29,7 @@ use std::time::Duration;
 use raft_core::LogIndex;
 use smallvec::SmallVec;
 
+use self::changes::Changes;
 use self::expiry::ByActivity;
 pub(crate) use self::image::FrozenSessions;
 use self::response::ResponseBytes;
@@ -161,6 +164,8 @@ pub(crate) struct Sessions {
     /// The size of everything that is stored for names.
     name_size: Size,
     name_limits: TableLimits,
+    /// `None` unless the machine commits.
+    changes: Option<Box<Changes>>,
 }
 
 /// The size of a part of the table, in bytes.
@@ -267,6 +272,7 @@ impl Sessions {
 
     /// Adds a session to the table. Returns `None` if the table already has a session with this id.
     fn take_in(&mut self, id: SessionId, open: Open) -> Option<()> {
+        Changes::add_session(&mut self.changes, id);
         self.by_activity.list(id, &open);
         self.session_size += open.cost();
         self.open.insert(id, open).is_none().then_some(())
@@ -274,6 +280,7 @@ impl Sessions {
 
     /// Adds a name to the table. Returns `None` if the table already has this name.
     fn take_in_name(&mut self, name: Arc<[u8]>, named: Named) -> Option<()> {
+        Changes::add_name(&mut self.changes, &name);
         self.by_age.insert((named.came_at_nanos, Arc::clone(&name)));
         self.name_size += name_cost(&name, &named);
         self.named.insert(name, named).is_none().then_some(())
@@ -282,8 +289,17 @@ impl Sessions {
     /// Ends a session. Does nothing if the session has ended already.
     pub(crate) fn close(&mut self, id: SessionId) {
         if let Some(open) = self.open.remove(&id) {
+            Changes::add_session(&mut self.changes, id);
             self.by_activity.remove(id);
             self.session_size -= open.cost();
+        }
+    }
+
+    fn forget_name(&mut self, name: Arc<[u8]>) {
+        if let Some(named) = self.named.remove(&name) {
+            Changes::add_name(&mut self.changes, &name);
+            self.name_size -= name_cost(&name, &named);
+            self.by_age.remove(&(named.came_at_nanos, name));
         }
     }
 
@@ -311,6 +327,7 @@ impl Sessions {
         let Some(open) = self.open.get_mut(&session) else {
             return Turn::Refused(SessionRefusal::Expired);
         };
+        Changes::add_session(&mut self.changes, session);
         let was_unused = open.is_unused();
         open.active_at_nanos = nanos(time);
         open.answered_below = open.answered_below.max(answered_below);

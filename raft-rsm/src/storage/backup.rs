@@ -18,10 +18,10 @@ use raft_core::LogIndex;
 
 use self::file_list::Listed;
 use self::modes::PrivateFileSystem;
-use super::data_dir::{self, DataDir, IDENTITY, LOG, SNAPSHOTS, SYNC_MARKER};
+use super::data_dir::{self, DataDir, IDENTITY, LOCK, LOG, SNAPSHOTS, STATE, SYNC_MARKER};
 use super::fs::{File, FileSystem, Lock, ReadOnly};
 use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
-use super::{DataFile, Inspection, SnapshotReader, StorageError, incomplete, snapshots};
+use super::{Inspection, SnapshotReader, StateFolder, StorageError, incomplete, snapshots};
 use crate::Quoted;
 use crate::codec::image::STUB_BYTES;
 use crate::codec::protocol::{Chunk, Manifest};
@@ -38,6 +38,9 @@ impl Inspection {
     ///
     /// The copy lists its files with their lengths and checksums. On Unix, only its owner can read
     /// it, unless all users can read `dir`.
+    ///
+    /// The files of a [`crate::Database`] can be copied only while their node is stopped. A running node
+    /// must take a [snapshot](crate::Raft::snapshot) first.
     ///
     /// A node cannot start from the copy, because the copy lacks the node's later votes and entries.
     /// To restore it, use [`super::Restore`].
@@ -69,23 +72,27 @@ impl Inspection {
         target.write(&source.manifest, &mut |file, offset, piece| source.fill(file, offset, piece))
     }
 
-    fn files(&self) -> impl Iterator<Item = &DataFile> {
-        self.segments.iter().chain(&self.snapshot)
+    /// Returns the files that hold the state, with their lengths.
+    fn files(&self, has_stub: bool) -> impl Iterator<Item = (&Path, u64)> {
+        let database = self.database.iter().filter(move |_| has_stub);
+        let own = self.segments.iter().chain(&self.snapshot).map(|file| (&*file.path, file.bytes));
+        own.chain(database.map(|(path, bytes)| (&**path, *bytes)))
+    }
+
+    fn has_stub(&self, fs: &dyn FileSystem) -> bool {
+        let image = self.snapshot.as_ref().map(|it| snapshots::read(fs, it.path.clone(), it.last));
+        image.and_then(Result::ok).is_some_and(|image| image.len_bytes() == STUB_BYTES)
     }
 
     /// Fails if a cluster could not be restored from a copy of the directory.
     fn restorable(mut self, fs: &dyn FileSystem, dir: &Path) -> Result<Inspection, StorageError> {
-        let is_stub = |file: &DataFile| {
-            snapshots::read(fs, file.path.clone(), file.last)
-                .is_ok_and(|image| image.len_bytes() == STUB_BYTES)
-        };
         let problem = if self.lost.is_some() {
             "its repair is not complete; use the directory of another node"
         } else if let Some(damage) = self.damage.take() {
             return Err(damage);
         } else if self.last().index == LogIndex::ZERO || self.configuration().is_none() {
             "its node has not received the data of a cluster yet; use the directory of the leader"
-        } else if self.snapshot.as_ref().is_some_and(is_stub) {
+        } else if self.database.is_empty() && self.has_stub(fs) {
             IN_DATABASE
         } else {
             return Ok(self);
@@ -100,14 +107,32 @@ pub(crate) struct Source {
     /// The files of the manifest, with their paths.
     files: Vec<(Arc<dyn File>, PathBuf)>,
     dir: PathBuf,
+    /// Keeps the node from starting while the files of its database are copied.
+    _lock: Option<Box<dyn Lock>>,
 }
 
 impl Source {
     /// Verifies the data directory `dir`, and opens its files.
     pub(crate) fn open(fs: &Arc<dyn FileSystem>, dir: &Path) -> Result<Source, StorageError> {
+        let mut lock = None;
         for _ in 0..ATTEMPTS_MAX {
             let found = Inspection::within(fs, dir)?.restorable(&**fs, dir)?;
-            let opened = found.files().map(|file| Ok((fs.open(&file.path)?, file.path.clone())));
+            // No node can run on a backup.
+            let (has_stub, is_backup) = (found.has_stub(&**fs), found.owner.is_unfinished);
+            if has_stub && !is_backup && lock.is_none() {
+                match fs.lock(&dir.join(LOCK)) {
+                    Ok(None) => return Err(StorageError::refused(dir, IN_DATABASE)),
+                    // The node may have changed the files before it stopped.
+                    Ok(taken) => {
+                        lock = taken;
+                        continue;
+                    }
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    Err(error) => return Err(StorageError::io("lock", dir)(error)),
+                }
+            }
+            let opened =
+                found.files(has_stub).map(|(path, _)| Ok((fs.open(path)?, path.to_owned())));
             let files: Vec<_> = match opened.collect() {
                 Err::<_, io::Error>(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened.map_err(StorageError::io("open the files of", dir))?,
@@ -116,16 +141,16 @@ impl Source {
                 let (path, node) = (dir.display(), found.identity.node);
                 tracing::warn!(%path, %node, "the node is not a member, so its data may be old");
             }
-            let name = |file: &DataFile| {
-                let parts = file.path.strip_prefix(dir).unwrap_or(&file.path).iter();
+            let name = |path: &Path| {
+                let parts = path.strip_prefix(dir).unwrap_or(path).iter();
                 parts.map(|part| part.to_string_lossy()).collect::<Vec<_>>().join("/")
             };
             let manifest = Manifest {
                 identity: data_dir::render(&found.owner),
                 marker: found.marker.map(|marker| marker.encode(found.identity.incarnation).into()),
-                files: found.files().map(|file| (name(file), file.bytes)).collect(),
+                files: found.files(has_stub).map(|(path, bytes)| (name(path), bytes)).collect(),
             };
-            return Ok(Source { manifest, files, dir: dir.to_owned() });
+            return Ok(Source { manifest, files, dir: dir.to_owned(), _lock: lock });
         }
         Err(changes_too_fast(dir))
     }
@@ -196,6 +221,11 @@ impl Target {
         let lock = incomplete::mark(&**fs, dir)?;
         incomplete::discard_earlier_copy(&**fs, dir)?;
         DataDir::write_files(&**fs, dir, &owner, |_| {
+            let folder = StateFolder::new(Arc::clone(fs), dir);
+            folder.clear()?;
+            if manifest.files.iter().any(|(name, _)| name.starts_with(STATE)) {
+                folder.create()?;
+            }
             let mut list = Vec::new();
             for (file, (name, bytes)) in manifest.files.iter().enumerate() {
                 list.push(
@@ -239,12 +269,14 @@ fn holds_data(names: &[String]) -> bool {
     names.iter().any(|name| name == IDENTITY) && !incomplete::is_marked(names)
 }
 
-/// Returns whether `name` can be a file of the log or a snapshot. The name may come from another
-/// machine, so it must not lead out of the backup.
+/// Returns whether `name` can be a file of the log, a snapshot or the database. The name may come from
+/// another machine, so it must not lead out of the backup.
 fn is_data_file(name: &str) -> bool {
-    let Some((LOG | SNAPSHOTS, file)) = name.split_once('/') else { return false };
-    file.starts_with(|c: char| c.is_ascii_digit())
-        && file.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '.')
+    let Some((folder @ (LOG | SNAPSHOTS | STATE), file)) = name.split_once('/') else {
+        return false;
+    };
+    file.starts_with(|c: char| c.is_ascii_digit() || (folder == STATE && c != '.'))
+        && file.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }
 
 /// Like [`resolve`], but fails if `to` lies inside a data directory.
@@ -279,8 +311,18 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
 #[test]
 fn names_of_another_machine_stay_inside_the_backup() {
     assert!(is_data_file("log/01.log") && is_data_file("snapshots/07-02.snapshot"));
-    for name in ["identity", "log/", "log/..", "log/1/../../x", "/log/1.log", "../log/1", "log/1 2"]
-    {
+    assert!(is_data_file("state/state.db-wal"));
+    for name in [
+        "identity",
+        "state/..",
+        "state/a/b",
+        "log/",
+        "log/..",
+        "log/1/../../x",
+        "/log/1.log",
+        "../log/1",
+        "log/1 2",
+    ] {
         assert!(!is_data_file(name), "{name}");
     }
 }

@@ -12,6 +12,7 @@
 //! synced       names the last synced record of the log
 //! reserve      space that the node frees if the disk is full
 //! snapshots/
+//! state/       the files of a `Database`: see `state_folder.rs`
 //! files        in a backup: the lengths and checksums of its files
 //! copy-incomplete  while a backup or a restore writes the directory: see `incomplete.rs`
 //! damaged/     during a repair: the log files as they were before it
@@ -30,6 +31,7 @@ use crate::identity::{ClusterId, Identity, Incarnation};
 
 pub(super) const LOG: &str = "log";
 pub(super) const SNAPSHOTS: &str = "snapshots";
+pub(super) const STATE: &str = "state";
 pub(super) const SYNC_MARKER: &str = "synced";
 pub(super) const FILE_LIST: &str = "files";
 pub(super) const DAMAGED: &str = "damaged";
@@ -292,7 +294,7 @@ fn without_identity(path: &Path, names: &[String]) -> StorageError {
 }
 
 /// Returns whether a data directory can be created beside the file with this name.
-fn is_clutter(name: &str) -> bool {
+pub(super) fn is_clutter(name: &str) -> bool {
     name == LOCK
         || name.starts_with('.')
         || CLUTTER.iter().any(|clutter| clutter.eq_ignore_ascii_case(name))
@@ -427,7 +429,7 @@ fn sync_parent(fs: &dyn FileSystem, parent: &Path) -> Result<(), StorageError> {
 }
 
 /// Creates a directory. If it exists already, removes all files in it.
-fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+pub(super) fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     match fs.create_dir(dir) {
         Ok(()) => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}

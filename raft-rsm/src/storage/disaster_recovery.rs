@@ -19,12 +19,13 @@ use raft_core::{
 };
 
 use super::backup::file_list;
-use super::data_dir::{DataDir, FORMER_MAX, LOG, Owner};
+use super::data_dir::{DataDir, FORMER_MAX, LOG, Owner, SNAPSHOTS};
 use super::fs::FileSystem;
 use super::log_state::LogState;
 use super::scan::Scan;
 use super::wal::{Replay, Wal};
-use super::{Env, FileStorageOptions, StorageError};
+use super::{Env, FileStorageOptions, SnapshotReader, StateFolder, StorageError, snapshots};
+use crate::codec::image::STUB_BYTES;
 use crate::identity::{Cluster, ClusterId, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking};
 
@@ -72,7 +73,8 @@ impl Recovery {
 
     /// Like [`Recovery::open`], but also accepts a damaged directory. The new cluster starts with
     /// the newest intact snapshot, and with the log up to its first damage. All entries after
-    /// [`Recovery::last`] are lost, and [`Recovery::begin_cluster`] deletes them.
+    /// [`Recovery::last`] are lost, and [`Recovery::begin_cluster`] deletes them. A
+    /// [`crate::Database`] that holds the only copy of the state keeps the effects of those entries.
     ///
     /// # Errors
     /// Those of [`Recovery::open`]. [`StorageError::Damaged`] means that no usable data is left.
@@ -124,7 +126,24 @@ impl Recovery {
                 "its node has never been a member of a cluster, so there is no data to recover";
             return Err(StorageError::refused(&path, problem));
         }
+        if recovery.stub().is_some() && recovery.state_folder().is_emptied()? {
+            let problem =
+                "the database in its folder `state` is lost; use another node or a backup";
+            return Err(StorageError::refused(&path, problem));
+        }
         Ok(recovery)
+    }
+
+    fn state_folder(&self) -> StateFolder {
+        StateFolder::new(Arc::clone(&self.fs), &self.dir.path)
+    }
+
+    /// Returns the newest snapshot if it is a stub, so that the state is only in a database.
+    fn stub(&self) -> Option<&SnapshotMeta> {
+        self.scan.snapshot.as_ref().filter(|meta| {
+            let path = self.dir.path.join(SNAPSHOTS).join(snapshots::name(meta.last));
+            snapshots::read(&*self.fs, path, meta.last).is_ok_and(|it| it.len_bytes() == STUB_BYTES)
+        })
     }
 
     /// The identity of the data directory.
@@ -226,7 +245,7 @@ impl Recovery {
         file_list::remove(self.fs.as_ref(), &self.dir.path)?;
         self.scan.remove_damage(self.fs.as_ref(), self.runtime.as_ref(), &self.dir)?;
         let options = FileStorageOptions::new(&self.dir.path, None, identity.node);
-        let env = Env { options, fs: Arc::clone(&self.fs), runtime: Arc::clone(&self.runtime) };
+        let env = Env::new(options, Arc::clone(&self.fs), Arc::clone(&self.runtime));
         let log = Wal::open(&env, &self.dir.path, &self.dir.owner, None)?;
         let snapshot = self.scan.snapshot.as_ref().map(|meta| meta.last);
         let skipped =
@@ -269,7 +288,13 @@ impl Recovery {
         Write {
             id: WriteId(0),
             reset: self.received().cloned(),
-            compact: None,
+            // The database may contain entries that the damage has cut off. So no other node may build its
+            // state from this log.
+            compact: self
+                .stub()
+                .filter(|_| self.scan.damage.is_some() && self.received().is_none())
+                .filter(|stub| stub.last.index > self.state.start.last.index)
+                .cloned(),
             entries: vec![
                 Entry { id, payload: Payload::Configuration(configuration) },
                 Entry::command(second, begin),

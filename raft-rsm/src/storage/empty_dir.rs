@@ -121,7 +121,7 @@ mod tests {
 
     fn env(options: &FileStorageOptions) -> Env {
         let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
-        Env { options: options.clone(), fs, runtime }
+        Env::new(options.clone(), fs, runtime)
     }
 
     fn open(options: &FileStorageOptions) -> EmptyDir {

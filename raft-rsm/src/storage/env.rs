@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use raft_core::LogIndex;
+
 use super::fs::FileSystem;
 use super::{FileStorageOptions, StorageError};
 use crate::runtime::{Runtime, blocking};
@@ -11,9 +13,19 @@ pub(crate) struct Env {
     pub(crate) options: FileStorageOptions,
     pub(crate) fs: Arc<dyn FileSystem>,
     pub(crate) runtime: Arc<dyn Runtime>,
+    /// The last entry of the database in the data directory, if the state machine has one there.
+    pub(crate) database: Option<LogIndex>,
 }
 
 impl Env {
+    pub(crate) fn new(
+        options: FileStorageOptions,
+        fs: Arc<dyn FileSystem>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Env {
+        Env { options, fs, runtime, database: None }
+    }
+
     /// Runs `work` on a thread that may block.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,

@@ -1,6 +1,7 @@
 //! [`FileStorage`] stores the data of a node on a disk. `wal.rs` appends and syncs each write.
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
@@ -17,7 +18,9 @@ use super::log_state::LogState;
 use super::reserve::{self, Reserve};
 use super::snapshots::Snapshots;
 use super::wal::{Attempt, Replay, Wal};
-use super::{Env, SnapshotReader, SnapshotWriter, Storage, StorageError, file_check, repair};
+use super::{
+    Env, SnapshotReader, SnapshotWriter, StateFolder, Storage, StorageError, file_check, repair,
+};
 use crate::identity::{ClusterId, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking};
 use crate::sync::lock;
@@ -96,6 +99,8 @@ struct Inner {
     lost: Mutex<Option<EntryId>>,
     /// The file on which `dir` holds its lock, if it can be opened.
     lock_file: Option<Arc<dyn File>>,
+    /// Whether an earlier check has seen files of a database.
+    has_database: AtomicBool,
     /// The locked data directory. This must stay the last field: Rust drops fields in order, so the
     /// lock is released after all files are closed.
     dir: Arc<DataDir>,
@@ -111,6 +116,13 @@ impl Inner {
     fn check(&self) -> Result<(), StorageError> {
         file_check::data_dir(self.fs.as_ref(), &self.dir, self.lock_file.as_deref())?;
         self.wal.check()?;
+        let folder = StateFolder::new(Arc::clone(&self.fs), &self.dir.path);
+        if let Ok(files) = folder.files()
+            && self.has_database.fetch_or(!files.is_empty(), Ordering::Relaxed)
+            && files.is_empty()
+        {
+            file_check::unchanged(&folder.path, Err(io::ErrorKind::NotFound.into()))?;
+        }
         self.snapshots.check()
     }
 
@@ -179,7 +191,7 @@ impl FileStorage {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, StorageError> {
-        FileStorage::create_as(&Env { options, fs, runtime }, None, configuration).await
+        FileStorage::create_as(&Env::new(options, fs, runtime), None, configuration).await
     }
 
     /// Does the same as [`FileStorage::create`]. A node that starts automatically passes the
@@ -193,7 +205,7 @@ impl FileStorage {
         incarnation: Option<Incarnation>,
         configuration: Configuration,
     ) -> Result<FileStorage, StorageError> {
-        FileStorage::start(env, move |env @ Env { options, fs, runtime }| {
+        FileStorage::start(env, move |env @ Env { options, fs, runtime, .. }| {
             let Some(cluster) = options.cluster else {
                 let problem = "a new data directory needs the id of a cluster, and none is given";
                 return Err(StorageError::refused(&options.dir, problem));
@@ -250,7 +262,7 @@ impl FileStorage {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, StorageError> {
-        FileStorage::start(&Env { options, fs, runtime }, DataDir::open).await
+        FileStorage::start(&Env::new(options, fs, runtime), DataDir::open).await
     }
 
     async fn start(
@@ -278,7 +290,8 @@ impl FileStorage {
         let snapshots = Arc::new(reserve::at_start(env, open_snapshots)?);
         let reserve = Arc::new(Reserve::new(env, Arc::clone(&wal.spare)));
         let lock_file = fs.open(&dir.path.join(data_dir::LOCK)).ok();
-        let inner = Arc::new(Inner { wal, snapshots, fs: Arc::clone(fs), lost, lock_file, dir });
+        let (fs, has_database) = (Arc::clone(fs), AtomicBool::new(false));
+        let inner = Arc::new(Inner { wal, snapshots, fs, lost, lock_file, has_database, dir });
         Ok(FileStorage { inner, reserve, runtime: Arc::clone(runtime) })
     }
 

@@ -84,6 +84,15 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
         let _ = dir;
         None
     }
+
+    /// Returns the length of a file. A real file must not be opened for this: closing it would release
+    /// the POSIX locks that a database in this process holds on it.
+    ///
+    /// # Errors
+    /// As for [`FileSystem::open`].
+    fn len_bytes(&self, path: &Path) -> io::Result<u64> {
+        self.open(path)?.len_bytes()
+    }
 }
 
 /// An open file. Any number of threads may use it at the same time. All methods may return any error
@@ -185,6 +194,10 @@ fn open_for_writing(path: &Path, options: &mut fs::OpenOptions) -> io::Result<fs
 pub struct StdFileSystem;
 
 impl FileSystem for StdFileSystem {
+    fn len_bytes(&self, path: &Path) -> io::Result<u64> {
+        Ok(fs::metadata(path)?.len())
+    }
+
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         let file = open_for_writing(path, fs::OpenOptions::new().create_new(true))?;
         Ok(Arc::new(StdFile(file)))
@@ -235,12 +248,15 @@ impl FileSystem for StdFileSystem {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
-        let file = open_for_writing(path, fs::OpenOptions::new().create(true).truncate(false))?;
-        match file.try_lock() {
-            Ok(()) => Ok(Some(Box::new(StdLock { _file: file }))),
-            Err(fs::TryLockError::WouldBlock) => Ok(None),
-            Err(fs::TryLockError::Error(error)) => Err(error),
-        }
+        try_lock(open_for_writing(path, fs::OpenOptions::new().create(true).truncate(false))?)
+    }
+}
+
+fn try_lock(file: fs::File) -> io::Result<Option<Box<dyn Lock>>> {
+    match file.try_lock() {
+        Ok(()) => Ok(Some(Box::new(StdLock { _file: file }))),
+        Err(fs::TryLockError::WouldBlock) => Ok(None),
+        Err(fs::TryLockError::Error(error)) => Err(error),
     }
 }
 
@@ -249,6 +265,10 @@ impl FileSystem for StdFileSystem {
 pub(super) struct ReadOnly;
 
 impl FileSystem for ReadOnly {
+    fn len_bytes(&self, path: &Path) -> io::Result<u64> {
+        StdFileSystem.len_bytes(path)
+    }
+
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         Ok(Arc::new(StdFile(fs::File::open(path)?)))
     }
@@ -277,8 +297,9 @@ impl FileSystem for ReadOnly {
         Err(io::ErrorKind::ReadOnlyFilesystem.into())
     }
 
-    fn lock(&self, _: &Path) -> io::Result<Option<Box<dyn Lock>>> {
-        Err(io::ErrorKind::ReadOnlyFilesystem.into())
+    /// Does not create the file.
+    fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+        try_lock(fs::File::open(path)?)
     }
 }
 

@@ -9,7 +9,7 @@ use std::io;
 use std::path::Path;
 
 use super::StorageError;
-use super::data_dir::{self, IDENTITY};
+use super::data_dir::{self, IDENTITY, STATE};
 use super::fs::{FileSystem, Lock, empty_if_missing};
 
 /// The name of the marker, an empty file. It is not hidden, so that `rm -r DIR/*` removes it.
@@ -62,6 +62,6 @@ fn refuse_other_data(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError
     if !is_marked(&names) {
         return data_dir::refuse_foreign(fs, dir);
     }
-    names.retain(|name| name != INCOMPLETE && name != IDENTITY);
+    names.retain(|name| ![INCOMPLETE, IDENTITY, STATE].contains(&name.as_str()));
     data_dir::refuse_unknown(dir, &names, true)
 }

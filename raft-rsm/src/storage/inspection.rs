@@ -4,9 +4,9 @@
 //! stay as they are. The log is read before the snapshot, so the snapshot reaches at least to the
 //! start of the log.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
 use raft_core::{Configuration, Entry, EntryId, LogIndex, Restored};
 
@@ -16,7 +16,7 @@ use super::fs::{FileSystem, ReadOnly};
 use super::incomplete;
 use super::scan::Scan;
 use super::wal::{LogReader, SyncMarker};
-use super::{StorageError, snapshots};
+use super::{StateFolder, StorageError, snapshots};
 use crate::identity::Identity;
 use crate::status::has_member;
 
@@ -34,6 +34,9 @@ pub struct Inspection {
     pub segments: Vec<DataFile>,
     /// The newest intact snapshot.
     pub snapshot: Option<DataFile>,
+    /// The files of the state machine's [database](crate::Database), each with its length in bytes. Only
+    /// the machine can verify their contents, unless the directory is a backup.
+    pub database: Vec<(PathBuf, u64)>,
     /// The first damage. A torn record at the end of the log is not damage, except in a backup.
     pub damage: Option<StorageError>,
     /// The last entry that the log had before it was damaged, if its repair is not complete.
@@ -117,7 +120,16 @@ impl Inspection {
             let bytes = bytes.map_err(StorageError::io("read", &path))?;
             Ok::<_, StorageError>(DataFile { path, bytes, last: meta.last })
         });
+        let folder = StateFolder::new(Arc::clone(fs), dir);
+        let with_length = |path: PathBuf| match fs.len_bytes(&path) {
+            Ok(bytes) => Some(Ok((path, bytes))),
+            // The database of a running node creates and removes files.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => Some(Err(StorageError::io("read", &path)(error))),
+        };
+        let database = folder.files().map_err(StorageError::io("list", &folder.path))?;
         Ok(Inspection {
+            database: database.into_iter().filter_map(with_length).collect::<Result<_, _>>()?,
             identity: owner.identity,
             log: LogReader::new(Arc::clone(fs), dir.join(LOG), owner.clone(), &mut log),
             marker: log.last_marker(),

@@ -7,6 +7,8 @@
 //! 4. `resume` removes the damaged data, and writes the next term into the log.
 //! 5. The node runs with [`raft_core::Node::set_lost`], and the leader sends it the missing entries
 //!    or a snapshot. When these are durable, `FileStorage` removes the values from `identity`.
+//!
+//! A stub without its database is a damaged snapshot, so the same steps rebuild a lost database.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -45,7 +47,12 @@ pub(crate) struct Damage {
 pub(crate) fn open(env: &Env) -> Result<Opened, StorageError> {
     let mut dir = DataDir::open(env)?;
     resume(env, &mut dir)?;
-    let mut scan = Scan::of(&*env.fs, &dir.path, &dir.owner)?;
+    let mut scan = Scan::at_start(env, &dir)?;
+    if scan.can_rebuild_database(&dir) {
+        tracing::warn!(node = %dir.owner.identity.node, "rebuilding the database from the log");
+        scan.remove_damaged_snapshots(&*env.fs, &dir)?;
+        scan.damage = None;
+    }
     Ok(match scan.damage.take() {
         None => Opened::Intact(FileStorage::of(env, dir, Some(scan.log))?),
         Some(error) => Opened::Damaged(Box::new(Damage::of(dir, &scan, error, &*env.fs)?)),
@@ -147,7 +154,7 @@ pub(super) fn resume(env: &Env, dir: &mut DataDir) -> Result<(), StorageError> {
 
 fn remove_damage(env: &Env, dir: &mut DataDir, term: Term) -> Result<(), StorageError> {
     let Env { fs, runtime, .. } = env;
-    let scan = Scan::of(fs.as_ref(), &dir.path, &dir.owner)?;
+    let scan = Scan::at_start(env, dir)?;
     scan.remove_damage(fs.as_ref(), runtime.as_ref(), dir)?;
     let log = Wal::open(env, &dir.path, &dir.owner, None)?;
     let hard_state = Some(HardState { term, vote: None, ..log.state()?.hard_state });

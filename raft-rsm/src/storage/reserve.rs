@@ -213,7 +213,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = FileStorageOptions::new(dir.path(), ClusterId(1), NodeId(1));
         let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
-        let (env, mut attempts) = (Env { options, fs, runtime }, 0);
+        let (env, mut attempts) = (Env::new(options, fs, runtime), 0);
         fs::create_dir(dir.path().join(SNAPSHOTS)).unwrap();
         fs::write(dir.path().join(NAME), [1; 100]).unwrap();
         let result: Result<(), _> = at_start(&env, || {

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use raft_core::{Configuration, LogIndex, Member, SnapshotMeta};
 
-use super::StorageError;
-use super::data_dir::{DataDir, LOG, Owner, SNAPSHOTS, create_dirs};
+use super::data_dir::{DataDir, LOG, Owner, SNAPSHOTS, STATE, create_dirs};
 use super::fs::FileSystem;
 use super::log_state::LogState;
 use super::snapshots::{self, Verified};
 use super::wal::Replay;
+use super::{Env, StorageError};
 use crate::runtime::Runtime;
 
 pub(super) struct Scan {
@@ -29,9 +29,23 @@ pub(super) struct Scan {
 impl Scan {
     /// Verifies all checksums in the data directory `dir`, and changes nothing.
     pub(super) fn of(fs: &dyn FileSystem, dir: &Path, owner: &Owner) -> Result<Scan, StorageError> {
+        Scan::read(fs, dir, owner, None)
+    }
+
+    /// Like [`Scan::of`], for a node that starts. It also checks that its database reaches the snapshot.
+    pub(super) fn at_start(env: &Env, dir: &DataDir) -> Result<Scan, StorageError> {
+        Scan::read(&*env.fs, &dir.path, &dir.owner, env.database)
+    }
+
+    fn read(
+        fs: &dyn FileSystem,
+        dir: &Path,
+        owner: &Owner,
+        database: Option<LogIndex>,
+    ) -> Result<Scan, StorageError> {
         let mut log = Replay::read(fs, &dir.join(LOG), owner)?;
         let snapshots = dir.join(SNAPSHOTS);
-        let Verified { intact: snapshot, damaged } = snapshots::verify(fs, &snapshots)?;
+        let Verified { intact: snapshot, damaged } = snapshots::verify(fs, &snapshots, database)?;
         let (damaged_snapshots, errors): (_, Vec<_>) = damaged.into_iter().unzip();
         if let (Some(meta), Some(state)) = (&snapshot, &log.state)
             && is_foreign(meta, state, owner)
@@ -52,6 +66,13 @@ impl Scan {
         Ok(Scan { log, snapshot, configurations, damaged_snapshots, damage })
     }
 
+    /// Whether only the database is damaged, and the log still has all entries to rebuild it.
+    pub(super) fn can_rebuild_database(&self, dir: &DataDir) -> bool {
+        let folder = dir.path.join(STATE);
+        self.log.state.is_some()
+            && matches!(&self.damage, Some(StorageError::Damaged { path, .. }) if *path == folder)
+    }
+
     /// Removes the damaged data, and the part of the log that cannot be used without it.
     pub(super) fn remove_damage(
         &self,
@@ -59,13 +80,21 @@ impl Scan {
         runtime: &dyn Runtime,
         dir: &DataDir,
     ) -> Result<(), StorageError> {
+        self.remove_damaged_snapshots(fs, dir)?;
+        self.log.cut(fs, runtime, &dir.path.join(LOG), &dir.owner)
+    }
+
+    pub(super) fn remove_damaged_snapshots(
+        &self,
+        fs: &dyn FileSystem,
+        dir: &DataDir,
+    ) -> Result<(), StorageError> {
         for path in &self.damaged_snapshots {
             fs.remove(path).map_err(StorageError::io("remove", path))?;
         }
         let snapshots = dir.path.join(SNAPSHOTS);
         create_dirs(fs, &snapshots)?;
-        fs.sync_dir(&snapshots).map_err(StorageError::io("sync", &snapshots))?;
-        self.log.cut(fs, runtime, &dir.path.join(LOG), &dir.owner)
+        fs.sync_dir(&snapshots).map_err(StorageError::io("sync", &snapshots))
     }
 }
 

@@ -14,10 +14,11 @@ use std::sync::{Arc, Mutex};
 use raft_core::{EntryId, LogIndex, SnapshotMeta, Term};
 
 use self::image::{ImageReader, ImageWriter};
-use super::data_dir::{DataDir, SNAPSHOTS, create_dirs};
+use super::data_dir::{DataDir, SNAPSHOTS, STATE, create_dirs};
 use super::file_check::{readable, unchanged};
 use super::fs::{FileSystem, empty_if_missing};
 use super::{SnapshotReader, SnapshotWriter, StorageError};
+use crate::codec::image::STUB_BYTES;
 use crate::sync::lock;
 
 const SUFFIX: &str = ".snapshot";
@@ -164,13 +165,31 @@ pub(super) struct Verified {
 }
 
 /// Reads the snapshots in `dir` completely, from the newest one on, until one is intact.
-pub(super) fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<Verified, StorageError> {
+///
+/// `database` is the last entry of the database in the data directory. The node does not need a snapshot
+/// up to that entry, so its image is not read. A later stub counts as damaged.
+pub(super) fn verify(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    database: Option<LogIndex>,
+) -> Result<Verified, StorageError> {
     let mut verified = Verified::default();
     // The folder may be missing: an object store drops the empty directories of a backup.
     let names = empty_if_missing(fs.list(dir)).map_err(StorageError::io("list", dir))?;
     for last in names.iter().rev().filter_map(|name| id(name)) {
         let path = dir.join(name(last));
-        match read(fs, path.clone(), last).and_then(ImageReader::verify) {
+        let check = |image: ImageReader| match (
+            database.map(|saved| saved >= last.index),
+            image.len_bytes(),
+        ) {
+            (Some(false), STUB_BYTES) => {
+                let problem = "the database is lost or damaged, or comes from an old copy, or must still be moved here";
+                Err(StorageError::damaged(&dir.with_file_name(STATE), 0, problem))
+            }
+            (_, STUB_BYTES) | (Some(false) | None, _) => image.verify(),
+            (Some(true), _) => Ok(image.meta().clone()),
+        };
+        match read(fs, path.clone(), last).and_then(check) {
             Err(damage @ StorageError::Damaged { .. }) => verified.damaged.push((path, damage)),
             read => return Ok(Verified { intact: Some(read?), ..verified }),
         }

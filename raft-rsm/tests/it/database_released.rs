@@ -1,9 +1,6 @@
 //! A state machine with a database starts from the files of each earlier release. [`write_data`],
 //! compiled with the library of the release, wrote the folders in `database_released`.
 
-#[path = "../../examples/own_database/blobs.rs"]
-mod blobs;
-
 use std::fs;
 use std::ops::Range;
 use std::path::Path;
@@ -11,7 +8,7 @@ use std::path::Path;
 use futures::StreamExt;
 use raft_rsm::{Begin, NodeId, Raft, ServeOptions, block_on};
 
-use self::blobs::Blobs;
+use crate::database_saves::blobs::Blobs;
 
 /// The database has the first of these blobs, and only the log has the others.
 const BLOBS: u64 = 15;

@@ -66,7 +66,7 @@ pub struct NodeArgs {
     /// Tell the other nodes to reach this node at this address [default: where it listens]
     #[arg(long, value_name = "HOST:PORT", value_parser = reachable)]
     advertise: Option<String>,
-    /// The directory for the log and the snapshots of this node
+    /// The directory for the log, the snapshots and the database of this node
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
     #[command(flatten)]
@@ -197,7 +197,8 @@ impl NodeArgs {
         })
     }
 
-    /// Returns the data directory of the node. The files of a database belong beside it, not in it.
+    /// Returns the data directory of the node. A [`raft_rsm::Database`] gets a folder in it from the node.
+    /// Other files belong beside it.
     ///
     /// # Errors
     /// The same as those of [`NodeArgs::id`].

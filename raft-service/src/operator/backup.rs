@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raft_rsm::raft_core::{Member, Role};
-use raft_rsm::storage::Inspection;
+use raft_rsm::storage::{Inspection, StorageError};
 use raft_rsm::{Addresses, BackupError, ClientError, NodeId, Status, with_causes};
 use serde_json::json;
 use tempfile::TempDir;
@@ -26,11 +26,14 @@ use crate::units::seconds;
 /// A backup over the network fails if no part of it arrives for this long.
 const COPY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
+/// How long a node may take for the snapshot that a backup of its database needs.
+const SNAPSHOT_WAIT: Duration = Duration::from_secs(10 * 60);
+
 #[derive(Debug, Args)]
 #[command(after_help = named("\
 Without --data, the command copies the data of the leader over the network, which needs the role operator. With --data, \
 it reads the directory of a node on this machine, which may be running or stopped. The backup has all entries that were on the node's disk when the command \
-began. The command first asks the members for their state. It warns if the backup lacks committed entries, if the node is \
+began. A running node with a database is asked for a snapshot, which needs the role operator too. The command first asks the members for their state. It warns if the backup lacks committed entries, if the node is \
 not a member, or if no leader answers. The exit code is 0 after a warning too. `{program} restore` starts a new cluster \
 from the backup.
 
@@ -71,17 +74,15 @@ pub(super) async fn backup(args: &BackupArgs) -> Result<(), Failure> {
     let dir = bucket.as_ref().map_or(&**to, |(_, staged)| staged.path());
     // Ask the nodes before the copy begins. Otherwise writes during the copy would cause a warning.
     let (mut copy, (statuses, refusal)) = match (&args.data, &args.cluster) {
-        (Some(data), _) => {
-            let answers = ask_the_cluster(args, data).await?;
-            (Inspection::back_up(data, dir).map_err(Failure::caused)?, answers)
-        }
+        (Some(data), _) => from_directory(args, data, dir).await?,
         (None, Some(list)) => over_network(args, list, dir).await?,
         (None, None) => return Err(Failure::environment("--data or --cluster is missing")),
     };
     if let Some((bucket, staged)) = &bucket {
         bucket.upload(staged.path()).await?;
-        for file in copy.segments.iter_mut().chain(&mut copy.snapshot) {
-            file.path = to.join(file.path.strip_prefix(staged).unwrap_or(&file.path));
+        let own = copy.segments.iter_mut().chain(&mut copy.snapshot).map(|file| &mut file.path);
+        for path in own.chain(copy.database.iter_mut().map(|(path, _)| path)) {
+            *path = to.join(path.strip_prefix(staged).unwrap_or(path));
         }
     }
     let warnings = warnings(&copy, &statuses, refusal);
@@ -139,18 +140,36 @@ pub(super) fn bucket_at(place: &Path) -> Result<Option<(Bucket, TempDir)>, Failu
     Bucket::open(url).map(|bucket| Some((bucket, staged)))
 }
 
-/// Returns the answers of the nodes that belong to the cluster of the directory `data`.
-async fn ask_the_cluster(args: &BackupArgs, data: &Path) -> Result<Answers, Failure> {
+async fn from_directory(
+    args: &BackupArgs,
+    data: &Path,
+    dir: &Path,
+) -> Result<(Inspection, Answers), Failure> {
     let source = Inspection::of(data).map_err(Failure::caused)?;
-    let Some(members) = source.configuration() else { return Ok((Vec::new(), None)) };
-    let Some(cluster) = args.cluster.clone().or_else(|| addresses(members).map(Addresses::from))
-    else {
-        return Ok((Vec::new(), None));
+    let members = || source.configuration().and_then(addresses).map(Addresses::from);
+    let Some(cluster) = source.configuration().and(args.cluster.clone()).or_else(members) else {
+        return Ok((Inspection::back_up(data, dir).map_err(Failure::caused)?, Answers::default()));
     };
     let client = for_each_node(args.trust.options(cluster)?, args.timeout).connect();
-    let answers = match ask_all(&client).await {
+    let answers = ask_the_cluster(&client, &source).await;
+    let raft_rsm::Identity { node, incarnation, .. } = source.identity;
+    let mut copy = Inspection::back_up(data, dir);
+    if matches!(&copy, Err(StorageError::Refused { problem, .. }) if problem.contains("for a snapshot"))
+        && answers.0.iter().any(|status| status.incarnation == incarnation)
+    {
+        tell(&format!("node {node} takes a snapshot of its database"));
+        client.snapshot(node, SNAPSHOT_WAIT).await.map_err(Failure::caused)?;
+        copy = Inspection::back_up(data, dir);
+    }
+    Ok((copy.map_err(Failure::caused)?, answers))
+}
+
+/// Returns the answers of the nodes that belong to the cluster of the directory `source`.
+async fn ask_the_cluster(client: &Client, source: &Inspection) -> Answers {
+    let members = source.configuration().map(|it| it.members()).unwrap_or_default();
+    let answers = match ask_all(client).await {
         Ok(answers) => answers,
-        Err(error) => return Ok((Vec::new(), error.is_tls_refusal().then(|| reason(&error)))),
+        Err(error) => return (Vec::new(), error.is_tls_refusal().then(|| reason(&error))),
     };
     // Another cluster may listen at these addresses. Incarnations are random, so such a cluster
     // shares none with the data directory.
@@ -160,10 +179,10 @@ async fn ask_the_cluster(args: &BackupArgs, data: &Path) -> Result<Answers, Fail
             own.incarnation.is_some()
                 && theirs.iter().any(|other| other.incarnation == own.incarnation)
         };
-        status.incarnation == source.identity.incarnation || members.members().iter().any(is_shared)
+        status.incarnation == source.identity.incarnation || members.iter().any(is_shared)
     };
     let refusal = tls_refusals(&answers).pop();
-    Ok((answers.into_values().flatten().filter(is_related).collect(), refusal))
+    (answers.into_values().flatten().filter(is_related).collect(), refusal)
 }
 
 /// Returns the reasons for which the backup may be outdated.

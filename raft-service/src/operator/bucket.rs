@@ -23,7 +23,7 @@ use crate::stdio::tell;
 /// This file is uploaded last, so that an interrupted upload cannot be mistaken for a complete
 /// backup.
 const IDENTITY: &str = "identity";
-const FOLDERS: [&str; 3] = ["log", "snapshots", ""];
+const FOLDERS: [&str; 4] = ["log", "snapshots", "state", ""];
 /// How many bytes one request downloads. `object_store` resumes a broken download only in the first
 /// three minutes of its request.
 const RANGE_BYTES: usize = 8 << 20;

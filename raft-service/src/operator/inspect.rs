@@ -95,6 +95,9 @@ pub(super) fn summary_text(found: &Inspection) -> String {
     if let Some(EntryId { term, index }) = found.lost {
         lines.push(format!("repair   waits for entry {index} of term {term}"));
     }
+    if !found.database.is_empty() && !found.has_file_list {
+        lines.push("database not checked; use the tools of its engine".to_owned());
+    }
     if found.has_file_list {
         lines.push(
             "backup   with a list of its files; use `restore` to start a cluster from it"
@@ -110,7 +113,11 @@ pub(super) fn summary_text(found: &Inspection) -> String {
             last.term.to_string(),
         ]
     };
-    let rows: Vec<_> = found.snapshot.iter().chain(&found.segments).map(row).collect();
+    let mut rows: Vec<_> = found.snapshot.iter().chain(&found.segments).map(row).collect();
+    let unknown = || "-".to_owned();
+    rows.extend(found.database.iter().map(|(path, bytes)| {
+        [path.display().to_string(), output::size(*bytes), unknown(), unknown()]
+    }));
     lines.push(
         output::table(["file", "intact", "up to entry", "term"], &rows).trim_end().to_owned(),
     );
@@ -132,6 +139,7 @@ pub(super) fn summary_json(found: &Inspection) -> Value {
         })),
         "segments": found.segments.iter().map(file).collect::<Vec<_>>(),
         "snapshot": found.snapshot.as_ref().map(file),
+        "database": found.database.iter().map(|(path, bytes)| json!({ "path": path.to_string_lossy(), "bytes": bytes })).collect::<Vec<_>>(),
         "lost": found.lost.map(log_end_json),
         "has_file_list": found.has_file_list,
         "damage": found.damage.as_ref().map(ToString::to_string),

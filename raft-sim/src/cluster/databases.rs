@@ -1,11 +1,12 @@
 //! Decides at each start of a node whether its state is in a database.
 //!
 //! The simulator provides the database, so a seed can give one to any state machine. A state
-//! machine that declares a database of its own gets one in every run.
+//! machine that declares a database of its own gets one in every run, of the kind that it declares.
 
 use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raft_rsm::{NodeId, Options, StateMachine};
@@ -14,7 +15,8 @@ use super::Cluster;
 use super::start::DATA;
 use crate::disk::Disk;
 use crate::event::Event;
-use crate::observed::{Database, ObservedMachine};
+use crate::model::machine::create;
+use crate::observed::{Database, FOLDER_FILE, Folder, ObservedMachine, Observer};
 
 const WITHOUT: &str = "program without the database";
 
@@ -22,21 +24,85 @@ const WITHOUT: &str = "program without the database";
 /// after writing it, by its own clock, so this value has a margin.
 const REQUESTED_KEPT: Duration = Duration::from_secs(70);
 
-/// Which versions of the program keep their state in a database.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub(super) enum Databases {
-    All,
-    /// Only the newest version of the state machine has a database.
-    Newest,
+/// The databases of a run.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Databases {
+    /// Whether only the newest version of the state machine has a database.
+    only_newest: bool,
+    /// Whether they implement [`raft_rsm::Database`]. Otherwise they only save.
+    commit: bool,
+}
+
+impl Databases {
+    /// Returns the name under which a report counts the run.
+    pub(super) fn name(self) -> &'static str {
+        if self.commit {
+            "runs with databases that commit"
+        } else {
+            "runs with databases that only save"
+        }
+    }
 }
 
 impl<M: StateMachine> Cluster<M> {
-    /// Gives the nodes databases in two of five runs.
+    /// Gives the nodes databases in half of the runs. Two thirds of these commit.
     pub(crate) fn draw_databases(&self) {
-        let choices = [None, None, None, Some(Databases::All), Some(Databases::Newest)];
-        if let Some(databases) = *self.shared.random.fork("databases").choose(&choices) {
+        let mut random = self.shared.random.fork("databases");
+        let mut drawn = random
+            .chance(0.5)
+            .then(|| Databases { only_newest: random.chance(0.5), commit: random.index(3) > 0 });
+        // A restored backup may have its state only in a database.
+        if self.ids().into_iter().any(|id| self.disk(id).read_file(FOLDER_FILE.as_ref()).is_some())
+        {
+            drawn = Some(Databases { only_newest: false, commit: true });
+        }
+        if let Some(databases) = drawn {
             self.shared.databases.get_or_init(|| databases);
         }
+    }
+
+    fn databases(&self, machine: &mut M) -> Option<Databases> {
+        let (drawn, commit) = (self.shared.databases.get().copied(), machine.database().is_some());
+        let own = Databases { only_newest: false, commit };
+        match drawn {
+            _ if commit => Some(Databases { commit, ..drawn.unwrap_or(own) }),
+            Some(drawn) => Some(drawn),
+            None => machine.saved_bookmark().map(|_| own),
+        }
+    }
+
+    /// Returns a machine through which a starting node looks at the database in its directory. Returns
+    /// `None` if the node's program has no such database.
+    pub(super) fn machine_to_look(
+        &self,
+        observer: Observer,
+        options: &Options,
+        disk: &Disk,
+    ) -> Option<ObservedMachine<M>> {
+        let mut machine = (self.shared.machine)();
+        let databases = self.databases(&mut machine).filter(|databases| databases.commit)?;
+        let marker = disk.read_file(&Path::new(DATA).join("database")).unwrap_or_default();
+        let may_return = postcard::from_bytes(&marker).unwrap_or_default();
+        let folder = Folder::new(disk.clone(), Arc::clone(&self.shared.machine), None, false);
+        let machine = ObservedMachine::new(Arc::new(Mutex::new(machine)), observer);
+        (!self.is_old_program(databases, options, may_return))
+            .then(|| machine.with_folder(folder, true))
+    }
+
+    /// A node that offers an old version runs either the old program, or the new program limited by
+    /// `version_max`.
+    fn is_old_program(
+        &self,
+        databases: Databases,
+        options: &Options,
+        may_return: Option<bool>,
+    ) -> bool {
+        let (shared, id) = (&self.shared, options.core.id);
+        databases.only_newest
+            && options.version_max < M::version()
+            && shared.in_force.load(Ordering::Relaxed) < M::version()
+            && may_return != Some(false)
+            && shared.random.fork(&format!("database {id} {}", self.lives(id))).chance(0.5)
     }
 
     /// Records that an operator has asked this node for a snapshot.
@@ -58,30 +124,30 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
-    /// Connects the machine of a starting node to the database on `disk`, if its program has one.
-    /// `has_log` tells whether the node starts with entries.
-    pub(super) fn with_database(
+    /// Creates the machine of a starting node, and connects it to the database on `disk`, if its program
+    /// has one. `has_log` tells whether the node starts with entries.
+    pub(super) fn machine_to_start(
         &self,
-        machine: ObservedMachine<M>,
+        observer: Observer,
         options: &Options,
         disk: &Disk,
         has_log: bool,
-    ) -> io::Result<ObservedMachine<M>> {
-        let (shared, id) = (&self.shared, options.core.id);
-        let own = machine.has_own_database().then_some(Databases::All);
-        let Some(databases) = shared.databases.get().copied().or(own) else { return Ok(machine) };
-        let mut database = Database::open(disk.open_database(Path::new(DATA))?)?;
-        // A node that offers an old version runs either the old program, or the new program limited
-        // by `version_max`.
-        let offers_old = options.version_max < M::version();
-        let is_old_program = databases == Databases::Newest
-            && offers_old
-            && shared.in_force.load(Ordering::Relaxed) < M::version()
-            && database.may_return != Some(false)
-            && shared.random.fork(&format!("database {id} {:?}", self.now())).chance(0.5);
-        if !is_old_program {
-            database.may_return.get_or_insert(has_log || offers_old);
-            return machine.with_database(database);
+    ) -> io::Result<(ObservedMachine<M>, Arc<Mutex<M>>)> {
+        let (factory, id) = (&self.shared.machine, options.core.id);
+        let mut inner = create(&**factory);
+        let databases = self.databases(&mut inner);
+        let inner = Arc::new(Mutex::new(inner));
+        let machine = ObservedMachine::new(Arc::clone(&inner), observer);
+        let Some(databases) = databases else { return Ok((machine, inner)) };
+        let mut database = Database::open(disk.open_database(&Path::new(DATA).join("database"))?)?;
+        if !self.is_old_program(databases, options, database.may_return) {
+            database.may_return.get_or_insert(has_log || options.version_max < M::version());
+            if !databases.commit {
+                return Ok((machine.with_database(database)?, inner));
+            }
+            let has_reader = self.random_of(id, "reader").chance(0.8);
+            let folder = Folder::new(disk.clone(), Arc::clone(factory), Some(database), has_reader);
+            return Ok((machine.with_folder(folder, false), inner));
         }
         let what = match database.may_return {
             Some(_) => format!("node {id} returns from a program with a database"),
@@ -89,6 +155,6 @@ impl<M: StateMachine> Cluster<M> {
         };
         self.emit(Event::Fault { kind: WITHOUT, what });
         self.emit(Event::FaultEnded { kind: WITHOUT });
-        Ok(machine)
+        Ok((machine, inner))
     }
 }

@@ -94,10 +94,9 @@ impl<M: StateMachine> Cluster<M> {
             && self.shared.random.fork(&format!("rot {id} {}", node.lives)).chance(CHANCE)
         {
             node.rot.flip = node.disk.flip();
-            // The library does not repair the database of a state machine.
-            if let Some(flip) =
-                node.rot.flip.take_if(|flip| flip.to_string().ends_with("/database"))
-            {
+            // The library does not repair a database that a state machine has opened by itself.
+            let own = Path::new(DATA).join("database");
+            if let Some(flip) = node.rot.flip.take_if(|flip| flip.path() == own) {
                 node.disk.undo(&flip);
             }
         }
@@ -116,6 +115,11 @@ impl<M: StateMachine> Cluster<M> {
         } else if is_under_repair(&node.disk) {
             "bit rot (repaired)"
         } else {
+            // A node with a database does not read a snapshot that it does not need. The bit could
+            // become a second damage later.
+            if flip.path().starts_with(Path::new(DATA).join("snapshots")) {
+                node.disk.undo(&flip);
+            }
             "bit rot (harmless)"
         };
         drop(nodes);

@@ -1,7 +1,7 @@
 //! [`Start::run`] starts a node in its simulated process: it creates or opens the storage and
 //! starts the replica.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -46,15 +46,6 @@ impl Start {
         let id = self.id;
         let others = cluster.connector_of(id, true);
         let automatic = self.automatic(cluster).filter(|_| self.incarnation.is_none());
-        cluster.rot_before_start(id);
-        let storage = loop {
-            let opened = self.storage(&*others, automatic.as_ref()).await;
-            if !cluster.rot_after_start(id, opened.is_ok()) {
-                break opened?;
-            }
-        };
-        let identity = storage.identity();
-        cluster.check_one_cluster(identity);
         let (process, looking) = (self.process, cluster.clone());
         let look = Arc::new(move || {
             looking.look(id, process);
@@ -64,6 +55,17 @@ impl Start {
             let ledger = Arc::clone(&shared.ledger);
             Observer::new(id, shared.executor.clone(), listener, look, ledger)
         };
+        cluster.rot_before_start(id);
+        let storage = loop {
+            let machine =
+                cluster.machine_to_look(observer.clone(), &self.setup.options, &self.disk);
+            let opened = self.storage(machine, &*others, automatic.as_ref()).await;
+            if !cluster.rot_after_start(id, opened.is_ok()) {
+                break opened?;
+            }
+        };
+        let identity = storage.identity();
+        cluster.check_one_cluster(identity);
         let storage = Arc::new(ObservedStorage::new(Arc::new(storage), observer.clone()));
         if !self.has_data && automatic.is_some() {
             storage.report_first_entries().await.map_err(|error| with_causes(&error))?;
@@ -72,13 +74,11 @@ impl Start {
             node.has_data = true;
             node.incarnation = Some(identity.incarnation);
         }
-        let machine = Arc::new(Mutex::new((shared.machine)()));
         let is_quick = self.setup.apply_time.end <= Duration::from_millis(1);
-        let observed = ObservedMachine::new(Arc::clone(&machine), observer)
-            .draw_inline(is_quick, cluster.random_of(id, "inline"));
-        let observed = cluster
-            .with_database(observed, &self.setup.options, &self.disk, storage.log_bytes() > 0)
+        let (observed, machine) = cluster
+            .machine_to_start(observer, &self.setup.options, &self.disk, storage.log_bytes() > 0)
             .map_err(|error| format!("cannot open the database: {error}"))?;
+        let observed = observed.draw_inline(is_quick, cluster.random_of(id, "inline"));
         let transport = cluster.transport_of(identity, self.process);
         let (options, runtime) = (self.setup.options, self.runtime);
         let started =
@@ -93,8 +93,9 @@ impl Start {
     /// Opens the data directory, or creates it at the first start. If a crash interrupted the first
     /// start, this method creates the directory again, as an operator would do. If the directory
     /// turns out to be complete, this method opens it.
-    async fn storage(
+    async fn storage<M: StateMachine>(
         &self,
+        mut machine: Option<ObservedMachine<M>>,
         others: &dyn Connector,
         automatic: Option<&Automatic>,
     ) -> Result<FileStorage, String> {
@@ -122,8 +123,9 @@ impl Start {
         // A restart needs no addresses, because it reaches the other nodes through the connector.
         let addresses =
             "1=unused:1".parse::<raft_rsm::Cluster>().map_err(|error| error.to_string())?;
-        let opened = Begin::Again.storage(&addresses, options, others, fs, runtime).await;
-        opened.map_err(|error| with_causes(&error))
+        let opened =
+            Begin::Again.storage_for(&mut machine, &addresses, options, others, fs, runtime);
+        opened.await.map_err(|error| with_causes(&error))
     }
 }
 

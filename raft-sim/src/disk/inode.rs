@@ -100,6 +100,13 @@ impl Inode {
         self.pending.push(Undo { change, length, overwritten });
     }
 
+    /// Replaces the visible bytes in one step. A power loss returns to the durable ones.
+    pub(super) fn replace(&mut self, bytes: Vec<u8>) {
+        self.durable = Some(self.durable());
+        self.pending.clear();
+        self.bytes = bytes;
+    }
+
     pub(super) fn set_length(&mut self, new_length: usize) {
         let length = self.bytes.len();
         let overwritten = self.bytes.get(new_length..).unwrap_or_default().to_vec();

@@ -115,7 +115,7 @@ impl<M: StateMachine> MachineModel<M> {
     #[must_use]
     pub fn new(machine: impl Fn() -> M + Send + Sync + 'static) -> MachineModel<M> {
         MachineModel {
-            machine: Box::new(machine),
+            machine: Box::new(move || create(&machine)),
             key: None,
             changes_nothing: None,
             describe: None,
@@ -180,8 +180,9 @@ impl<M: StateMachine> MachineModel<M> {
     /// responses change if all commands get the same context, as in [`Model::step`].
     fn depends_on_context(&self, log: &[(u32, Told<Bytes>)]) -> Result<bool, Failure> {
         let (mut machine, mut other) = ((self.machine)(), (self.machine)());
+        let mut in_force = 1;
         for (version, entry) in log {
-            while_in_force(*version, || machine.advance(&entry.context));
+            advance(&mut machine, &mut in_force, *version, &entry.context);
             if let Some((command, _)) = &entry.command {
                 let command_of_log = postcard::from_bytes(command)?;
                 let response =
@@ -309,10 +310,34 @@ impl<M: StateMachine> Debug for MachineModel<M> {
 /// Saves a machine that has a database of its own. Such a machine expects a save before each snapshot,
 /// and after each restore.
 pub(crate) fn save<M: StateMachine>(machine: &mut M) -> io::Result<()> {
-    match machine.saved_bookmark() {
-        Some(_) => machine.save_with_bookmark(b"simulated"),
-        None => Ok(()),
+    if let Some(database) = machine.database() {
+        return database.save(b"simulated");
     }
+    machine.saved_bookmark().map_or(Ok(()), |_| machine.save_with_bookmark(b"simulated"))
+}
+
+/// Creates a machine in its initial state. If it has a [`raft_rsm::Database`], that is in memory.
+pub(crate) fn create<M: StateMachine>(factory: &(impl Fn() -> M + ?Sized)) -> M {
+    let mut machine = factory();
+    if let Some(Err(error)) = machine.database().map(|database| database.open(None)) {
+        panic!("the state machine cannot open a database in memory: {error}");
+    }
+    machine
+}
+
+/// Calls the methods that a node calls at the beginning of an entry. `version` is in force from this entry
+/// on, and `in_force` was before.
+pub(crate) fn advance<M: StateMachine>(
+    machine: &mut M,
+    in_force: &mut u32,
+    version: u32,
+    context: &Context,
+) {
+    for next in (*in_force..version).map(|before| before + 1) {
+        while_in_force(next, || machine.migrate(context));
+    }
+    *in_force = version;
+    while_in_force(version, || machine.advance(context));
 }
 
 fn image<M: StateMachine>(machine: &mut M) -> Result<Image, Failure> {

@@ -8,22 +8,15 @@ use std::io;
 use raft_rsm::StateMachine;
 use raft_rsm::raft_core::{EntryId, SnapshotMeta};
 
+use crate::disk::DatabaseFile;
 use crate::model::machine::save;
 
 /// The text of the error with which a save reports a fault of the simulated disk.
 pub(crate) const DATABASE_FAILED: &str = "the disk of the database has failed";
 
-/// Replaces the content of the database's file.
-pub(crate) type SaveFile = Box<dyn Fn(Vec<u8>) -> io::Result<()> + Send + Sync>;
-
-impl std::fmt::Debug for Database {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Database").finish_non_exhaustive()
-    }
-}
-
+#[derive(Debug)]
 pub(crate) struct Database {
-    file: SaveFile,
+    file: DatabaseFile,
     /// Whether the node must remain able to return to a program without a database. `None` if the
     /// database is new.
     pub(crate) may_return: Option<bool>,
@@ -33,7 +26,7 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    pub(crate) fn open((file, content): (SaveFile, Vec<u8>)) -> io::Result<Database> {
+    pub(crate) fn open((file, content): (DatabaseFile, Vec<u8>)) -> io::Result<Database> {
         let (may_return, bookmark, image) = match content.is_empty() {
             true => Default::default(),
             false => postcard::from_bytes(&content).map_err(io::Error::other)?,
@@ -54,15 +47,23 @@ impl Database {
         save(machine)?;
         let mut image = Vec::new();
         machine.snapshot().write_to(&mut image)?;
+        self.write(bookmark, &image)
+    }
+
+    pub(super) fn write(&self, bookmark: &[u8], image: &[u8]) -> io::Result<()> {
         let content = postcard::to_allocvec(&(self.may_return, bookmark, image));
-        let saved = (self.file)(content.map_err(io::Error::other)?);
-        saved.map_err(|error| io::Error::other(format!("{DATABASE_FAILED}: {error}")))
+        self.file.save_elsewhere(content.map_err(io::Error::other)?).map_err(failed)
     }
 
     /// Returns the last entry that the saved state contained when the database was opened.
     pub(super) fn last(&self) -> Option<EntryId> {
         last_of(&self.bookmark)
     }
+}
+
+/// Marks an error of the simulated disk.
+pub(super) fn failed(error: io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{DATABASE_FAILED}: {error}"))
 }
 
 /// Returns the entry that a bookmark names.

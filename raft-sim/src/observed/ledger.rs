@@ -37,10 +37,8 @@ struct Inner {
     /// force.
     entries: BTreeMap<LogIndex, (u32, Told<Bytes>)>,
     difference: Option<String>,
-    /// The number of commands that the nodes have applied in their own tasks.
-    inline: u64,
-    /// How many of them took long.
-    stalled: u64,
+    /// How often something has happened at the state machines, by its name in the report.
+    counts: BTreeMap<&'static str, u64>,
 }
 
 impl Ledger {
@@ -71,16 +69,12 @@ impl Ledger {
         }
     }
 
-    pub(super) fn count_inline(&self, stalls: bool) {
-        let mut inner = self.lock();
-        inner.inline += 1;
-        inner.stalled += u64::from(stalls);
+    pub(super) fn count(&self, name: &'static str) {
+        *self.lock().counts.entry(name).or_default() += 1;
     }
 
-    /// Returns the numbers of inline commands, with their names in the report.
-    pub(crate) fn inline_counts(&self) -> [(String, u64); 2] {
-        let Inner { inline, stalled, .. } = *self.lock();
-        [("commands applied inline".into(), inline), ("slow inline commands".into(), stalled)]
+    pub(crate) fn counts(&self) -> Vec<(String, u64)> {
+        self.lock().counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect()
     }
 
     /// Returns the index of the first command that a state machine has applied.

@@ -1,15 +1,16 @@
 //! An [`ObservedMachine`] is a state machine that reports each command that it applies.
 
 use std::io;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use raft_rsm::raft_core::{EntryId, LogIndex};
 use raft_rsm::wire::encode_command;
-use raft_rsm::{Admission, Authorization, Context, SnapshotView, StateMachine};
+use raft_rsm::{Admission, Authorization, Context, Reader, SnapshotView, StateMachine};
 
 use super::database::last_of;
-use super::{Database, Observer};
+use super::{Database, Folder, Observer, folder};
 use crate::event::{Digest, Event};
 use crate::model::machine::save;
 use crate::random::Random;
@@ -29,8 +30,11 @@ const STALL_PROBABILITY: f64 = 0.02;
 pub struct ObservedMachine<M> {
     machine: Arc<Mutex<M>>,
     observer: Observer,
-    /// If `None`, the node treats the state machine as one that keeps its state in memory.
+    /// Without one of these two, the node treats the state machine as one that keeps its state in memory.
     database: Option<Database>,
+    folder: Option<Folder<M>>,
+    /// Whether the node has not started yet, and only looks at the database.
+    is_looked_at: bool,
     /// If `false`, the node does not learn that the state machine never blocks.
     may_run_inline: bool,
     /// Chooses the commands that take the time [`STALL`].
@@ -41,7 +45,15 @@ impl<M> ObservedMachine<M> {
     /// Wraps `machine`.
     #[must_use]
     pub fn new(machine: Arc<Mutex<M>>, observer: Observer) -> ObservedMachine<M> {
-        ObservedMachine { machine, observer, database: None, may_run_inline: true, stalls: None }
+        ObservedMachine {
+            machine,
+            observer,
+            database: None,
+            folder: None,
+            is_looked_at: false,
+            may_run_inline: true,
+            stalls: None,
+        }
     }
 
     /// Draws whether the node learns that the state machine never blocks. A slow machine hides it.
@@ -57,8 +69,8 @@ impl<M> ObservedMachine<M> {
 }
 
 impl<M: StateMachine> ObservedMachine<M> {
-    pub(crate) fn has_own_database(&self) -> bool {
-        self.machine().saved_bookmark().is_some()
+    pub(crate) fn with_folder(self, folder: Folder<M>, is_looked_at: bool) -> ObservedMachine<M> {
+        ObservedMachine { folder: Some(folder), is_looked_at, ..self }
     }
 
     /// Loads the state from `database`, and saves all later states there.
@@ -70,7 +82,53 @@ impl<M: StateMachine> ObservedMachine<M> {
     /// Saves a state machine that expects saves, if the node has no database and so does not save
     /// it.
     fn save_without_node(&self) -> io::Result<()> {
-        if self.database.is_some() { Ok(()) } else { save(&mut *self.machine()) }
+        let is_saved = self.database.is_some() || self.folder.is_some();
+        if is_saved { Ok(()) } else { save(&mut *self.machine()) }
+    }
+
+    fn report_restart(&self, last: Option<EntryId>) {
+        let node = self.observer.node;
+        if let Some(last) = last.filter(|_| !self.is_looked_at) {
+            self.observer.emit_fault(RESTART, format!("node {node}, {last}"));
+            self.observer.emit(Event::Restored { node, last });
+        }
+    }
+
+    fn write_folder(&mut self, frame: &[u8], is_save: bool) -> io::Result<()> {
+        let machine = &mut *self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let folder = self.folder.as_mut().ok_or(io::ErrorKind::Unsupported)?;
+        folder.write(machine, &self.observer, frame, is_save)
+    }
+}
+
+impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachine<M> {
+    fn open(&mut self, path: Option<&Path>) -> io::Result<Vec<u8>> {
+        let folder = self.folder.as_mut().ok_or(io::ErrorKind::Unsupported)?;
+        let opened =
+            folder.open(&mut self.machine.lock().unwrap_or_else(PoisonError::into_inner), path);
+        match &opened {
+            Ok(bookmark) => self.report_restart(folder::last_of(bookmark)),
+            Err(_) => self.observer.ledger.count("damaged databases"),
+        }
+        opened
+    }
+
+    fn commit(&mut self, addition: &[u8]) -> io::Result<()> {
+        self.write_folder(addition, false)
+    }
+
+    fn save(&mut self, bookmark: &[u8]) -> io::Result<()> {
+        self.write_folder(bookmark, true)
+    }
+
+    fn reader(&self) -> Option<Reader<M::Query, M::Answer>> {
+        let reader = self.folder.as_ref()?.reader(&mut self.machine())?;
+        let ledger = Arc::clone(&self.observer.ledger);
+        // The reader does not get the time, because a model cannot know a node's estimate of it.
+        Some(Arc::new(move |query, _| {
+            ledger.count("queries from read views");
+            reader(query, Duration::ZERO)
+        }))
     }
 }
 
@@ -103,8 +161,9 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         let ledger = &self.observer.ledger;
         if self.observer.executor.last_run().is_some_and(|(_, name)| &*name == DRIVER_TASK) {
             let stalls = self.stalls.as_mut().is_some_and(|it| it.chance(STALL_PROBABILITY));
-            ledger.count_inline(stalls);
+            ledger.count("commands applied inline");
             if stalls {
+                ledger.count("slow inline commands");
                 self.observer.executor.stall(STALL);
             }
         }
@@ -131,6 +190,14 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
 
     fn recovered(&mut self, context: &Context) {
         self.machine().recovered(context);
+    }
+
+    fn migrate(&mut self, context: &Context) {
+        self.machine().migrate(context);
+    }
+
+    fn digest(&self, context: &Context) -> Option<u64> {
+        self.machine().digest(context)
     }
 
     fn due(&self) -> Option<Duration> {
@@ -174,14 +241,13 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         Ok(())
     }
 
+    fn database(&mut self) -> Option<&mut dyn raft_rsm::Database<M::Query, M::Answer>> {
+        self.folder.is_some().then_some(self)
+    }
+
     fn saved_bookmark(&self) -> Option<Vec<u8>> {
-        let (database, node) = (self.database.as_ref()?, self.observer.node);
-        if let Some(last) = database.last() {
-            self.observer
-                .emit(Event::Fault { kind: RESTART, what: format!("node {node}, {last}") });
-            self.observer.emit(Event::FaultEnded { kind: RESTART });
-            self.observer.emit(Event::Restored { node, last });
-        }
+        let database = self.database.as_ref()?;
+        self.report_restart(database.last());
         Some(database.bookmark.clone())
     }
 

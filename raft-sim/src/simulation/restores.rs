@@ -117,7 +117,7 @@ impl<M: StateMachine> Restores<M> {
                     }
                     ("backup (over the network)", made)
                 } else {
-                    // A node with a database must write a snapshot before it can be backed up.
+                    // A node with a database outside of its folder must write a snapshot first.
                     if let Some(replica) = cluster.replica(node).filter(|_| random.chance(0.5)) {
                         cluster.snapshot_is_requested(node);
                         select(replica.snapshot().boxed(), cluster.sleep(OPERATOR_WAIT)).await;
@@ -192,10 +192,10 @@ impl<M: StateMachine> Restores<M> {
             Arc::new(move |line| trace(&format!("restore {number}: {line}")))
         });
         let run = Run::new(&plan, checkers, Arc::clone(&self.machine), trace, None);
-        run.cluster.draw_databases();
         run.cluster.draw_priorities();
         fencing.iter().for_each(|fencing| fencing.begin(&run.cluster));
         let events = backup.restore(&run.cluster, node, wall_time, &mut self.random)?;
+        run.cluster.draw_databases();
         events.into_iter().for_each(|event| run.recorder.event(Duration::ZERO, event));
         self.start_backups(&run, &plan);
         let nemesis = run.nemesis(&plan);

@@ -21,6 +21,7 @@ use raft_rsm::{ClientOptions, StateMachine, Subscription, SubscriptionError, Upd
 use crate::cluster::Cluster;
 use crate::event::Digest;
 use crate::executor::WORLD;
+use crate::model::machine::advance;
 use crate::plan::Plan;
 use crate::random::Random;
 use crate::workload::Workload;
@@ -211,12 +212,9 @@ impl<M: StateMachine> Subscribers<M> {
         let (mut log, mut in_force) = (self.cluster.log().into_iter().peekable(), 1);
         for (index, number, query, answer) in items {
             while let Some((version, told)) = log.next_if(|(_, told)| told.context.index <= index) {
-                in_force = version;
+                advance(&mut copy, &mut in_force, version, &told.context);
                 let command = told.command.and_then(|(bytes, _)| postcard::from_bytes(&bytes).ok());
-                while_in_force(version, || {
-                    copy.advance(&told.context);
-                    command.map(|command| copy.apply(&told.context, command))
-                });
+                while_in_force(version, || command.map(|it| copy.apply(&told.context, it)));
             }
             if !postcard::from_bytes(query).is_ok_and(|query| gives(&copy, in_force, query, answer))
             {

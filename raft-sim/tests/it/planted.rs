@@ -14,6 +14,8 @@
 //! | a network that delivers an answer to the wrong call | linearizability | |
 //! | a state machine that is not deterministic | state machine safety, linearizability | state machine safety, linearizability; without checkers, the node itself stops |
 //! | a state machine that keeps its old state when it restores a snapshot | state machine safety | |
+//! | a database whose reader misses commits | linearizability | |
+//! | a database whose view is not frozen, or whose commit loses a command | state machine safety | |
 //! | a replica that ends leases too early, or never | state machine safety | state machine safety, linearizability |
 //! | a state machine that panics | no panics | |
 //! | a client that repeats a command of unknown outcome and counts it once | linearizability | |
@@ -33,6 +35,7 @@
 pub(crate) mod accounts;
 mod boundary;
 pub(crate) mod clients;
+pub(crate) mod databases;
 mod leases;
 mod machines;
 mod timeline;

@@ -23,6 +23,7 @@
 //! runs each scenario with all seeds of the range.
 
 mod catch_up;
+mod commits;
 mod counter;
 mod databases;
 mod early_apply;

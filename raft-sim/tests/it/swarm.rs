@@ -122,6 +122,10 @@ fn swarm(seeds: Range<u64>) {
         "work of a leader",
         "entries applied early",
         "crashes after an early apply",
+        "runs with databases that only save",
+        "runs with databases that commit",
+        "queries from read views",
+        "commits on a full disk",
     ] {
         let happened = counts.workload.get(kind).copied();
         assert!(happened >= Some(5), "{kind}: {happened:?}");

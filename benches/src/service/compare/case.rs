@@ -45,6 +45,10 @@ pub(super) enum Scenario {
     LongLink,
     /// 2000 puts and then gets per second, whether or not the earlier ones have ended
     OpenLoop,
+    /// 1, 64 or 256 clients insert single rows into SQLite
+    SqlInserts,
+    /// 8 clients insert rows, first alone and then beside a query that takes ten times --seconds
+    SqlReport,
 }
 
 #[derive(Copy, Clone, PartialEq, Eq, ValueEnum)]
@@ -60,6 +64,8 @@ pub(super) enum Contestant {
     ThisService,
     /// The same store with raft-rsm's `serve` on plain threads, in `durable` and `slow-disk`
     ThisThreads,
+    /// raft-sqlite on raft-service, in `sql-inserts` and `sql-report`
+    ThisSqlite,
     /// Version 0.7 with a minimal driver, from `core` to `election`
     RaftRs,
     /// Version 0.2 with the same driver, from `core` to `election`
@@ -75,12 +81,14 @@ pub(super) enum Contestant {
     /// The least that a replicated log can do: send, write, sync, and acknowledge by majority. In
     /// `lone-put` and `large-values`
     BareLog,
+    /// Version 0.15 with a sync for each write of its log, in `sql-inserts`
+    Hiqlite,
 }
 
 impl Contestant {
     pub(super) fn is_ours(self) -> bool {
-        use Contestant::{This, ThisHttp, ThisInline, ThisService, ThisThreads};
-        matches!(self, This | ThisInline | ThisHttp | ThisService | ThisThreads)
+        use Contestant::{This, ThisHttp, ThisInline, ThisService, ThisSqlite, ThisThreads};
+        matches!(self, This | ThisInline | ThisHttp | ThisService | ThisSqlite | ThisThreads)
     }
 
     pub(super) fn runs_kv_example(self) -> bool {
@@ -118,6 +126,7 @@ pub(super) fn name(value: impl ValueEnum) -> String {
 impl Scenario {
     pub(super) fn has_servers(self) -> bool {
         matches!(self, Self::Durable | Self::LonePut | Self::LargeValues | Self::DiskBytes)
+            || matches!(self, Self::SqlInserts | Self::SqlReport)
             || self.has_fixed_rate()
     }
 
@@ -142,6 +151,8 @@ impl Scenario {
             Self::LonePut | Self::LargeValues => &[This, BareLog, Etcd],
             Self::SlowDisk => &[ThisThreads],
             Self::DiskBytes | Self::LongLink | Self::OpenLoop => &[This, Etcd],
+            Self::SqlInserts => &[ThisSqlite, Hiqlite],
+            Self::SqlReport => &[ThisSqlite],
         }
     }
 
@@ -167,6 +178,8 @@ impl Scenario {
             Self::LargeValues | Self::DiskBytes => cases(given_or(&[64]), LARGE_BYTES),
             Self::SlowDisk | Self::LongLink => cases(given_or(&[500]), PAYLOAD_BYTES),
             Self::OpenLoop => cases(given_or(&[2000]), PAYLOAD_BYTES),
+            Self::SqlInserts => cases(given_or(&[1, 64, 256]), PAYLOAD_BYTES),
+            Self::SqlReport => cases(given_or(&[8]), PAYLOAD_BYTES),
         }
     }
 
@@ -192,6 +205,13 @@ impl Scenario {
             Self::DiskBytes => vec![less("bytes to a node's disk per byte of the values")],
             Self::SlowDisk => vec![less("times the disk's delay for the median put")],
             Self::LongLink => vec![less("round trips for the median get")],
+            Self::SqlInserts => vec![more("inserts per second")],
+            Self::SqlReport => vec![
+                less("ms for an insert, p99"),
+                less("ms for the slowest insert"),
+                less("ms for an insert beside the report, p99"),
+                less("ms for the slowest insert beside the report"),
+            ],
             Self::OpenLoop => vec![
                 less("ms for a put, p50"),
                 less("ms for a put, p99"),
@@ -211,7 +231,7 @@ impl fmt::Display for Case {
         write!(f, "{}, {payload_bytes} bytes", name(scenario))?;
         match scenario {
             Core | Instructions => write!(f, ", batches of {concurrency}"),
-            Runtime | Durable | LonePut | LargeValues | DiskBytes => {
+            Runtime | Durable | LonePut | LargeValues | DiskBytes | SqlInserts | SqlReport => {
                 write!(f, ", {concurrency} client{}", if concurrency == 1 { "" } else { "s" })
             }
             SlowDisk | LongLink | OpenLoop => write!(f, ", {concurrency} per second"),

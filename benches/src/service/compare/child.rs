@@ -27,7 +27,7 @@ pub(super) async fn measure(
         case.payload_bytes.to_string(),
         window.as_secs_f64().to_string(),
     ];
-    let limit = Duration::from_secs(120) + 5 * window;
+    let limit = Duration::from_secs(120) + 30 * window;
     if case.scenario != Scenario::Instructions {
         let output = run(Command::new(program).args(arguments).args(server), limit).await?;
         let figures: Vec<Option<f64>> = serde_json::from_slice(&output.stdout)?;

@@ -15,6 +15,7 @@ use crate::service::load::{KEYS, Load, Tally, Values, key, open_loop, payload};
 #[cfg(feature = "peers")]
 use crate::service::peers::Etcd;
 use crate::service::process::{allow_open_files, device_written_bytes};
+use crate::service::sql::{Sql, hiqlite};
 use crate::statistics::{median, percentile};
 
 /// Starts the servers of `contestant` from `program`, and returns the figures of one measurement.
@@ -50,12 +51,27 @@ pub(super) async fn measure(
         Contestant::ThisHttp => {
             run(&OverHttp::new(Kv::start_with(program, setup).await?).await?, case, window).await
         }
+        Contestant::ThisSqlite if case.scenario == Scenario::SqlInserts => {
+            let sql = Sql::start(program, case.payload_bytes).await?;
+            Ok(vec![sql.inserts(case.concurrency, 2 * window).await?])
+        }
+        Contestant::ThisSqlite if case.scenario == Scenario::SqlReport => {
+            Sql::start(program, case.payload_bytes)
+                .await?
+                .report(case.concurrency, 10 * window)
+                .await
+        }
+        Contestant::Hiqlite if case.scenario == Scenario::SqlInserts => {
+            Ok(vec![hiqlite(program, case.concurrency, case.payload_bytes, 2 * window).await?])
+        }
         Contestant::BareLog => run(&BareLog::start(program).await?, case, window).await,
         #[cfg(feature = "peers")]
         Contestant::Etcd => run(&Etcd::start(program, setup.round_trip).await?, case, window).await,
         #[cfg(not(feature = "peers"))]
         Contestant::Etcd => case.unsupported(contestant),
         Contestant::ThisInline
+        | Contestant::ThisSqlite
+        | Contestant::Hiqlite
         | Contestant::RaftRs
         | Contestant::Omnipaxos
         | Contestant::Openraft09
@@ -89,6 +105,7 @@ async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<
             .iter()
             .flat_map(|millis| [50.0, 99.0, 99.9].map(|percent| percentile(millis, percent)))
             .collect(),
+        Scenario::SqlInserts | Scenario::SqlReport => bail!("this scenario needs SQL"),
         Scenario::Core
         | Scenario::Instructions
         | Scenario::Runtime

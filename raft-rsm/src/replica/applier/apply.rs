@@ -12,6 +12,7 @@ use crate::codec::encode::Encode;
 use crate::codec::payload::{self, Content, PayloadError};
 use crate::deduplication::SessionId;
 use crate::error::{ProposeError, StopReason, Uncertain};
+use crate::replica::checksum::ChecksumPoint;
 use crate::replica::machine::{Serialized, Value};
 use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::{self, AnswerKey, SessionRefusal, Turn};
@@ -68,11 +69,16 @@ impl Applier {
                 self.applied = entry.id;
                 self.shared.queue.set_applied(index);
                 if let Some(point) = self.checksum.passed(index) {
-                    self.shared.queue.report(Report::Checksum(point));
+                    self.report_checksum(point);
                 }
             } else if index > self.applied.index {
                 let problem = format!("entry {} follows {}", entry.id, self.applied);
                 return Err(StopReason::Internal { problem });
+            } else if index == self.applied.index && entry.id != self.applied {
+                // The start could not see this, because the log was under repair.
+                let (own, id) = (self.applied, entry.id);
+                let problem = format!("its database has entry {own}, but the cluster has {id}");
+                return Err(StopReason::Machine { problem });
             } else if caller.is_some() {
                 let error = ProposeError::Maybe(Uncertain::SnapshotPassed);
                 self.answer(Answer::Entry(index, Err(error)));
@@ -88,6 +94,25 @@ impl Applier {
             self.answer_ready_queries();
         }
         Ok(None)
+    }
+
+    /// The digest stays out of the running checksum, because the nodes may have different points.
+    #[cold]
+    fn report_checksum(&self, mut point: ChecksumPoint) {
+        let index = self.machine_index(point.index);
+        let context = Context { index, term: self.applied.term, time: self.time };
+        let digest = versions::while_in_force(self.version, || self.machine.digest(&context));
+        point.checksum ^= digest.map_or(0, |digest| crc32fast::hash(&digest.to_le_bytes()));
+        self.shared.queue.report(Report::Checksum(point));
+    }
+
+    #[cold]
+    fn activate(&mut self, context: &Context, version: u32) {
+        for next in (self.version.max(versions::FIRST)..version).map(|before| before + 1) {
+            versions::while_in_force(next, || self.machine.migrate(context));
+        }
+        self.version = version;
+        self.sessions.activate_version(version);
     }
 
     fn warm_sessions(&self, next: &[Entry]) {
@@ -123,8 +148,7 @@ impl Applier {
         let context = Context { index, term: entry.id.term, time: self.time };
         self.sessions.expire(self.time);
         if activated > self.version {
-            self.version = activated;
-            self.sessions.activate_version(self.version);
+            self.activate(&context, activated);
         }
         let in_force = versions::put_in_force(self.version);
         self.machine.advance(&context);

@@ -1,15 +1,18 @@
 //! Answers queries. A query may wait until the machine is ready for it
 //! ([`crate::StateMachine::is_ready`]). The poll of a subscription also waits for a state that its
-//! subscriber has not seen: see `subscription.rs`.
+//! subscriber has not seen: see `subscription.rs`. Other queries go to the [`crate::Reader`] of a
+//! database, if there is one.
 
 use std::cmp::Ordering;
 use std::mem;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use raft_core::LogIndex;
 
-use super::{Answer, Applier, Query};
+use super::{Answer, Applier, Query, report_panic};
 use crate::codec::encode::Encode;
-use crate::replica::machine::Value;
+use crate::replica::machine::{Reader, Value};
 use crate::replica::responder::Form;
 use crate::subscription::{Position, digest};
 use crate::versions;
@@ -38,6 +41,24 @@ impl Applier {
         }
     }
 
+    /// Answers a query on another thread. The database must have all entries that it must reflect.
+    pub(super) fn pass_to_reader(&self, query: Query, reader: Reader) {
+        if !self.shared.queue.push_read(query) {
+            return;
+        }
+        let queue = Arc::clone(&self.shared.queue);
+        self.shared.tasks.spawn_blocking("query", move || {
+            while let Some((Query { id, value, form, .. }, time)) = queue.next_read() {
+                let output = || Some(form.output(reader(value, time)?, queue.committed_version()));
+                match catch_unwind(AssertUnwindSafe(output)) {
+                    Ok(Some(output)) => queue.answer(Answer::Query(id, output), true),
+                    Ok(None) => {}
+                    Err(panic) => report_panic(&queue, " in a query", panic),
+                }
+            }
+        });
+    }
+
     /// Answers the waiting queries for which the machine has become ready since the last call.
     pub(super) fn answer_ready_queries(&mut self) {
         let since = mem::replace(&mut self.waited_for, self.applied.index);
@@ -60,7 +81,7 @@ impl Applier {
     }
 
     /// Converts an index of the log into the one that the machine sees.
-    fn machine_index(&self, index: LogIndex) -> LogIndex {
+    pub(super) fn machine_index(&self, index: LogIndex) -> LogIndex {
         LogIndex(index.0.saturating_add(self.skipped))
     }
 

@@ -3,14 +3,15 @@
 
 use std::collections::VecDeque;
 use std::mem;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use futures::channel::oneshot;
 use raft_core::{Applies, Entries, EntryId, LogIndex, SnapshotMeta};
 
-use super::Applier;
+use super::{Applier, Frozen};
 use crate::deduplication::nanos;
 use crate::error::{ProposeError, StopReason};
 use crate::replica::checksum::ChecksumPoint;
@@ -19,6 +20,9 @@ use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::TableUsage;
 use crate::subscription::Position;
 use crate::sync::lock;
+
+/// The most threads that answer queries through the [`crate::Reader`] of a database.
+const READERS_MAX: usize = 8;
 
 /// A piece of work for the applier, which does all work in the order of the queue.
 #[derive(Debug)]
@@ -37,6 +41,10 @@ pub(crate) enum Work {
     Stub,
     /// Save the state in the machine's own database, and leave the snapshot as it is.
     Save,
+    /// Commit the state in the [`crate::Database`], if the log on disk has all its entries.
+    Commit,
+    /// Commit, and send a view of the state for a follower.
+    Freeze(oneshot::Sender<Frozen>),
 }
 
 /// Identifies a query in the driver's table of callers.
@@ -56,6 +64,13 @@ pub(crate) struct Query {
     pub(crate) wait_until: Option<Duration>,
     /// At this time, the caller gets an error, and the query is dropped.
     pub(crate) deadline: Duration,
+}
+
+impl Query {
+    /// Whether any later state may answer the query.
+    pub(super) fn is_plain(&self) -> bool {
+        self.seen.is_none() && self.wait_until.is_none()
+    }
 }
 
 /// The result for one caller.
@@ -81,6 +96,8 @@ pub(crate) enum Report {
     SnapshotSkipped,
     /// The snapshot did not fit on the disk, and was discarded after this many bytes.
     SnapshotDoesNotFit { written_bytes: u64 },
+    /// The [`crate::Database`] has found the disk full, or has room again.
+    DatabaseFull(bool),
     /// The node must stop.
     Stop(StopReason),
 }
@@ -106,8 +123,9 @@ pub(crate) struct Summary {
 ///
 /// The queued work is limited. The core hands out only a limited number of entries that are not
 /// applied yet, and a received snapshot replaces all of them. The intake limits the queries, and
-/// those that time out are removed. Each [`Work::Save`] follows a batch of entries, and there is at
-/// most one [`Work::EndWaits`]. Reports and answers are limited by the work.
+/// those that time out are removed. Each [`Work::Save`] follows a batch of entries, and each [`Work::Freeze`]
+/// belongs to a transfer. There are at most two of [`Work::Commit`], and one [`Work::EndWaits`]. Reports
+/// and answers are limited by the work.
 #[derive(Default)]
 pub(crate) struct Queue {
     inner: Mutex<Inner>,
@@ -115,6 +133,10 @@ pub(crate) struct Queue {
     applied: AtomicU64,
     /// The driver's estimate of the current log time, in nanoseconds.
     log_time_nanos: AtomicU64,
+    /// The index up to which the log is on disk. Set only if the machine commits.
+    durable: AtomicU64,
+    /// Whether work of the applier waits for a commit.
+    awaits_commit: AtomicBool,
 }
 
 #[derive(Default)]
@@ -125,6 +147,11 @@ struct Inner {
     idle: Option<Box<Applier>>,
     driver: Option<Waker>,
     closed: bool,
+    /// The queries for the reader of the database, and the number of threads that answer them.
+    reads: VecDeque<Query>,
+    readers: usize,
+    /// The active version and the log time of the latest commit, which may still be in progress.
+    committed: (u32, Duration),
 }
 
 /// The driver's side.
@@ -141,6 +168,16 @@ impl Queue {
                 queued.push_front(work);
             }
             Work::EndWaits if queued.iter().any(|old| matches!(old, Work::EndWaits)) => {}
+            // The first commit stays, so that a machine with a backlog still commits.
+            Work::Commit => {
+                let mut is_first = true;
+                queued.retain(|old| !matches!(old, Work::Commit) || mem::take(&mut is_first));
+                queued.push_back(work);
+            }
+            Work::Freeze(_) => {
+                queued.retain(|old| !matches!(old, Work::Freeze(to) if to.is_canceled()));
+                queued.push_back(work);
+            }
             Work::Apply(..)
             | Work::Query(_)
             | Work::EndWaits
@@ -157,7 +194,9 @@ impl Queue {
     /// Removes the queries whose callers have timed out.
     pub(crate) fn expire_queries(&self, now: Duration) {
         let is_late = |work: &Work| matches!(work, Work::Query(query) if query.deadline <= now);
-        lock(&self.inner).work.retain(|work| !is_late(work));
+        let mut inner = lock(&self.inner);
+        inner.work.retain(|work| !is_late(work));
+        inner.reads.retain(|query| query.deadline > now);
     }
 
     /// Returns the applier if it is idle and has work. The caller must run it. Also returns the
@@ -171,17 +210,22 @@ impl Queue {
             Work::Apply(applies, _) => Some(applies.entries.len()),
             Work::Query(_) => Some(1),
             Work::EndWaits => Some(0),
-            Work::Restore(_) | Work::Snapshot { .. } | Work::Stub | Work::Save => None,
+            Work::Restore(_)
+            | Work::Snapshot { .. }
+            | Work::Stub
+            | Work::Save
+            | Work::Commit
+            | Work::Freeze(_) => None,
         };
         Some((applier, work.iter().map(items).sum()))
     }
 
     /// Swaps the queued answers for the list `empty`, so that both lists keep their memory. Returns
-    /// whether the applier is idle. It then gives no further answer until it is started again.
+    /// whether the applier and its readers are idle. No answer follows then until the next start.
     pub(crate) fn take_answers(&self, empty: &mut Vec<Answer>) -> bool {
         let mut inner = lock(&self.inner);
         mem::swap(&mut inner.answers, empty);
-        inner.idle.is_some()
+        inner.idle.is_some() && inner.readers == 0
     }
 
     /// Moves the queued reports to `reports`. Is ready if there are any. Otherwise the next report or
@@ -197,7 +241,8 @@ impl Queue {
     }
 
     pub(crate) fn shrink(&self) {
-        let Inner { work, reports, answers, idle, .. } = &mut *lock(&self.inner);
+        let Inner { work, reports, answers, idle, reads, .. } = &mut *lock(&self.inner);
+        reads.shrink_to_fit();
         idle.iter_mut().for_each(|applier| applier.shrink());
         work.shrink_to_fit();
         reports.shrink_to_fit();
@@ -217,11 +262,20 @@ impl Queue {
         self.log_time_nanos.store(nanos(time), Ordering::Relaxed);
     }
 
-    /// Closes the queue, and drops the work in it. Returns the applier if it is idle.
+    pub(crate) fn set_durable(&self, index: LogIndex) {
+        self.durable.store(index.0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn awaits_commit(&self) -> bool {
+        self.awaits_commit.load(Ordering::Relaxed)
+    }
+
+    /// Closes the queue, and drops all work except commits. Returns the applier if it is idle.
     pub(crate) fn close(&self) -> Option<Box<Applier>> {
         let mut inner = lock(&self.inner);
         (inner.closed, inner.driver) = (true, None);
-        inner.work.clear();
+        inner.work.retain(|work| matches!(work, Work::Commit));
+        inner.reads.clear();
         inner.idle.take()
     }
 }
@@ -230,6 +284,40 @@ impl Queue {
 impl Queue {
     pub(super) fn log_time(&self) -> Duration {
         Duration::from_nanos(self.log_time_nanos.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn durable(&self) -> LogIndex {
+        LogIndex(self.durable.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_awaits_commit(&self, awaits: bool) {
+        self.awaits_commit.store(awaits, Ordering::Relaxed);
+    }
+
+    pub(super) fn set_committed(&self, version: u32, time: Duration) {
+        lock(&self.inner).committed = (version, time);
+    }
+
+    pub(super) fn committed_version(&self) -> u32 {
+        lock(&self.inner).committed.0
+    }
+
+    /// Queues a query for the reader. Returns whether the caller must start another thread, which calls
+    /// [`Queue::next_read`] until no query is left.
+    pub(super) fn push_read(&self, query: Query) -> bool {
+        let mut inner = lock(&self.inner);
+        inner.reads.push_back(query);
+        let starts = inner.readers < READERS_MAX;
+        inner.readers += usize::from(starts);
+        starts
+    }
+
+    /// Returns the next query for the reader, with the current log time.
+    pub(super) fn next_read(&self) -> Option<(Query, Duration)> {
+        let mut inner = lock(&self.inner);
+        let next = inner.reads.pop_front();
+        inner.readers -= usize::from(next.is_none());
+        Some((next?, inner.committed.1.max(self.log_time())))
     }
 
     /// Returns the applier and the number of queued pieces of work. If no work is queued, the queue
@@ -320,7 +408,10 @@ mod tests {
             Work::Apply(applies, _) => format!("apply {}", applies.entries.len()),
             Work::Query(query) => format!("answer {}", query.id.0),
             Work::EndWaits => "end waits".to_owned(),
-            Work::Snapshot { .. } | Work::Stub | Work::Save => "snapshot".to_owned(),
+            Work::Commit => "commit".to_owned(),
+            Work::Snapshot { .. } | Work::Stub | Work::Save | Work::Freeze(_) => {
+                "snapshot".to_owned()
+            }
         };
         lock(&queue.inner).work.iter().map(name).collect()
     }
@@ -332,9 +423,13 @@ mod tests {
         for second in 0..100 {
             queue.push(query(second + 2));
             queue.push(Work::EndWaits);
+            queue.push(Work::Commit);
             queue.expire_queries(Duration::from_secs(second));
         }
-        assert_eq!(queued(&queue), ["apply 1", "end waits", "answer 100", "answer 101"]);
+        assert_eq!(
+            queued(&queue),
+            ["apply 1", "end waits", "commit", "answer 100", "answer 101", "commit"]
+        );
     }
 
     /// Snapshots may arrive faster than a slow machine restores them, with entries between them.

@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use raft_core::{LogIndex, SnapshotMeta};
 
-use super::bookmark::read_state;
 use super::{Applier, Report, report_panic};
 use crate::codec::image::{Counting, ImageHeader, STUB, STUB_BYTES};
 use crate::error::{StopReason, with_causes};
+use crate::replica::bookmark::read_state;
 use crate::replica::sessions::FrozenSessions;
 use crate::runtime::blocking;
 use crate::{SnapshotView, Storage, versions};
@@ -21,6 +21,34 @@ const IMAGE_BUFFER_BYTES: usize = 64 * 1024;
 /// The snapshot of a machine with a database leaves an eighth of the free space unused. The
 /// database may be on the same disk, and the node stops if a save does not fit.
 const FREE_LEFT_PART: u64 = 8;
+
+/// The whole replicated state at one entry, from which an image can be written.
+pub(crate) struct Frozen {
+    pub(crate) meta: SnapshotMeta,
+    pub(super) header: ImageHeader,
+    pub(super) sessions: Option<FrozenSessions>,
+    pub(super) view: Box<dyn SnapshotView>,
+    /// The lowest version that has all fields which the machine has serialized for `view`.
+    pub(super) needs: u32,
+}
+
+impl Frozen {
+    /// Writes the image. After the call with `is_last`, this value is of no further use.
+    pub(crate) fn write_to(
+        &mut self,
+        image: &mut dyn Write,
+        is_last: bool,
+    ) -> io::Result<Result<(), StopReason>> {
+        self.header.write_to(image)?;
+        self.sessions.as_ref().ok_or(io::ErrorKind::NotFound)?.write_to(image)?;
+        // The frozen copy shares its parts with the session table. While the copy exists, the first
+        // change of a part has to copy that part, so the frozen copy is dropped as early as possible.
+        self.sessions.take_if(|_| is_last);
+        let (written, needs) =
+            versions::write_in(self.header.version, || self.view.write_to(image));
+        written.map(|()| check_fields(needs.max(self.needs), self.header))
+    }
+}
 
 impl Applier {
     /// Restores the state from the newest stored snapshot. If the state already contains all
@@ -67,23 +95,22 @@ impl Applier {
 
     /// Begins a snapshot: freezes a view of the state, and starts a task that writes it to storage.
     pub(super) fn snapshot(&mut self, after: LogIndex) -> Result<(), StopReason> {
-        if self.skips_snapshot(after) {
-            return Ok(());
+        if self.save_for_snapshot(after)? {
+            let frozen = self.freeze();
+            self.store(self.has_database, |storage, free| write_snapshot(storage, free, frozen));
         }
-        self.save()?;
-        let ((meta, header), sessions) = (self.position(), self.sessions.freeze());
-        let (view, needs) = versions::write_in(header.version, || self.machine.snapshot());
-        self.store(self.has_database, move |storage, free_bytes| {
-            check_fields(needs, header)?;
-            write_snapshot(storage, free_bytes, meta, header, sessions, &*view)
-        });
         Ok(())
+    }
+
+    pub(super) fn freeze(&self) -> Frozen {
+        let ((meta, header), sessions) = (self.position(), Some(self.sessions.freeze()));
+        let (view, needs) = versions::write_in(header.version, || self.machine.snapshot());
+        Frozen { meta, header, sessions, view, needs }
     }
 
     /// Saves the state in the machine's own database. A stub then lets the node compact its log.
     pub(super) fn save_with_stub(&mut self) -> Result<(), StopReason> {
-        if !self.skips_snapshot(LogIndex::ZERO) {
-            self.save()?;
+        if self.save_for_snapshot(LogIndex::ZERO)? {
             let (meta, _) = self.position();
             self.store(false, |storage, _| {
                 write_image(storage, None, meta, |image| image.write_all(&STUB).map(Ok))
@@ -92,14 +119,19 @@ impl Applier {
         Ok(())
     }
 
-    fn skips_snapshot(&self, after: LogIndex) -> bool {
+    /// Returns whether a snapshot may follow. If not, tells the driver.
+    fn save_for_snapshot(&mut self, after: LogIndex) -> Result<bool, StopReason> {
         // After a restore, the state may be ahead of the last entry that the core has handed out. A
         // snapshot must not end after that entry, because the core's log would not reach that far.
-        let skips = self.applied.index <= after || self.applied.index > self.handed_out;
-        if skips {
-            self.shared.queue.report(Report::SnapshotSkipped);
-        }
-        skips
+        let report = if self.applied.index <= after || self.applied.index > self.handed_out {
+            Report::SnapshotSkipped
+        } else if self.save_if_room()? {
+            return Ok(true);
+        } else {
+            Report::SnapshotDoesNotFit { written_bytes: 0 }
+        };
+        self.shared.queue.report(report);
+        Ok(false)
     }
 
     /// Starts a task that runs `write`, and passes its result to the driver. With `measures_space`,
@@ -134,20 +166,9 @@ impl Applier {
 pub(super) fn write_snapshot(
     storage: &dyn Storage,
     free_bytes: Option<u64>,
-    meta: SnapshotMeta,
-    header: ImageHeader,
-    sessions: FrozenSessions,
-    view: &dyn SnapshotView,
+    mut frozen: Frozen,
 ) -> Result<Report, StopReason> {
-    write_image(storage, free_bytes, meta, |image| {
-        header.write_to(image)?;
-        sessions.write_to(image)?;
-        // The frozen copy shares its parts with the session table. While the copy exists, the first
-        // change of a part has to copy that part, so the frozen copy is dropped as early as possible.
-        drop(sessions);
-        let (written, needs) = versions::write_in(header.version, || view.write_to(image));
-        written.map(|()| check_fields(needs, header))
-    })
+    write_image(storage, free_bytes, frozen.meta.clone(), |image| frozen.write_to(image, true))
 }
 
 fn write_image(

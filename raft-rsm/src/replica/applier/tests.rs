@@ -165,8 +165,9 @@ fn store(applier: &Applier, last: u64, value: u8, time: Duration) {
     let meta = SnapshotMeta::new(id(last), voters());
     let view = move |image: &mut dyn Write| image.write_all(&[value]);
     let header = ImageHeader { version: 0, skipped: 0, time, checksum: None };
-    let sessions = Sessions::default().freeze();
-    write_snapshot(&*applier.shared.storage, None, meta, header, sessions, &view).expect("stored");
+    let sessions = Some(Sessions::default().freeze());
+    let frozen = Frozen { meta, header, sessions, view: Box::new(view), needs: 1 };
+    write_snapshot(&*applier.shared.storage, None, frozen).expect("stored");
 }
 
 fn marks(applier: &Applier) -> Vec<ChecksumPoint> {
@@ -241,6 +242,7 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         other @ (Report::SnapshotTaken { .. }
         | Report::SnapshotDoesNotFit { .. }
         | Report::Checksum(_)
+        | Report::DatabaseFull(_)
         | Report::Stop(_)) => panic!("{other:?}"),
     });
     assert_eq!(ends.collect::<Vec<u64>>(), [5, 6, 0, 8, 9]);
@@ -456,9 +458,10 @@ fn sessions_are_restored_with_a_snapshot() {
     let mut second = applier();
     let meta = SnapshotMeta::new(id(2), voters());
     let header = ImageHeader { version: 0, skipped: 0, time: seconds(1), checksum: None };
-    let sessions = first.sessions.freeze();
+    let sessions = Some(first.sessions.freeze());
     let view = |image: &mut dyn Write| image.write_all(&[7]);
-    write_snapshot(&*second.shared.storage, None, meta, header, sessions, &view).expect("stored");
+    let frozen = Frozen { meta, header, sessions, view: Box::new(view), needs: 1 };
+    write_snapshot(&*second.shared.storage, None, frozen).expect("stored");
     carry_out(&mut second, [restore(2)]);
     assert_eq!(outcome(&mut second, 3, 9, in_session(session, 0, 7), byte), Ok(7));
     assert!(machine(&second).times.is_empty());

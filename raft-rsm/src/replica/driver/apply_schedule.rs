@@ -8,6 +8,7 @@ use std::time::Duration;
 use raft_core::Role;
 
 use super::callers::Callers;
+use super::commit_schedule::CommitSchedule;
 use super::state::State;
 use crate::replica::applier::{Answer, Applier, Query, Queue, Work};
 
@@ -28,6 +29,8 @@ pub(super) struct ApplySchedule {
     is_started: bool,
     /// An empty list, which is kept for its memory.
     answers: Vec<Answer>,
+    /// Set if the machine has a [`crate::Database`].
+    pub(super) commits: Option<Box<CommitSchedule>>,
 }
 
 impl ApplySchedule {
@@ -43,6 +46,21 @@ impl ApplySchedule {
             self.is_urgent = true;
             self.queue.push_queries(queries);
         }
+    }
+
+    /// Tells the applier how far the disk is, and queues a commit if one is due.
+    #[inline]
+    pub(super) fn follow_disk(&mut self, state: &State) {
+        let Some(commits) = &mut self.commits else { return };
+        self.queue.set_durable(state.node.durable());
+        if commits.take_due(state, self.queue.awaits_commit()) {
+            self.push(Work::Commit);
+        }
+    }
+
+    /// Whether a commit waits until the disk has caught up with the applier.
+    pub(super) fn waits_for_disk(&self, state: &State) -> bool {
+        self.commits.as_ref().is_some_and(|it| it.waits_for_disk(state, self.queue.awaits_commit()))
     }
 
     /// Returns the applier if it must start now. Also returns until when it may run in the driver's
@@ -75,7 +93,10 @@ impl ApplySchedule {
     }
 
     pub(super) fn next_deadline(&self, state: &State, callers: &Callers) -> Duration {
-        let start_at = if self.has_entries { self.start_at } else { Duration::MAX };
+        let mut start_at = if self.has_entries { self.start_at } else { Duration::MAX };
+        if let Some(commits) = &self.commits {
+            start_at = start_at.min(commits.next_deadline(state, self.queue.awaits_commit()));
+        }
         if self.is_started && callers.wait_for_applier() && !self.queue.is_idle() {
             return start_at.min(state.after(ANSWERS_EACH));
         }

@@ -64,9 +64,9 @@ use self::tick_entries::TickEntries;
 use self::transfers::Transfers;
 use self::versions::Versions;
 use self::warnings::Warnings;
-use super::Stored;
 use super::callers::Callers;
 use super::state::State;
+use super::{Home, Stored};
 use crate::codec::payload::Draft;
 use crate::error::ProposeError;
 use crate::replica::snapshot_transfer::receiving::Chunks;
@@ -110,7 +110,10 @@ impl Duties {
             storage_check: StorageCheck::default(),
             peers: listed.map(|listed| Box::new(Peers::new(listed, stored.was_member, state))),
             versions: Versions::default(),
-            disk_space: DiskSpace::new(stored.free_bytes),
+            disk_space: match stored.home {
+                Home::Folder => DiskSpace::new(stored.free_bytes).with_database(&state.options),
+                Home::Snapshots | Home::OwnDatabase => DiskSpace::new(stored.free_bytes),
+            },
             membership: Membership::default(),
             tick_entries: TickEntries::default(),
             apply_stall: ApplyStall::new(
@@ -129,13 +132,15 @@ impl Duties {
     }
 
     /// Runs all duties. `completed` is the last entry that the applier has applied, even if it has
-    /// not reported this yet. `chunks` knows the snapshot that this node receives.
+    /// not reported this yet. `chunks` knows the snapshot that this node receives. `commit_waits`
+    /// tells whether a commit of the machine's database waits for the disk.
     pub(super) fn run(
         &mut self,
         state: &mut State,
         callers: &mut Callers,
         completed: LogIndex,
         chunks: Option<&Chunks>,
+        commit_waits: bool,
     ) {
         let deadlines = [
             self.storage_check.run(state),
@@ -154,7 +159,8 @@ impl Duties {
         ];
         self.deadline = deadlines.into_iter().min();
         // Under steady load, the disk catches up with the applier only if the applier waits.
-        let waits_for_disk = self.snapshots.waits_for_disk() || self.leadership.shuts_down();
+        let waits_for_disk =
+            commit_waits || self.snapshots.waits_for_disk() || self.leadership.shuts_down();
         // A full disk may never catch up, and the stub that would free it cannot be ahead of the log.
         state.node.set_early_apply(!waits_for_disk && !self.disk_space.is_full());
     }

@@ -3,10 +3,11 @@
 
 use std::task::Context;
 
+use futures::channel::oneshot;
 use raft_core::{Effects, SendSnapshot};
 
-use super::Driver;
 use super::state::Action;
+use super::{Driver, Home};
 use crate::error::StopReason;
 use crate::replica::applier::Work;
 use crate::transport::Packet;
@@ -25,6 +26,7 @@ impl Driver {
             self.drain_core(cx);
         }
         self.publish();
+        self.applying.follow_disk(&self.state);
         if let Some((applier, until)) = self.applying.take_due(&self.state) {
             self.io.run_applier(applier, until);
         }
@@ -46,8 +48,13 @@ impl Driver {
                     true
                 }),
                 Action::SendSnapshot { to, transfer, answers } => {
-                    let has_database = self.duties.snapshots.has_database();
-                    io.send_snapshot(to, transfer, answers, has_database, &self.state.options);
+                    let home = self.duties.snapshots.home;
+                    let frozen = (home == Home::Folder).then(|| {
+                        let (sender, frozen) = oneshot::channel();
+                        self.applying.push(Work::Freeze(sender));
+                        frozen
+                    });
+                    io.send_snapshot(to, transfer, answers, home, frozen, &self.state.options);
                 }
                 Action::Queue(work) => self.applying.push(*work),
             }
@@ -56,6 +63,8 @@ impl Driver {
 
     fn drain_core(&mut self, cx: &mut Context<'_>) {
         let had_role = self.state.node.role();
+        // The disk may have caught up, and the next entries may be ahead of it again.
+        self.applying.follow_disk(&self.state);
         self.state.node.drain(&mut self.effects);
         self.duties.follow_configuration(&mut self.state);
         if !self.state.actions.is_empty() {

@@ -110,6 +110,10 @@ impl Driver {
             Report::SnapshotDoesNotFit { written_bytes } => {
                 duties.snapshots.does_not_fit(written_bytes, state, &mut self.callers);
             }
+            Report::DatabaseFull(is_full) => {
+                self.applying.commits.iter_mut().for_each(|commits| commits.is_full = is_full);
+                duties.disk_space.set_database_full(is_full, state);
+            }
             Report::Stop(reason) => return Err(reason),
         }
         Ok(())
@@ -256,7 +260,7 @@ impl Driver {
                 status: SnapshotStatus::Done,
             }));
         } else {
-            self.io.receive_chunk(chunk, &state.options);
+            self.io.receive_chunk(chunk, self.duties.snapshots.home, &state.options);
         }
     }
 }

@@ -7,14 +7,16 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures::channel::oneshot;
 use futures::future::{BoxFuture, MaybeDone, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use raft_core::{Fetch, Fetched, NodeId, Write, WriteId};
 
+use super::Home;
 use crate::error::StopReason;
 use crate::options::Options;
-use crate::replica::applier::Applier;
+use crate::replica::applier::{Applier, Frozen};
 use crate::replica::handle::{Handle, StopGuard};
 use crate::replica::intake::Completion;
 use crate::replica::snapshot_transfer::receiving::{Chunks, Receiving};
@@ -179,12 +181,14 @@ impl Io {
         }));
     }
 
+    /// Sends the state that arrives at `frozen`, or else the newest stored snapshot.
     pub(super) fn send_snapshot(
         &self,
         to: NodeId,
         transfer: u64,
         answers: Arc<Answers>,
-        has_database: bool,
+        home: Home,
+        frozen: Option<oneshot::Receiver<Frozen>>,
         options: &Options,
     ) {
         let sending = Sending {
@@ -193,7 +197,7 @@ impl Io {
             transfer,
             chunk_bytes_max: options.snapshot_chunk_bytes,
             election_timeout: options.core.election_timeout,
-            has_database,
+            has_database: home != Home::Snapshots,
             answers,
             pace: Arc::clone(&self.pace),
             storage: Arc::clone(&self.parts.storage),
@@ -201,16 +205,20 @@ impl Io {
             runtime: Arc::clone(&self.parts.runtime),
         };
         let ended = move |result| Completion::SnapshotSent { to, transfer, result };
-        self.spawn("snapshot sender", sending.run().map(ended));
+        match frozen {
+            Some(frozen) => self.spawn("snapshot sender", sending.stream(frozen).map(ended)),
+            None => self.spawn("snapshot sender", sending.run().map(ended)),
+        }
     }
 
-    pub(super) fn receive_chunk(&mut self, chunk: SnapshotChunk, options: &Options) {
+    pub(super) fn receive_chunk(&mut self, chunk: SnapshotChunk, home: Home, options: &Options) {
         let Io { parts, tasks, chunks, stop, .. } = self;
         let chunks = chunks.get_or_insert_with(|| {
             let chunks = Arc::<Chunks>::default();
             let receiving = Receiving {
                 id: options.core.id,
                 image_bytes_max: options.snapshot_bytes_max,
+                has_folder: home == Home::Folder,
                 chunks: Arc::clone(&chunks),
                 intake: Arc::clone(&stop.handle.intake),
                 storage: Arc::clone(&parts.storage),

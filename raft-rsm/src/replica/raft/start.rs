@@ -9,10 +9,10 @@ use std::sync::Arc;
 use futures::future::{Either, select};
 use raft_core::{Configuration, Node, Restored};
 
+use super::database::Loaded;
 use super::{Raft, first_status};
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
-use crate::replica::applier::Bookmark;
 use crate::replica::backups::Backups;
 use crate::replica::driver::{Driver, Io, Parts, Stored, is_wait_of_driver, was_member};
 use crate::replica::handle::{Handle, StopGuard};
@@ -121,13 +121,9 @@ impl<M: StateMachine> Starting<M> {
         let (mut restored, lost) = storage.load_partial().await?;
         let snapshot = restored.snapshot.as_ref().map(|meta| meta.last);
         let own_version = M::version().min(options.version_max);
-        let bookmark = machine
-            .saved_bookmark()
-            .map(|saved| Bookmark::open(&saved, own_version, &restored, lost));
-        let bookmark = bookmark.transpose().map_err(|problem| StartError::Database { problem })?;
-        if let Some(bookmark) = &bookmark {
-            bookmark.raise_commit(&mut restored);
-        }
+        let log = (&mut restored, lost);
+        let Loaded { machine, database, home } =
+            Loaded::open(Box::new(machine), own_version, &storage, &*runtime, log).await?;
         let mut core = options.core.clone();
         // The random number makes replicas draw different election timeouts even if they were
         // started with the same options.
@@ -157,9 +153,9 @@ impl<M: StateMachine> Starting<M> {
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
         let Some(stop) = self.stop.take() else { return Ok(()) };
         let parts = Parts { storage, transport, connector, runtime: Arc::clone(&runtime) };
-        let stored = Stored { snapshot, bookmark, free_bytes, was_member };
+        let stored = Stored { snapshot, database, home, free_bytes, was_member };
         let io = Io::new(parts, stop, &options);
-        let driver = Driver::new(node, options, Box::new(machine), own_version, stored, io);
+        let driver = Driver::new(node, options, machine, own_version, stored, io);
         runtime.spawn("raft", Box::pin(driver.run()));
         Ok(())
     }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{Open, SessionId, Sessions, name_cost, nanos};
+use super::{Open, SessionId, Sessions, nanos};
 
 /// The open sessions, in the order in which they expire.
 #[derive(Debug, Default)]
@@ -75,9 +75,7 @@ impl Sessions {
             .is_some_and(|(came_at, _)| self.name_limits.is_over(*came_at, now))
             && let Some((_, name)) = self.by_age.pop_first()
         {
-            if let Some(named) = self.named.remove(&name) {
-                self.name_size -= name_cost(&name, &named);
-            }
+            self.forget_name(name);
         }
     }
 }

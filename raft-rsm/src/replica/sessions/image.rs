@@ -56,11 +56,7 @@ impl Sessions {
             sessions.take_in(id, open).ok_or_else(|| invalid("it contains a session twice"))?;
         }
         for _ in 0..read_number(image)? {
-            let [len] = read_array(image)?;
-            let name = Arc::from(read_bytes(image, len.into())?);
-            let came_at_nanos = read_number(image)?;
-            let command_crc = u32::from_le_bytes(read_array(image)?);
-            let named = Named::new(came_at_nanos, command_crc, read_answer(image, version)?);
+            let (name, named) = (read_name(image)?, read_named(image, version)?);
             sessions
                 .take_in_name(name, named)
                 .ok_or_else(|| invalid("it contains a name twice"))?;
@@ -76,25 +72,49 @@ impl FrozenSessions {
         }
         write_number(image, self.open.len() as u64)?;
         for (id, open) in self.open.iter() {
-            for number in [id.0, open.active_at_nanos, open.answered_below] {
-                write_number(image, number)?;
-            }
-            image.write_all(&[short(open.kept.len(), IN_FLIGHT_MAX)?])?;
-            for Kept { sequence, answer } in &open.kept {
-                write_number(image, *sequence)?;
-                write_answer(image, answer.as_ref(), self.version)?;
-            }
+            write_number(image, id.0)?;
+            write_open(image, open, self.version)?;
         }
         write_number(image, self.named.len() as u64)?;
         for (name, named) in self.named.iter() {
-            image.write_all(&[short(name.len(), ONCE_KEY_BYTES_MAX as u64)?])?;
-            image.write_all(name)?;
-            write_number(image, named.came_at_nanos)?;
-            image.write_all(&named.command_crc.to_le_bytes())?;
-            write_answer(image, named.answer().as_ref(), self.version)?;
+            write_name(image, name)?;
+            write_named(image, named, self.version)?;
         }
         Ok(())
     }
+}
+
+pub(super) fn write_open(image: &mut dyn Write, open: &Open, active: u32) -> io::Result<()> {
+    write_number(image, open.active_at_nanos)?;
+    write_number(image, open.answered_below)?;
+    image.write_all(&[short(open.kept.len(), IN_FLIGHT_MAX)?])?;
+    for Kept { sequence, answer } in &open.kept {
+        write_number(image, *sequence)?;
+        write_answer(image, answer.as_ref(), active)?;
+    }
+    Ok(())
+}
+
+pub(super) fn write_name(image: &mut dyn Write, name: &[u8]) -> io::Result<()> {
+    image.write_all(&[short(name.len(), ONCE_KEY_BYTES_MAX as u64)?])?;
+    image.write_all(name)
+}
+
+pub(super) fn write_named(image: &mut dyn Write, named: &Named, active: u32) -> io::Result<()> {
+    write_number(image, named.came_at_nanos)?;
+    image.write_all(&named.command_crc.to_le_bytes())?;
+    write_answer(image, named.answer().as_ref(), active)
+}
+
+pub(super) fn read_name(image: &mut dyn Read) -> io::Result<Arc<[u8]>> {
+    let [len] = read_array(image)?;
+    read_bytes(image, len.into()).map(Arc::from)
+}
+
+pub(super) fn read_named(image: &mut dyn Read, active: u32) -> io::Result<Named> {
+    let came_at_nanos = read_number(image)?;
+    let command_crc = u32::from_le_bytes(read_array(image)?);
+    Ok(Named::new(came_at_nanos, command_crc, read_answer(image, active)?))
 }
 
 /// Returns a length as one byte, if it is at most `max`.
@@ -103,7 +123,7 @@ fn short(len: usize, max: u64) -> io::Result<u8> {
     within.ok_or_else(|| invalid("a name or a list of responses is too long"))
 }
 
-fn write_number(image: &mut dyn Write, number: u64) -> io::Result<()> {
+pub(super) fn write_number(image: &mut dyn Write, number: u64) -> io::Result<()> {
     image.write_all(&number.to_le_bytes())
 }
 
@@ -117,7 +137,7 @@ fn write_answer(image: &mut dyn Write, answer: Option<&Answer>, active: u32) -> 
     image.write_all(bytes)
 }
 
-fn read_open(image: &mut dyn Read, active: u32) -> io::Result<Open> {
+pub(super) fn read_open(image: &mut dyn Read, active: u32) -> io::Result<Open> {
     let (active_at_nanos, answered_below) = (read_number(image)?, read_number(image)?);
     let [count] = read_array(image)?;
     if u64::from(count) > IN_FLIGHT_MAX {

@@ -115,6 +115,8 @@ impl Chunks {
 pub(crate) struct Receiving {
     pub(crate) id: NodeId,
     pub(crate) image_bytes_max: u64,
+    /// Whether the machine's database needs room for another copy of the image, on the same disk.
+    pub(crate) has_folder: bool,
     pub(crate) chunks: Arc<Chunks>,
     pub(crate) intake: Arc<Intake>,
     pub(crate) storage: Arc<dyn Storage>,
@@ -185,7 +187,8 @@ impl Receiving {
                         Ok(still) => incoming = still,
                         Err(Ended::Failed) => return,
                         Err(Ended::Full) => {
-                            tracing::warn!(node = %self.id, image_bytes, "the disk has no room for the leader's snapshot; free some space");
+                            let needed_bytes = self.needed_bytes(image_bytes);
+                            tracing::warn!(node = %self.id, image_bytes, needed_bytes, "the disk has no room for the leader's snapshot; free some space");
                             over.full_until = self.runtime.now().saturating_add(FULL_PAUSE);
                             self.respond(name, SnapshotStatus::Refused);
                         }
@@ -276,13 +279,19 @@ impl Receiving {
         }
     }
 
+    /// A database in the data directory needs room for a second copy.
+    fn needed_bytes(&self, image_bytes: u64) -> u64 {
+        image_bytes.saturating_mul(1 + u64::from(self.has_folder))
+    }
+
     async fn begin(
         &self,
         name: Name,
         chunk: &SnapshotChunk,
         now: Duration,
     ) -> Result<Incoming, Ended> {
-        if self.storage.room_bytes().await.is_some_and(|room| room < chunk.image_bytes) {
+        let needed_bytes = self.needed_bytes(chunk.image_bytes);
+        if self.storage.room_bytes().await.is_some_and(|room| room < needed_bytes) {
             return Err(Ended::Full);
         }
         let storage = Arc::clone(&self.storage);

@@ -1,28 +1,35 @@
-//! Sends the newest stored snapshot to a follower, in chunks.
+//! Sends a snapshot to a follower, in chunks. It is the newest stored one, or comes straight from a
+//! read view of the machine's database (`sending/stream.rs`).
 //!
 //! The size and number of the chunks in flight follow the speed of the link, and only lost chunks are
-//! sent again. The sender keeps only one chunk in memory: it reads a lost chunk from disk again. The
-//! transport's queue holds at most the chunks in flight.
+//! sent again. The sender keeps only one chunk of a stored snapshot in memory: it reads a lost chunk from
+//! disk again. The transport's queue holds at most the chunks in flight.
 
 mod pace;
+mod stream;
 mod window;
 
 use std::future::poll_fn;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::channel::oneshot;
+use futures::future::{Either, select};
 use raft_core::{EntryId, NodeId, SnapshotMeta};
 
 pub(crate) use self::pace::Pace;
+use self::stream::Stream;
 use self::window::{Lost, Window};
 use crate::codec::image::STUB_BYTES;
 use crate::error::{StopReason, with_causes};
+use crate::replica::applier::Frozen;
 use crate::runtime::{blocking, within};
 use crate::storage::SnapshotReader;
-use crate::sync::{Watch, Watcher};
+use crate::sync::{Watch, Watcher, lock};
 use crate::transport::{Packet, SnapshotChunk, SnapshotStatus};
 use crate::{Runtime, Storage, Transport};
 
@@ -47,6 +54,9 @@ pub(crate) enum TransferResult {
 pub(crate) struct Answers {
     latest: Arc<Watch<Option<SnapshotStatus>>>,
     is_alive: AtomicBool,
+    is_cancelled: AtomicBool,
+    /// The size of the image that comes from a read view, in bytes. 0 until it is known.
+    streamed_bytes: AtomicU64,
 }
 
 impl Answers {
@@ -62,7 +72,47 @@ impl Answers {
 
     /// Ends the transfer as if the receiver had refused it. No further answer may follow.
     pub(crate) fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
         self.put(SnapshotStatus::Refused);
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+
+    async fn cancelled(&self) {
+        Watcher::new(&self.latest).until(|_| self.is_cancelled()).await;
+    }
+
+    pub(crate) fn streamed_bytes(&self) -> Option<u64> {
+        Some(self.streamed_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
+    }
+}
+
+/// The source of the chunks.
+enum Image {
+    Stored(Box<dyn SnapshotReader>),
+    Streamed(Stream),
+}
+
+impl Image {
+    fn len_bytes(&self) -> u64 {
+        match self {
+            Image::Stored(reader) => reader.len_bytes(),
+            Image::Streamed(stream) => stream.image_bytes,
+        }
+    }
+
+    fn read(&mut self, offset: u64, len: usize, confirmed: u64) -> io::Result<Bytes> {
+        let reader = match self {
+            Image::Stored(reader) => reader,
+            Image::Streamed(stream) => return stream.read(offset, len, confirmed),
+        };
+        if reader.stream_position()? != offset {
+            reader.seek(SeekFrom::Start(offset))?;
+        }
+        let mut data = vec![0; len];
+        reader.read_exact(&mut data).map(|()| data.into())
     }
 }
 
@@ -83,7 +133,7 @@ pub(crate) struct Sending {
 }
 
 impl Sending {
-    /// Sends the whole snapshot.
+    /// Sends the newest stored snapshot.
     ///
     /// # Errors
     /// The disk has failed, and the node must stop.
@@ -96,21 +146,55 @@ impl Sending {
             opened?.filter(|reader| !self.has_database || reader.len_bytes() != STUB_BYTES);
         let Some(reader) = reader else { return Ok(TransferResult::Failed) };
         let meta = reader.meta().clone();
-        self.send_all(reader, &meta).await.map_err(|error| StopReason::Storage {
+        let (last, image) = (meta.last, Arc::new(Mutex::new(Image::Stored(reader))));
+        self.send_all(&image, &meta).await.map_err(|error| StopReason::Storage {
+            problem: format!("cannot read the snapshot up to {last}: {}", with_causes(&error)),
+        })
+    }
+
+    /// Sends the state that the applier passes to `frozen`.
+    ///
+    /// # Errors
+    /// The view has failed, and the node must stop.
+    pub(crate) async fn stream(
+        self,
+        frozen: oneshot::Receiver<Frozen>,
+    ) -> Result<TransferResult, StopReason> {
+        let frozen = match select(frozen, pin!(self.answers.cancelled())).await {
+            Either::Left((Ok(frozen), _)) => frozen,
+            Either::Left(_) | Either::Right(_) => return Ok(TransferResult::Failed),
+        };
+        let (meta, answers) = (frozen.meta.clone(), Arc::clone(&self.answers));
+        let failed = |error: io::Error| StopReason::Machine {
             problem: format!(
-                "cannot read the snapshot up to {}: {}",
+                "it cannot write its state up to {}: {}",
                 meta.last,
                 with_causes(&error)
             ),
-        })
+        };
+        let began_at = self.runtime.now();
+        let open =
+            blocking(&*self.runtime, "open snapshot", move || Stream::open(frozen, &answers));
+        let opened = open.await.map_err(io::Error::other).and_then(|opened| opened);
+        let Some(stream) = opened.map_err(failed)?? else { return Ok(TransferResult::Failed) };
+        let counting_took = self.runtime.now().saturating_sub(began_at);
+        self.answers.streamed_bytes.store(stream.image_bytes, Ordering::Relaxed);
+        let image = Arc::new(Mutex::new(Image::Streamed(stream)));
+        let sent = self.send_all(&image, &meta).await;
+        let _ = blocking(&*self.runtime, "drop view", move || drop(image)).await;
+        if matches!(sent, Ok(TransferResult::Failed)) {
+            // A follower may refuse again and again, and each attempt reads the whole state.
+            within(&*self.runtime, counting_took, self.answers.cancelled()).await;
+        }
+        sent.map_err(failed)
     }
 
     async fn send_all(
         &self,
-        mut reader: Box<dyn SnapshotReader>,
+        image: &Arc<Mutex<Image>>,
         meta: &SnapshotMeta,
     ) -> io::Result<TransferResult> {
-        let image_bytes = reader.len_bytes();
+        let image_bytes = lock(image).len_bytes();
         let began_at = self.runtime.now();
         let mut window =
             Window::new(image_bytes, self.chunk_bytes_max, self.election_timeout, began_at);
@@ -128,8 +212,8 @@ impl Sending {
                     break;
                 }
                 turn = None;
-                let mut chunk = self.chunk(meta, image_bytes, offset);
-                (reader, chunk) = self.read(reader, chunk, len).await?;
+                let chunk = self.chunk(meta, image_bytes, offset);
+                let chunk = self.read(image, chunk, len, window.confirmed()).await?;
                 window.sent(offset, len, self.runtime.now());
                 self.transport.send(Packet::SnapshotChunk(chunk));
             }
@@ -195,20 +279,18 @@ impl Sending {
     /// Reads `len` bytes into `chunk`, and adds the checksum as soon as the data is in memory.
     async fn read(
         &self,
-        mut reader: Box<dyn SnapshotReader>,
+        image: &Arc<Mutex<Image>>,
         chunk: SnapshotChunk,
         len: usize,
-    ) -> io::Result<(Box<dyn SnapshotReader>, SnapshotChunk)> {
+        confirmed: u64,
+    ) -> io::Result<SnapshotChunk> {
         if len == 0 {
-            return Ok((reader, chunk.sealed()));
+            return Ok(chunk.sealed());
         }
-        let work = move || -> io::Result<(Box<dyn SnapshotReader>, SnapshotChunk)> {
-            if reader.stream_position()? != chunk.offset {
-                reader.seek(SeekFrom::Start(chunk.offset))?;
-            }
-            let mut data = vec![0; len];
-            reader.read_exact(&mut data)?;
-            Ok((reader, SnapshotChunk { data: Bytes::from(data), ..chunk }.sealed()))
+        let image = Arc::clone(image);
+        let work = move || {
+            let data = lock(&image).read(chunk.offset, len, confirmed)?;
+            Ok(SnapshotChunk { data, ..chunk }.sealed())
         };
         blocking(&*self.runtime, "read snapshot", work).await.map_err(io::Error::other)?
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use super::super::data_dir::{LOG, SNAPSHOTS};
+use super::super::data_dir::{LOG, SNAPSHOTS, STATE};
 use super::super::fs::{File, FileSystem, Lock, StdFileSystem};
 
 /// The file system of the operating system, which limits the modes of new files and directories.
@@ -27,7 +27,7 @@ impl PrivateFileSystem {
         let mut above = source.ancestors().skip(1).take_while(|above| !to.starts_with(above));
         let is_public = above.all(|above| allows(above, 0o011))
             && allows(&source, 0o055)
-            && [LOG, SNAPSHOTS].iter().all(|folder| is_public(&source.join(folder)));
+            && [LOG, SNAPSHOTS, STATE].iter().all(|folder| is_public(&source.join(folder)));
         Ok(PrivateFileSystem { mode: if is_public { 0o755 } else { 0o700 }, to: to.to_owned() })
     }
 

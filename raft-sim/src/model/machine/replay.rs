@@ -20,7 +20,7 @@ use raft_rsm::testing::while_in_force;
 use raft_rsm::wire::received_in;
 use raft_rsm::{Context, StateMachine};
 
-use super::{Failure, MachineModel, Request, encode, image};
+use super::{Failure, MachineModel, Request, advance, encode, image};
 use crate::checkers::linearizability::{Reached, Verdict, Violation};
 use crate::history::{History, Instant, Operation};
 use crate::model::Model;
@@ -135,8 +135,8 @@ impl<'h, M: StateMachine> Replay<'h, M> {
     }
 
     fn apply(&mut self, version: u32, entry: &Told<Bytes>) -> Result<(), Failure> {
-        (self.last, self.version) = (entry.context, version);
-        while_in_force(version, || self.copy.advance(&entry.context));
+        self.last = entry.context;
+        advance(&mut self.copy, &mut self.version, version, &entry.context);
         let Some((command, _)) = &entry.command else { return Ok(()) };
         let decoded = postcard::from_bytes(command)?;
         let response = while_in_force(version, || self.copy.apply(&entry.context, decoded));

@@ -17,7 +17,7 @@ use super::Found;
 use crate::cluster::{CLUSTER, Cluster};
 use crate::disk::Disk;
 use crate::event::{Crash, Event};
-use crate::observed::ObservedStorage;
+use crate::observed::{FOLDER_FILE, ObservedStorage, last_in_file};
 use crate::random::Random;
 
 /// The path of the data directory on each node's disk. A backup has the same path on a disk of its
@@ -38,7 +38,7 @@ pub(super) struct Backup {
     files: Files,
     /// The last entry of the backup.
     pub(super) last: EntryId,
-    /// The last index that the backup's snapshot covers.
+    /// The last index that the backup's snapshot or database covers.
     pub(super) snapshot: LogIndex,
     /// Up to this index, the entries were on the node's disk and known to be committed.
     pub(super) commit: LogIndex,
@@ -104,6 +104,8 @@ impl Backup {
             )));
         }
         let snapshot = copy.snapshot.map_or(LogIndex::ZERO, |file| file.last.index);
+        let database = target.read_file(FOLDER_FILE.as_ref()).and_then(|file| last_in_file(&file));
+        let snapshot = database.map_or(snapshot, |last| last.index.max(snapshot));
         let commit = copy.state.map_or(commit, |state| commit.max(state.hard_state.commit));
         Ok(Backup { files: files_of(target), last, snapshot, commit })
     }

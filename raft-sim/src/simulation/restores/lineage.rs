@@ -15,6 +15,7 @@ use raft_rsm::{Context, StateMachine};
 use super::backup::Backup;
 use crate::checkers::{Checker, View};
 use crate::event::{Digest, Event};
+use crate::model::machine::{advance, create};
 use crate::observed::Told;
 use crate::random::Random;
 use crate::workload::Factory;
@@ -122,14 +123,15 @@ impl Lineage {
         }
         self.entries.truncate(covered);
         self.entries.extend(log);
-        self.replay(machine())
+        self.replay(create(&**machine))
     }
 
     fn replay<M: StateMachine>(&self, mut copy: M) -> Result<(), String> {
+        let mut in_force = 1;
         for (version, Told { context, command, .. }) in &self.entries {
+            advance(&mut copy, &mut in_force, *version, context);
             let at = self.skips.in_log(context.index);
             let agrees = while_in_force(*version, || {
-                copy.advance(context);
                 if let Some((_, to)) = self.skips.0.iter().find(|(skips_at, _)| *skips_at == at) {
                     copy.recovered(&Context { index: *to, ..*context });
                 }

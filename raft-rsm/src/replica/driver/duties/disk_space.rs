@@ -10,6 +10,7 @@ use raft_core::{Entry, Member, NodeId};
 
 use super::NEVER;
 use crate::error::ProposeError;
+use crate::options::Options;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
 
@@ -21,6 +22,8 @@ const MEASURE_EACH_PART: u64 = 8;
 const REPORT_LASTS: Duration = Duration::from_secs(2);
 /// The number of election timeouts between two attempts to transfer the leadership.
 const TRANSFER_EACH_TIMEOUTS: u32 = 4;
+/// The most space that commands leave to a database in the data directory, in bytes.
+const DATABASE_MARGIN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 #[derive(Default)]
 pub(crate) struct DiskSpace {
@@ -33,6 +36,10 @@ pub(crate) struct DiskSpace {
     /// After a command was refused: the size of the commands that did not fit, in bytes. The disk
     /// counts as full until this much space is free.
     wanted_bytes: u64,
+    /// The space that commands leave to the machine's database. It needs room for the accepted ones.
+    margin_bytes: u64,
+    /// Whether the latest commit of that database has found the disk full.
+    is_database_full: bool,
     /// The value of `written_bytes` at the start of the measurement in progress.
     measuring: Option<u64>,
     measure_at: Duration,
@@ -50,12 +57,25 @@ impl DiskSpace {
         DiskSpace { measured_bytes, ..DiskSpace::default() }
     }
 
+    pub(super) fn with_database(self, options: &Options) -> DiskSpace {
+        DiskSpace {
+            margin_bytes: options.snapshot_log_bytes.min(DATABASE_MARGIN_BYTES_MAX),
+            ..self
+        }
+    }
+
+    pub(crate) fn set_database_full(&mut self, is_full: bool, state: &mut State) {
+        self.is_database_full = is_full;
+        self.run(state);
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.is_full
     }
 
     pub(super) fn free_bytes(&self) -> u64 {
-        self.measured_bytes.map_or(u64::MAX, |bytes| bytes.saturating_sub(self.written_bytes))
+        let used_bytes = self.written_bytes.saturating_add(self.margin_bytes);
+        self.measured_bytes.map_or(u64::MAX, |bytes| bytes.saturating_sub(used_bytes))
     }
 
     /// Returns `None` if the storage does not know its free space. `FileStorage` then reports nearly `u64::MAX`.
@@ -114,7 +134,7 @@ impl DiskSpace {
                 (Some(self.written_bytes), state.after(MEASURE_EACH));
             state.actions.push(Action::MeasureFreeSpace);
         }
-        let is_full = self.free_bytes() <= self.wanted_bytes;
+        let is_full = self.is_database_full || self.free_bytes() <= self.wanted_bytes;
         let has_changed = is_full != std::mem::replace(&mut self.is_full, is_full);
         if has_changed && is_full {
             tracing::error!(%node, "the disk is full; free some space");

@@ -22,9 +22,9 @@ use super::transfers::Transfers;
 use crate::codec::image::STUB_BYTES;
 use crate::error::SnapshotError;
 use crate::replica::applier::Work;
-use crate::replica::driver::Stored;
 use crate::replica::driver::callers::Callers;
 use crate::replica::driver::state::{Action, State};
+use crate::replica::driver::{Home, Stored};
 use crate::status::Status;
 
 /// The pause after a snapshot that did not fit on the disk.
@@ -37,6 +37,7 @@ const SKIP_PAUSE: Duration = Duration::from_secs(1);
 /// All times are on the runtime's clock.
 pub(crate) struct Snapshots {
     pub(crate) compaction: Compaction,
+    pub(crate) home: Home,
     /// The last entry of the newest snapshot in storage.
     newest: Option<EntryId>,
     /// The size of the newest snapshot's image, which is the serialized state, in bytes. 0 if the
@@ -64,17 +65,19 @@ pub(crate) struct Snapshots {
 impl Snapshots {
     pub(super) fn new(stored: &Stored, program_version: u32, state: &State) -> Snapshots {
         let is_new = state.node.last().index == LogIndex::ZERO && state.node.lost().is_none();
-        let database = |_| Database::new(&state.options, program_version, is_new);
+        let database = (stored.home != Home::Snapshots)
+            .then(|| Database::new(&state.options, program_version, is_new));
         // A stub replaces the snapshot of a machine with a database, and costs little.
-        let ratio = if stored.bookmark.is_some() { 1 } else { state.options.snapshot_log_ratio };
+        let ratio = if database.is_some() { 1 } else { state.options.snapshot_log_ratio };
         Snapshots {
             compaction: Compaction::new(state.options.snapshot_log_bytes, ratio),
+            home: stored.home,
             newest: stored.snapshot,
             image_bytes: 0,
             building_since: Duration::ZERO,
             builds_stub: false,
             paused_until: Duration::ZERO,
-            database: stored.bookmark.as_ref().map(database),
+            database,
             unfit_bytes: 0,
             try_at: Duration::ZERO,
             restoring: None,
@@ -100,7 +103,7 @@ impl Snapshots {
             if work.is_some() {
                 database.saving();
             }
-            if transfers.are_running() {
+            if transfers.are_running() && self.home != Home::Folder {
                 database.keep(state.now, false);
             }
         }
@@ -134,7 +137,9 @@ impl Snapshots {
             active_version: state.active_version,
             image_bytes: is_applied.then_some(self.image_bytes),
             has_grown: self.compaction.is_due(&log),
-            is_awaited: transfers.live_follower_waits(now),
+            is_awaited: self.home != Home::Folder && transfers.live_follower_waits(now),
+            log_bytes: log.bytes,
+            streamed_bytes: transfers.streamed_bytes(),
             free_bytes: if disk.is_full() { 0 } else { disk.free_bytes() },
         };
         let (wants_whole, after) = match &self.database {
@@ -280,13 +285,14 @@ impl Snapshots {
         self.restoring.is_some()
     }
 
-    pub(crate) fn has_database(&self) -> bool {
-        self.database.is_some()
+    /// Whether the newest snapshot is a stub, or may be one because its size is not known.
+    fn lacks_state(&self) -> bool {
+        self.database.is_some() && self.image_bytes <= STUB_BYTES
     }
 
-    /// Whether the newest snapshot is a stub, or may be one because its size is not known.
-    pub(super) fn lacks_state(&self) -> bool {
-        self.has_database() && self.image_bytes <= STUB_BYTES
+    /// Whether a follower must wait until the node has written a whole snapshot.
+    pub(super) fn has_nothing_to_send(&self) -> bool {
+        self.home != Home::Folder && self.lacks_state()
     }
 
     /// Returns the last entry in the newest snapshot.

@@ -1,16 +1,19 @@
 //! Decides which followers get the newest snapshot, and when. `snapshot_transfer/sending.rs` sends it.
 
 mod refusals;
+mod streamed;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::{Input, NodeId, SnapshotOutcome};
+use raft_core::{EntryId, Input, NodeId, SnapshotOutcome};
 
 use self::refusals::{Offer, Refusals};
+use self::streamed::Streamed;
 use super::NEVER;
 use super::snapshots::Snapshots;
+use crate::replica::driver::Home;
 use crate::replica::driver::state::{Action, State};
 use crate::replica::snapshot_transfer::sending::{Answers, TransferResult};
 use crate::transport::{SnapshotResponse, SnapshotStatus};
@@ -22,6 +25,7 @@ pub(crate) struct Transfers {
     /// The followers that wait for their turn, each at most once.
     waiting: VecDeque<Waiting>,
     refusals: Refusals,
+    streamed: Streamed,
     last_id: u64,
 }
 
@@ -30,6 +34,15 @@ struct Running {
     /// The slot that passes the follower's answers to the task of the transfer.
     answers: Arc<Answers>,
     progress: Progress,
+    /// Whether the image comes from a read view.
+    is_streamed: bool,
+}
+
+impl Running {
+    /// Whether the task still counts the bytes of the image, and so has sent nothing.
+    fn is_counting(&self) -> bool {
+        self.is_streamed && self.answers.streamed_bytes().is_none()
+    }
 }
 
 /// The part of a snapshot that a follower has confirmed.
@@ -100,13 +113,16 @@ impl Transfers {
         result: TransferResult,
         state: &mut State,
     ) -> Option<u64> {
-        let progress = self.running.get(&to).filter(|running| running.id == transfer)?.progress;
-        self.running.remove(&to);
+        self.running.get(&to).filter(|running| running.id == transfer)?;
+        let Running { answers, progress, .. } = self.running.remove(&to)?;
         let mut outcome = SnapshotOutcome::Failed;
         match result {
             TransferResult::Delivered(last) => {
                 self.refusals.forget(to);
                 outcome = SnapshotOutcome::Delivered(last);
+                if let Some(image_bytes) = answers.streamed_bytes() {
+                    self.streamed.delivered(to, image_bytes, state);
+                }
             }
             // Without a pause, the core would start the transfer again with the next heartbeat.
             TransferResult::TooLong { last, image_bytes, image_bytes_max } => {
@@ -129,7 +145,13 @@ impl Transfers {
             // The core has forgotten all transfers.
             self.clear();
         }
-        let offer = Offer { last: snapshots.last(), image_bytes: snapshots.image_bytes() };
+        self.streamed.update(state);
+        let is_streamed = snapshots.home == Home::Folder;
+        let offer = match is_streamed {
+            // Each view is new, but that is no reason to expect a shorter image.
+            true => Offer { last: EntryId::ZERO, image_bytes: None },
+            false => Offer { last: snapshots.last(), image_bytes: snapshots.image_bytes() },
+        };
         let mut deadline = NEVER;
         self.waiting.retain(|&Waiting { to, alive_until }| {
             // A silent follower gets no snapshot. The first chunks would be lost, and if the machine has
@@ -144,7 +166,7 @@ impl Transfers {
                 self.refusals.forget(to);
                 return false;
             }
-            if is_silent || snapshots.lacks_state() {
+            if is_silent || snapshots.has_nothing_to_send() {
                 return true;
             }
             if let Some(until) = self.refusals.holds_back(to, offer, state.now) {
@@ -154,8 +176,9 @@ impl Transfers {
             self.last_id = self.last_id.wrapping_add(1);
             let (transfer, answers) = (self.last_id, Arc::<Answers>::default());
             let progress = Progress { received_bytes: 0, image_bytes: offer.image_bytes };
-            self.running
-                .insert(to, Running { id: transfer, answers: Arc::clone(&answers), progress });
+            let running =
+                Running { id: transfer, answers: Arc::clone(&answers), progress, is_streamed };
+            self.running.insert(to, running);
             state.actions.push(Action::SendSnapshot { to, transfer, answers });
             false
         });
@@ -163,14 +186,28 @@ impl Transfers {
     }
 
     pub(super) fn progress(&self, to: NodeId) -> Option<Progress> {
-        self.running.get(&to).map(|running| running.progress)
+        let Running { progress, answers, .. } =
+            self.running.get(&to).filter(|it| !it.is_counting())?;
+        Some(Progress {
+            image_bytes: answers.streamed_bytes().or(progress.image_bytes),
+            ..*progress
+        })
+    }
+
+    /// If a follower needs the entries after a streamed snapshot, returns the size of its image. A size
+    /// that is not known yet counts as the greatest.
+    pub(super) fn streamed_bytes(&self) -> Option<u64> {
+        let running = self.running.values().filter(|running| running.is_streamed);
+        let running = running.map(|running| running.answers.streamed_bytes().unwrap_or(u64::MAX));
+        running.chain(self.streamed.image_bytes()).max()
     }
 
     /// Whether the follower waits until another transfer ends, or until this node has built a snapshot.
     pub(super) fn must_wait(&self, to: NodeId, state: &State, snapshots: &Snapshots) -> bool {
         let is_busy = self.running.len() >= state.options.snapshots_sending_max
-            || (snapshots.lacks_state() && snapshots.compaction.is_building());
-        is_busy && self.waiting.iter().any(|waiting| waiting.to == to)
+            || (snapshots.has_nothing_to_send() && snapshots.compaction.is_building());
+        (is_busy && self.waiting.iter().any(|waiting| waiting.to == to))
+            || self.running.get(&to).is_some_and(Running::is_counting)
     }
 
     pub(super) fn are_running(&self) -> bool {

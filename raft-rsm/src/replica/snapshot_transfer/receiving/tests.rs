@@ -153,6 +153,7 @@ impl Receiver {
     fn new(world: &Arc<World>) -> Receiver {
         let (chunks, storage) = (Arc::new(Chunks::default()), Arc::new(storage()));
         let receiving = Receiving {
+            has_folder: false,
             id: RECEIVER,
             image_bytes_max: 1 << 30,
             chunks: Arc::clone(&chunks),

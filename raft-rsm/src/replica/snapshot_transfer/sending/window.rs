@@ -153,6 +153,10 @@ impl Window {
         !sent.held && (sent.latest < self.overtaken_below || has_timed_out)
     }
 
+    pub(super) fn confirmed(&self) -> u64 {
+        self.confirmed
+    }
+
     fn inflight_bytes(&self) -> usize {
         usize::try_from(self.next - self.confirmed).unwrap_or(usize::MAX)
     }

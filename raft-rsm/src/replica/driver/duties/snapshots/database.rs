@@ -5,6 +5,9 @@
 //! a caller, for a follower that answers, and for an older program to which the node may return. A
 //! stub replaces this snapshot a little later, because the node would have to verify it at each
 //! start. Until then the log grows, but the saves go on.
+//!
+//! A [`crate::Database`] in the data directory needs no whole snapshot for a follower, because it streams
+//! a read view. The node then delays its stubs, so that the follower finds the later entries.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -36,6 +39,10 @@ pub(super) struct Situation {
     pub(super) has_grown: bool,
     /// Whether a follower that answers waits for a snapshot.
     pub(super) is_awaited: bool,
+    /// The size of the log, in bytes.
+    pub(super) log_bytes: u64,
+    /// The result of `Transfers::streamed_bytes`.
+    pub(super) streamed_bytes: Option<u64>,
     /// The free space on the disk, in bytes.
     pub(super) free_bytes: u64,
 }
@@ -94,7 +101,13 @@ impl Database {
         let whole_bytes = node.image_bytes.filter(|bytes| *bytes != STUB_BYTES);
         let is_unused = whole_bytes.is_some() && node.now >= self.kept_until && !node.is_awaited;
         let fills_disk = whole_bytes.is_some_and(|bytes| node.free_bytes <= bytes / FREE_MIN_PART);
-        fills_disk || (node.now >= self.promised_until && (node.has_grown || is_unused))
+        // A log that is longer than the image saves the follower no time.
+        let is_needed =
+            |bytes: u64| node.log_bytes / 2 < self.unsaved_bytes_max.saturating_add(bytes / 2);
+        let keeps_log = node.streamed_bytes.is_some_and(is_needed)
+            && node.free_bytes > node.log_bytes / FREE_MIN_PART;
+        fills_disk
+            || (!keeps_log && node.now >= self.promised_until && (node.has_grown || is_unused))
     }
 
     /// Whether the machine must save its state, although the node begins no snapshot and no stub.
@@ -146,6 +159,8 @@ mod tests {
         image_bytes: Some(1600),
         has_grown: true,
         is_awaited: false,
+        log_bytes: 0,
+        streamed_bytes: None,
         free_bytes: u64::MAX,
     };
 
@@ -175,6 +190,15 @@ mod tests {
         let mut database = database(1, false);
         database.found_stub();
         assert!(whole_in(&database).is_empty());
+    }
+
+    #[test]
+    fn log_stays_for_a_stream_unless_it_outgrows_image_or_disk() {
+        let database = database(u32::MAX, false);
+        let streams = Situation { streamed_bytes: Some(1 << 30), log_bytes: 1 << 30, ..GROWN };
+        assert!(!database.wants_stub(&streams));
+        assert!(database.wants_stub(&Situation { log_bytes: 1 << 31, ..streams }));
+        assert!(database.wants_stub(&Situation { free_bytes: 1 << 20, ..streams }));
     }
 
     #[test]

@@ -1,0 +1,79 @@
+//! The trait of a state machine whose state lives in an embedded database.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The embedded database of a state machine, which [`StateMachine::database`] returns. The crate
+/// `raft-sqlite` implements it for SQLite, and [`check_database`] tests an implementation.
+///
+/// The machine keeps its changes in an open transaction, where [`StateMachine::query`] sees them.
+/// The node ends the transaction with a *commit* or a *save*, as soon as its own log has the
+/// entries on disk. Responses do not wait for that.
+///
+/// Both calls pass bytes for the *bookmark*, which names the cluster and the last applied entry,
+/// and holds the sessions. The state and the bookmark must change in one atomic step. After a crash,
+/// the database must be at its last save or at any later commit.
+///
+/// The node calls [`StateMachine::snapshot`] only directly after a commit or a save, so a read
+/// transaction can serve as the view. It may write the view twice, and both images must have the
+/// same length. [`StateMachine::restore`] is followed by a save, and until then it must change
+/// nothing that a [`Reader`] sees.
+///
+/// [`check_database`]: crate::testing::check_database
+/// [`StateMachine::database`]: crate::StateMachine::database
+/// [`StateMachine::query`]: crate::StateMachine::query
+/// [`StateMachine::restore`]: crate::StateMachine::restore
+/// [`StateMachine::snapshot`]: crate::StateMachine::snapshot
+pub trait Database<Query, Answer> {
+    /// Closes the current database, and opens or creates the one in `folder`. Returns its bookmark:
+    /// the bytes of its last save, followed by those of each later commit. A new database has no
+    /// bytes, and holds the initial state.
+    ///
+    /// `folder` is the folder `state` in the locked data directory. Create only plain files in it,
+    /// whose names consist of ASCII letters, digits, `-`, `_` and `.`.
+    ///
+    /// `None` asks for a new database in memory. The node uses it to close the files, and if its storage
+    /// has no [data directory](crate::Storage::data_dir). Such a node takes whole snapshots.
+    ///
+    /// # Errors
+    /// The kind [`io::ErrorKind::InvalidData`] says that the database is damaged. If the log or another
+    /// node has the state, the node then **deletes the files**, and calls this method again. Only
+    /// [`crate::serve`] and [`crate::ServeOptions`] ask other nodes. After any other error, the node does
+    /// not start.
+    fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
+
+    /// Commits the changes, and appends `addition` to the bookmark. A commit needs no sync, because
+    /// the log is durable. Its addition grows with the commands, and not with the number of sessions.
+    ///
+    /// # Errors
+    /// The kind [`io::ErrorKind::StorageFull`] promises that the changes are still there, uncommitted.
+    /// The node then refuses commands, and tries again. After any other error, it stops.
+    fn commit(&mut self, addition: &[u8]) -> io::Result<()>;
+
+    /// Commits the changes, replaces the whole bookmark, and makes the database durable. The node
+    /// saves before it compacts its log ([`crate::Options::snapshot_log_bytes`]).
+    ///
+    /// # Errors
+    /// As for [`Database::commit`].
+    fn save(&mut self, bookmark: &[u8]) -> io::Result<()>;
+
+    /// Returns a function that answers queries on other threads, while the machine applies commands.
+    /// The node calls this method once, after [`Database::open`]. By default, queries and commands
+    /// take turns.
+    ///
+    /// Subscriptions and queries that wait for [`crate::StateMachine::is_ready`] always take turns
+    /// with the commands. So do all queries while the node cannot commit, because its disk is full
+    /// or stuck.
+    fn reader(&self) -> Option<Reader<Query, Answer>> {
+        None
+    }
+}
+
+/// A function that answers a query from a read view (a read transaction) of a [`Database`]. The view
+/// must show the latest commit or save at the time of the call. Up to eight calls run at once.
+///
+/// The arguments are those of [`crate::StateMachine::query_with_time`]. A panic stops the node.
+#[doc(alias = "read view")]
+pub type Reader<Query, Answer> = Arc<dyn Fn(Query, Duration) -> Answer + Send + Sync>;

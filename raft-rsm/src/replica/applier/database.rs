@@ -1,0 +1,208 @@
+//! Saves and commits the state of a machine that has a database.
+//!
+//! The database must never be ahead of the log on disk. The driver queues a save only when that holds.
+//! The applier also commits by itself, so it checks [`super::Queue::durable`] first.
+
+use std::collections::VecDeque;
+use std::io;
+use std::time::Duration;
+
+use futures::channel::oneshot;
+use raft_core::{Configuration, LogIndex, SnapshotMeta};
+
+use super::{Applier, Frozen, Query, Report};
+use crate::ClusterId;
+use crate::codec::image::ImageHeader;
+use crate::error::{StopReason, is_full, with_causes};
+use crate::replica::bookmark::{self, Bookmark, Frames};
+use crate::replica::machine::Reader;
+use crate::replica::sessions::Sessions;
+
+/// After this time without a commit, the applier answers a query itself.
+const COMMIT_WAIT_MAX: Duration = Duration::from_millis(250);
+
+/// The database of a machine, as a starting node has found it.
+pub(crate) struct Opened {
+    /// `None` if the database is new.
+    pub(crate) bookmark: Option<Bookmark>,
+    pub(crate) cluster: Option<ClusterId>,
+}
+
+/// The state of a machine that has a [`crate::Database`].
+pub(super) struct Commits {
+    /// The last entry and the configuration in the bookmark.
+    committed: LogIndex,
+    configuration: Configuration,
+    /// `None` until the bookmark has a form to which a commit can be appended.
+    frames: Option<Frames>,
+    /// A save replaces a commit once the changes in the bookmark exceed both this size and its base.
+    change_bytes_max: u64,
+    /// Whether the latest commit or save has found the disk full.
+    is_full: bool,
+    reader: Option<Reader>,
+    /// The work that waits for the next commit, each with the time at which its wait ends.
+    waiting: VecDeque<(Read, Duration)>,
+}
+
+/// Work that needs a read view with all applied entries.
+pub(super) enum Read {
+    Query(Query),
+    Freeze(oneshot::Sender<Frozen>),
+}
+
+impl Applier {
+    /// Continues from the state in the machine's database. `log_bytes` is the value of
+    /// [`crate::Options::snapshot_log_bytes`].
+    pub(crate) fn continue_from(&mut self, Opened { bookmark, cluster }: Opened, log_bytes: u64) {
+        (self.has_database, self.cluster) = (true, cluster);
+        let frames = bookmark.as_ref().and_then(|bookmark| bookmark.frames);
+        if let Some(Bookmark { meta, header, sessions, .. }) = bookmark {
+            self.set_state(meta, header, sessions);
+        }
+        if self.machine.commits() {
+            self.sessions.begin_changes();
+            self.shared.queue.set_committed(self.version, self.time);
+            self.commits = Some(Box::new(Commits {
+                committed: self.applied.index,
+                configuration: self.configuration.clone(),
+                frames,
+                change_bytes_max: log_bytes,
+                is_full: false,
+                reader: self.machine.reader(),
+                waiting: VecDeque::new(),
+            }));
+        }
+    }
+
+    pub(super) fn set_state(
+        &mut self,
+        meta: SnapshotMeta,
+        header: ImageHeader,
+        sessions: Sessions,
+    ) {
+        (self.version, self.skipped, self.time) = (header.version, header.skipped, header.time);
+        (self.sessions, self.has_new_time) = (sessions, true);
+        self.checksum.restored(header.checksum);
+        (self.applied, self.configuration) = (meta.last, meta.configuration);
+    }
+
+    pub(super) fn position(&self) -> (SnapshotMeta, ImageHeader) {
+        let (version, skipped, time) = (self.version, self.skipped, self.time);
+        let header = ImageHeader { version, skipped, time, checksum: self.checksum.value() };
+        (SnapshotMeta::new(self.applied, self.configuration.clone()), header)
+    }
+
+    /// Makes the state durable, if the machine has a database. Even a full disk stops the node.
+    pub(super) fn save(&mut self) -> Result<(), StopReason> {
+        self.write_bookmark(None).map_err(|error| self.failure(&error))
+    }
+
+    /// Like [`Applier::save`], but returns `false` if a [`crate::Database`] has found the disk full.
+    pub(super) fn save_if_room(&mut self) -> Result<bool, StopReason> {
+        self.write_bookmark_if_room(None)
+    }
+
+    /// Commits, if the log on disk allows it. Returns whether the database has all applied entries.
+    fn commit_if_durable(&mut self) -> Result<bool, StopReason> {
+        let Some(commits) = &self.commits else { return Ok(false) };
+        if commits.committed == self.applied.index && !commits.is_full {
+            return Ok(true);
+        }
+        let is_short = |it: &Frames| it.change_bytes <= it.base_bytes.max(commits.change_bytes_max);
+        let frames = commits.frames.filter(is_short);
+        Ok(self.applied.index <= self.shared.queue.durable()
+            && self.write_bookmark_if_room(frames)?)
+    }
+
+    fn write_bookmark_if_room(&mut self, after: Option<Frames>) -> Result<bool, StopReason> {
+        match self.write_bookmark(after) {
+            Err(error) if is_full(&error) && self.commits.is_some() => {
+                self.set_full(true);
+                Ok(false)
+            }
+            written => written.map(|()| true).map_err(|error| self.failure(&error)),
+        }
+    }
+
+    /// Commits a change that follows the frames `after`, or else saves.
+    fn write_bookmark(&mut self, after: Option<Frames>) -> io::Result<()> {
+        if !self.has_database {
+            return Ok(());
+        }
+        let position = self.position();
+        let base = || bookmark::encode_base(&position, &self.sessions, self.cluster);
+        let Some(commits) = &mut self.commits else {
+            return self.machine.save_with_bookmark(&bookmark::plain(&base()?));
+        };
+        // The readers must know these values before they can see the state.
+        self.shared.queue.set_committed(self.version, self.time);
+        let frames = if let Some(frames) = after {
+            let change =
+                bookmark::encode_change(&position, &mut self.sessions, &commits.configuration)?;
+            let (frames, addition) = frames.append(&change)?;
+            self.machine.commit(&addition).map(|()| frames)?
+        } else {
+            let (frames, first) = Frames::begin(&base()?)?;
+            self.machine.save_with_bookmark(&first).map(|()| frames)?
+        };
+        (commits.committed, commits.frames) = (self.applied.index, Some(frames));
+        commits.configuration = position.0.configuration;
+        self.sessions.begin_changes();
+        self.set_full(false);
+        Ok(())
+    }
+
+    fn set_full(&mut self, is_full: bool) {
+        if let Some(commits) = self.commits.as_mut().filter(|commits| commits.is_full != is_full) {
+            commits.is_full = is_full;
+            self.shared.queue.report(Report::DatabaseFull(is_full));
+        }
+    }
+
+    fn failure(&self, error: &io::Error) -> StopReason {
+        let (last, cause) = (self.applied, with_causes(error));
+        StopReason::Machine { problem: format!("it cannot save its state up to {last}: {cause}") }
+    }
+
+    pub(super) fn has_reader(&self) -> bool {
+        self.commits.as_ref().is_some_and(|commits| commits.reader.is_some())
+    }
+
+    /// Does `read` as soon as the database has all applied entries.
+    pub(super) fn after_commit(&mut self, read: Read) -> Result<(), StopReason> {
+        let until = self.shared.tasks.runtime.now().saturating_add(COMMIT_WAIT_MAX);
+        let Some(commits) = &mut self.commits else { return Ok(()) };
+        commits.waiting.push_back((read, until));
+        // On a full disk, only the driver decides when the machine tries again.
+        let is_committed = !commits.is_full && self.commit_if_durable()?;
+        self.end_commit_waits(is_committed);
+        Ok(())
+    }
+
+    pub(super) fn commit(&mut self) -> Result<(), StopReason> {
+        let is_committed = self.commit_if_durable()?;
+        self.end_commit_waits(is_committed);
+        Ok(())
+    }
+
+    fn end_commit_waits(&mut self, is_committed: bool) {
+        let now = self.shared.tasks.runtime.now();
+        while let Some(commits) = &mut self.commits
+            && commits
+                .waiting
+                .front()
+                .is_some_and(|(_, until)| is_committed || commits.is_full || *until <= now)
+            && let Some((read, _)) = commits.waiting.pop_front()
+        {
+            match (read, commits.reader.clone().filter(|_| is_committed)) {
+                (Read::Query(query), Some(reader)) => self.pass_to_reader(query, reader),
+                (Read::Query(query), None) => self.query(query),
+                (Read::Freeze(sender), _) if is_committed => drop(sender.send(self.freeze())),
+                // The transfer fails, and the core begins another one.
+                (Read::Freeze(_), _) => {}
+            }
+        }
+        let waits = self.commits.as_ref().is_some_and(|commits| !commits.waiting.is_empty());
+        self.shared.queue.set_awaits_commit(waits);
+    }
+}

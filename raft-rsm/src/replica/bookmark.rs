@@ -1,0 +1,258 @@
+//! The replicated state apart from the state machine. A machine with a database keeps it there, as a
+//! *bookmark*. [`crate::StateMachine::save_with_bookmark`] gets the plain form:
+//!
+//! ```text
+//! plain = [checksum of base: u32 LE] base
+//! base  = [SnapshotMeta: postcard][header of an image][table of sessions][cluster id: u64 LE]
+//! ```
+//!
+//! The cluster id is absent if the storage has none, and in the bookmarks of release 0.1.1, which
+//! ignores it.
+//!
+//! A [`crate::Database`] gets a frame with the base at each save, and a frame with a change at each
+//! commit. Each checksum continues that of the previous frame, so a missing frame is noticed.
+//!
+//! ```text
+//! frame  = [checksum: u32 LE][length: varint] (base | change)
+//! change = [EntryId, Option<Configuration>: postcard][header of an image][changes of the sessions]
+//! ```
+
+use std::io::{self, Read};
+
+use raft_core::{Configuration, EntryId, LogIndex, Member, Restored, SnapshotMeta};
+
+use crate::codec::image::{ImageHeader, read_number};
+use crate::codec::payload::PayloadError;
+use crate::replica::sessions::Sessions;
+use crate::{ClusterId, versions};
+
+/// A decoded bookmark.
+pub(crate) struct Bookmark {
+    pub(crate) meta: SnapshotMeta,
+    pub(crate) header: ImageHeader,
+    pub(crate) sessions: Sessions,
+    cluster: Option<ClusterId>,
+    /// `None` for the plain form, to which no commit can be appended.
+    pub(crate) frames: Option<Frames>,
+}
+
+/// The frames of a bookmark so far.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Frames {
+    checksum: u32,
+    pub(crate) base_bytes: u64,
+    pub(crate) change_bytes: u64,
+}
+
+/// Why a bookmark cannot be decoded.
+#[derive(Debug)]
+pub(crate) enum Unreadable {
+    Damaged,
+    /// The checksums are right. Usually a later version of the program has written the bookmark.
+    Refused(io::Error),
+}
+
+impl Frames {
+    /// Returns the first frame of a bookmark.
+    pub(crate) fn begin(base: &[u8]) -> io::Result<(Frames, Vec<u8>)> {
+        let frames = Frames::of_base(base);
+        Ok((frames, frames.frame(base)?))
+    }
+
+    /// Returns the next frame.
+    pub(crate) fn append(self, change: &[u8]) -> io::Result<(Frames, Vec<u8>)> {
+        let frames = self.with(change);
+        Ok((frames, frames.frame(change)?))
+    }
+
+    fn of_base(base: &[u8]) -> Frames {
+        Frames { checksum: crc32fast::hash(base), base_bytes: base.len() as u64, change_bytes: 0 }
+    }
+
+    fn with(self, change: &[u8]) -> Frames {
+        let mut hasher = crc32fast::Hasher::new_with_initial(self.checksum);
+        hasher.update(change);
+        let change_bytes = self.change_bytes + change.len() as u64;
+        Frames { checksum: hasher.finalize(), change_bytes, ..self }
+    }
+
+    fn frame(self, body: &[u8]) -> io::Result<Vec<u8>> {
+        let head = postcard::to_allocvec(&(self.checksum.to_le_bytes(), body.len()));
+        Ok([&head.map_err(io::Error::other)?, body].concat())
+    }
+
+    /// Verifies all frames, and returns their bodies.
+    fn split(mut bytes: &[u8]) -> Option<(Frames, Vec<&[u8]>)> {
+        let (mut frames, mut bodies) = (None::<Frames>, Vec::new());
+        while !bytes.is_empty() {
+            let (checksum, body): ([u8; 4], &[u8]);
+            ((checksum, body), bytes) = postcard::take_from_bytes(bytes).ok()?;
+            let next = frames.map_or_else(|| Frames::of_base(body), |frames| frames.with(body));
+            frames = Some((next.checksum.to_le_bytes() == checksum).then_some(next)?);
+            bodies.push(body);
+        }
+        Some((frames?, bodies))
+    }
+}
+
+pub(crate) fn encode_base(
+    (meta, header): &(SnapshotMeta, ImageHeader),
+    sessions: &Sessions,
+    cluster: Option<ClusterId>,
+) -> io::Result<Vec<u8>> {
+    let mut bytes = postcard::to_allocvec(meta).map_err(io::Error::other)?;
+    header.write_to(&mut bytes)?;
+    sessions.freeze().write_to(&mut bytes)?;
+    bytes.extend(cluster.iter().flat_map(|cluster| cluster.0.to_le_bytes()));
+    Ok(bytes)
+}
+
+/// `before` is the configuration that the bookmark has so far.
+pub(crate) fn encode_change(
+    (meta, header): &(SnapshotMeta, ImageHeader),
+    sessions: &mut Sessions,
+    before: &Configuration,
+) -> io::Result<Vec<u8>> {
+    let configuration = Some(&meta.configuration).filter(|now| *now != before);
+    let mut bytes = postcard::to_allocvec(&(meta.last, configuration)).map_err(io::Error::other)?;
+    header.write_to(&mut bytes)?;
+    sessions.write_changes(&mut bytes)?;
+    Ok(bytes)
+}
+
+pub(crate) fn plain(base: &[u8]) -> Vec<u8> {
+    [&crc32fast::hash(base).to_le_bytes(), base].concat()
+}
+
+impl Bookmark {
+    /// Returns `None` for a new database.
+    pub(crate) fn decode(saved: &[u8], own_version: u32) -> Result<Option<Bookmark>, Unreadable> {
+        // Zeroes have a right checksum for an empty base.
+        let plain = saved.split_first_chunk().filter(|(checksum, base)| {
+            !base.is_empty() && crc32fast::hash(base).to_le_bytes() == **checksum
+        });
+        let (frames, bodies) = match plain {
+            _ if saved.is_empty() => return Ok(None),
+            Some((_, base)) => (None, vec![base]),
+            None => Frames::split(saved)
+                .filter(|(frames, _)| frames.base_bytes > 0)
+                .map(|(frames, bodies)| (Some(frames), bodies))
+                .ok_or(Unreadable::Damaged)?,
+        };
+        Bookmark::read(&bodies, frames, own_version).map(Some).map_err(Unreadable::Refused)
+    }
+
+    fn read(bodies: &[&[u8]], frames: Option<Frames>, own_version: u32) -> io::Result<Bookmark> {
+        let (base, changes) = bodies.split_first().ok_or(io::ErrorKind::UnexpectedEof)?;
+        let (mut meta, mut rest): (SnapshotMeta, _) =
+            postcard::take_from_bytes(base).map_err(io::Error::other)?;
+        let (mut header, mut sessions) = read_state(&mut rest, own_version)?;
+        let cluster = read_number(&mut rest).ok().map(ClusterId);
+        for change in changes {
+            let configuration: Option<Configuration>;
+            ((meta.last, configuration), rest) =
+                postcard::take_from_bytes(change).map_err(io::Error::other)?;
+            meta.configuration = configuration.unwrap_or(meta.configuration);
+            header = read_header(&mut rest, own_version)?;
+            sessions.read_changes(&mut rest, header.version)?;
+        }
+        Ok(Bookmark { meta, header, sessions, cluster, frames })
+    }
+
+    /// Returns the cluster of the bookmark if it is not among `own`. These are the present and the
+    /// former ids of the data directory, as far as they are known.
+    pub(crate) fn other_cluster(&self, own: &[ClusterId]) -> Option<ClusterId> {
+        self.cluster.filter(|cluster| !own.is_empty() && !own.contains(cluster))
+    }
+
+    /// Returns whether a former cluster of the data directory has applied entries after `meta`.
+    pub(crate) fn is_cut_off(&self, meta: &SnapshotMeta, clusters: &[ClusterId]) -> bool {
+        let mut former = clusters.iter().skip(1);
+        self.index() > meta.last.index && former.any(|it| Some(*it) == self.cluster)
+    }
+
+    /// Gives the bookmark another entry and cluster. Returns the bytes for a save.
+    pub(crate) fn move_to(
+        &mut self,
+        meta: SnapshotMeta,
+        cluster: Option<ClusterId>,
+    ) -> io::Result<Vec<u8>> {
+        let base = encode_base(&(meta.clone(), self.header), &self.sessions, cluster)?;
+        let (frames, bytes) = Frames::begin(&base)?;
+        (self.meta, self.cluster, self.frames) = (meta, cluster, Some(frames));
+        Ok(bytes)
+    }
+
+    /// Checks that the bookmark belongs to the history of `log`. `lost` is the entry with which a
+    /// damaged log has ended.
+    pub(crate) fn check(
+        &self,
+        log: &Restored,
+        lost: Option<EntryId>,
+        clusters: &[ClusterId],
+    ) -> Result<(), String> {
+        let (last, other) = (self.meta.last, self.other_cluster(clusters));
+        if !self.has_voters_of(log).unwrap_or(other.is_none()) {
+            return Err(match (other, clusters.first()) {
+                (Some(other), Some(own)) => format!("it belongs to cluster {other}, not to {own}"),
+                _ => "it belongs to another cluster than the log".to_owned(),
+            });
+        }
+        // Terms never decrease along a log.
+        let follows =
+            |end: EntryId| end == last || (end.index > last.index && end.term >= last.term);
+        let mut ends = log.snapshot.iter().map(|snapshot| snapshot.last).chain(lost);
+        if !log.terms.contains(last) && !ends.any(follows) {
+            let EntryId { term, index } = last;
+            return Err(format!(
+                "it contains entry {index} of term {term}, which the log does not have"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Compares the voters with those of `log` at the same entry. Two clusters can have the same id and
+    /// the same entry ids, but incarnations are random. Returns `None` if there are none to compare.
+    fn has_voters_of(&self, log: &Restored) -> Option<bool> {
+        let SnapshotMeta { last, configuration } = &self.meta;
+        let earlier = log.configurations.iter().rfind(|(index, _)| *index <= last.index);
+        let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);
+        let is_same = |own: &Member| {
+            Some(
+                configuration.voters().iter().find(|it| it.id == own.id)?.incarnation?
+                    == own.incarnation?,
+            )
+        };
+        ours.voters().iter().filter_map(is_same).max().filter(|_| log.terms.contains(*last))
+    }
+
+    /// Raises the commit index of `log` to the entry of the bookmark. This entry was applied, so it
+    /// is committed, but the stored commit index can lag. With that index, the node could take no
+    /// snapshot for a follower until the next commit, and this commit may need that follower.
+    pub(crate) fn raise_commit(&self, log: &mut Restored) {
+        if log.terms.contains(self.meta.last) {
+            log.hard_state.commit = log.hard_state.commit.max(self.index());
+        }
+    }
+
+    pub(crate) fn index(&self) -> LogIndex {
+        self.meta.last.index
+    }
+}
+
+/// Reads the part that bookmarks and the images of snapshots have in common.
+pub(crate) fn read_state(from: &mut dyn Read, own: u32) -> io::Result<(ImageHeader, Sessions)> {
+    let header = read_header(from, own)?;
+    Ok((header, Sessions::read_from(from, header.version)?))
+}
+
+fn read_header(from: &mut dyn Read, own: u32) -> io::Result<ImageHeader> {
+    let header = ImageHeader::read_from(from)?;
+    if header.version > own.max(versions::FIRST) {
+        return Err(io::Error::other(PayloadError::TooNew { needs: header.version, own }));
+    }
+    Ok(header)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,100 @@
+//! Decides when a machine with a [`crate::Database`] commits.
+//!
+//! A commit includes all applied entries, and a leader applies entries before they are on its own disk.
+//! So under steady load, the disk may never allow a commit. The leader then stops applying early until
+//! its disk has caught up.
+
+use std::time::Duration;
+
+use raft_core::LogIndex;
+
+use super::state::State;
+
+/// The shortest time between two commits that no query needs. A commit writes whole pages, so commits
+/// of single commands would take most of the disk's bandwidth.
+const PAUSE: Duration = Duration::from_millis(5);
+/// How long a durable entry stays uncommitted before the leader stops applying early.
+const LAG_MAX: Duration = Duration::from_millis(100);
+/// While the disk is behind, the applier checks this often whether a query has waited too long.
+const CHECK_EACH: Duration = Duration::from_millis(100);
+/// The pause after a commit that has found the disk full.
+const FULL_PAUSE: Duration = Duration::from_millis(500);
+
+/// All times are on the runtime's clock.
+#[derive(Default)]
+pub(super) struct CommitSchedule {
+    /// The queued commits include the entries up to this one.
+    covered: LogIndex,
+    /// Since when the applier has had later entries.
+    uncovered_since: Option<Duration>,
+    queued_at: Duration,
+    /// Whether the latest commit has found the disk full.
+    pub(super) is_full: bool,
+}
+
+impl CommitSchedule {
+    /// Returns whether the applier must get a `Work::Commit` now. `is_awaited` tells whether it has work
+    /// that waits for a commit.
+    pub(super) fn take_due(&mut self, state: &State, is_awaited: bool) -> bool {
+        if state.queued > self.covered {
+            self.uncovered_since.get_or_insert(state.now);
+        }
+        if state.now < self.next_deadline(state, is_awaited) {
+            return false;
+        }
+        self.queued_at = state.now;
+        if !state.is_ahead_of_disk() {
+            (self.covered, self.uncovered_since) = (state.queued, None);
+        }
+        true
+    }
+
+    pub(super) fn next_deadline(&self, state: &State, is_awaited: bool) -> Duration {
+        let pause = match self.uncovered_since {
+            _ if self.is_full => FULL_PAUSE,
+            None => return Duration::MAX,
+            Some(_) if state.is_ahead_of_disk() => CHECK_EACH,
+            Some(_) if is_awaited => Duration::ZERO,
+            Some(_) => PAUSE,
+        };
+        self.queued_at.saturating_add(pause)
+    }
+
+    /// Whether a leader must not apply further entries before they are on its disk.
+    pub(super) fn waits_for_disk(&self, state: &State, is_awaited: bool) -> bool {
+        let is_late = |since: Duration| since.saturating_add(LAG_MAX) <= state.now;
+        is_awaited
+            || (self.covered < state.node.durable() && self.uncovered_since.is_some_and(is_late))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn commits_are_spaced_unless_a_query_waits() {
+        let (mut schedule, mut state) = (CommitSchedule::default(), leader());
+        state.queued = state.node.durable();
+        state.now += PAUSE;
+        assert!(schedule.take_due(&state, false));
+        assert_eq!(schedule.next_deadline(&state, true), Duration::MAX);
+        schedule.covered = LogIndex::ZERO;
+        assert!(!schedule.take_due(&state, false));
+        assert_eq!(schedule.next_deadline(&state, false), state.after(PAUSE));
+        assert!(schedule.take_due(&state, true));
+    }
+
+    #[test]
+    fn leader_waits_for_its_disk_only_if_that_allows_a_commit() {
+        let (mut schedule, mut state) = (CommitSchedule::default(), leader());
+        state.queued = state.node.durable().next();
+        schedule.take_due(&state, false);
+        assert!(!schedule.waits_for_disk(&state, false) && schedule.waits_for_disk(&state, true));
+        state.now += LAG_MAX;
+        assert!(schedule.waits_for_disk(&state, false));
+        schedule.covered = state.node.durable();
+        assert!(!schedule.waits_for_disk(&state, false), "the disk is stuck");
+    }
+}

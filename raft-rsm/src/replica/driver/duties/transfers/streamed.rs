@@ -1,0 +1,56 @@
+//! Followers that have got a snapshot from a read view, and still need the entries after it. No stored
+//! snapshot keeps these entries in the log.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_core::{LogIndex, NodeId};
+
+use crate::replica::driver::state::State;
+
+/// How long a follower may take to catch up.
+const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Default)]
+pub(super) struct Streamed {
+    followers: BTreeMap<NodeId, Follower>,
+}
+
+struct Follower {
+    image_bytes: u64,
+    until: Duration,
+    /// An entry that the leader had applied, and the time when it became the follower's goal. A follower
+    /// has caught up if it reaches a goal within an election timeout.
+    goal: (LogIndex, Duration),
+}
+
+impl Streamed {
+    pub(super) fn delivered(&mut self, to: NodeId, image_bytes: u64, state: &State) {
+        let (until, goal) = (state.after(CATCH_UP_MAX), (state.applied, state.now));
+        self.followers.insert(to, Follower { image_bytes, until, goal });
+    }
+
+    /// Forgets the followers that need the log no longer.
+    pub(super) fn update(&mut self, state: &State) {
+        if self.followers.is_empty() {
+            return;
+        }
+        let peers = state.node.status().peers;
+        self.followers.retain(|id, follower| {
+            let Some(peer) = peers.iter().find(|peer| peer.id == *id) else { return false };
+            let (index, since) = follower.goal;
+            if peer.matched >= index {
+                follower.goal = (state.applied, state.now);
+                let is_quick = state.now.saturating_sub(since) < state.election_timeout();
+                if is_quick || peer.matched >= state.applied {
+                    return false;
+                }
+            }
+            state.now < follower.until
+        });
+    }
+
+    pub(super) fn image_bytes(&self) -> impl Iterator<Item = u64> {
+        self.followers.values().map(|follower| follower.image_bytes)
+    }
+}

@@ -1,0 +1,207 @@
+//! Opens the database of a starting node, and checks that it belongs to the log.
+
+use std::io;
+use std::sync::Arc;
+
+use raft_core::{EntryId, LogIndex, Restored, SnapshotMeta};
+
+use crate::codec::image::STUB_BYTES;
+use crate::error::{StartError, with_causes};
+use crate::replica::applier::Opened;
+use crate::replica::bookmark::{Bookmark, Unreadable};
+use crate::replica::driver::Home;
+use crate::replica::machine::Machine;
+use crate::runtime::blocking;
+use crate::storage::{StateFolder, StorageError};
+use crate::{ClusterId, Runtime, Storage};
+
+/// The machine of a starting node.
+pub(super) struct Loaded {
+    pub(super) machine: Box<dyn Machine>,
+    pub(super) database: Option<Opened>,
+    pub(super) home: Home,
+}
+
+/// Why the bookmark of a database is not known.
+enum Unusable {
+    Damaged(String),
+    Other(StartError),
+}
+
+impl Loaded {
+    /// `lost` is the entry with which a damaged log has ended.
+    pub(super) async fn open(
+        mut machine: Box<dyn Machine>,
+        own_version: u32,
+        storage: &Arc<dyn Storage>,
+        runtime: &dyn Runtime,
+        (log, lost): (&mut Restored, Option<EntryId>),
+    ) -> Result<Loaded, StartError> {
+        let saved = if machine.commits() { None } else { machine.saved_bookmark() };
+        let folder = storage.data_dir().map(|(fs, dir)| StateFolder::new(fs, &dir));
+        let (home, advice) = match (&saved, &folder) {
+            (None, _) if !machine.commits() => {
+                return Ok(Loaded { machine, database: None, home: Home::Snapshots });
+            }
+            (None, Some(folder)) => {
+                let path = folder.path.display();
+                (
+                    Home::Folder,
+                    format!(
+                        "move {path} away, and the node rebuilds it if the log or another node has the state"
+                    ),
+                )
+            }
+            (None, None) => (Home::Snapshots, KEEP_TOGETHER.to_owned()),
+            (Some(_), _) => (Home::OwnDatabase, KEEP_TOGETHER.to_owned()),
+        };
+        let (storage, recovered_at) = (Arc::clone(storage), before_recovery(log));
+        let work = move || {
+            let clusters = folder.as_ref().map(StateFolder::clusters).unwrap_or_default();
+            let bookmark = match saved {
+                Some(saved) => decode(&saved, own_version),
+                None => open_or_replace(&mut *machine, own_version, folder.as_ref(), &*storage)
+                    .and_then(|found| match (found, recovered_at) {
+                        (Some(found), Some(at))
+                            if found.is_cut_off(&at, &clusters) && has_stub(&*storage)? =>
+                        {
+                            move_back(&mut *machine, found, at, &clusters).map(Some)
+                        }
+                        (found, _) => Ok(found),
+                    }),
+            };
+            (machine, bookmark, clusters)
+        };
+        let done = blocking(runtime, "open database", work).await;
+        let (machine, bookmark, clusters) = done.map_err(|_| StorageError::Stopped)?;
+        let refused = |problem| StartError::Database { problem };
+        let bookmark = bookmark.map_err(|unusable| match unusable {
+            Unusable::Damaged(problem) => {
+                refused(format!("{problem}; let the node join again with an empty disk"))
+            }
+            Unusable::Other(error) => error,
+        })?;
+        if let Some(bookmark) = &bookmark {
+            let checked = bookmark.check(log, lost, &clusters);
+            checked.map_err(|problem| refused(format!("{problem}; {advice}")))?;
+            bookmark.raise_commit(log);
+        }
+        let database = Some(Opened { bookmark, cluster: clusters.first().copied() });
+        Ok(Loaded { machine, database, home })
+    }
+}
+
+const KEEP_TOGETHER: &str = "keep or delete the database and the data directory together";
+
+/// Returns the last entry of the database in `folder`, which is 0 if the database is lost or damaged.
+/// The caller has locked the data directory. The database is closed afterwards.
+pub(crate) fn last_in(
+    machine: &mut dyn Machine,
+    folder: &StateFolder,
+) -> Result<LogIndex, StorageError> {
+    // A new database would hide the loss from a backup or a recovery.
+    if folder.is_empty()? {
+        return folder.create().map(|()| LogIndex::ZERO);
+    }
+    let found = open(machine, u32::MAX, Some(folder));
+    machine.open(None).map_err(StorageError::io("close", &folder.path))?;
+    // The start will refuse these databases, so they must cause no repair.
+    let refused = LogIndex(u64::MAX);
+    match found {
+        Ok(Some(bookmark)) if bookmark.other_cluster(&folder.clusters()).is_some() => Ok(refused),
+        Ok(Some(bookmark)) => Ok(bookmark.index()),
+        Ok(None) | Err(Unusable::Damaged(_)) => Ok(LogIndex::ZERO),
+        Err(Unusable::Other(StartError::Storage(error))) => Err(error),
+        Err(Unusable::Other(_)) => Ok(refused),
+    }
+}
+
+/// Opens the database. Replaces a damaged one by a new one, unless the snapshot is a stub that
+/// refers to it.
+fn open_or_replace(
+    machine: &mut dyn Machine,
+    own_version: u32,
+    folder: Option<&StateFolder>,
+    storage: &dyn Storage,
+) -> Result<Option<Bookmark>, Unusable> {
+    let found = open(machine, own_version, folder);
+    let (Err(Unusable::Damaged(problem)), Some(folder)) = (&found, folder) else { return found };
+    if has_stub(storage)? {
+        return found;
+    }
+    tracing::warn!(path = %folder.path.display(), %problem, "replacing a damaged database");
+    machine.open(None).map_err(StorageError::io("close", &folder.path))?;
+    folder.clear()?;
+    open(machine, own_version, Some(folder))
+}
+
+fn has_stub(storage: &dyn Storage) -> Result<bool, StorageError> {
+    Ok(storage.open_snapshot()?.is_some_and(|snapshot| snapshot.len_bytes() == STUB_BYTES))
+}
+
+/// If `log` is compacted and ends with the two entries of a recovery, returns the entry before them.
+/// No leader begins its term with a configuration, but a recovery does.
+fn before_recovery(log: &Restored) -> Option<SnapshotMeta> {
+    let ((first, _), earlier) = log.configurations.split_last()?;
+    let (index, end) = (first.previous(), log.terms.last());
+    let last = EntryId::new(log.terms.term(index)?, index);
+    let configuration = earlier.last().map_or(&log.start.configuration, |(_, it)| it).clone();
+    (end.index == first.next()
+        && log.terms.term(*first)? > last.term
+        && log.start.last.index > LogIndex::ZERO)
+        .then_some(SnapshotMeta { last, configuration })
+}
+
+/// A recovery from a damaged log cuts off entries that the database contains. The database is the only
+/// copy of the state, so it counts as the state at `meta` from now on. No other node can get another state
+/// for that entry, because the log is compacted and the snapshot is a stub.
+fn move_back(
+    machine: &mut dyn Machine,
+    mut bookmark: Bookmark,
+    meta: SnapshotMeta,
+    clusters: &[ClusterId],
+) -> Result<Bookmark, Unusable> {
+    let (contains, log) = (bookmark.index().0, meta.last.index.0);
+    tracing::warn!(contains, log, "the database keeps the entries that the recovery has cut off");
+    let saved = bookmark.move_to(meta, clusters.first().copied());
+    saved.and_then(|it| machine.save_with_bookmark(&it)).map_err(|it| Unusable::other(&it))?;
+    Ok(bookmark)
+}
+
+fn open(
+    machine: &mut dyn Machine,
+    own_version: u32,
+    folder: Option<&StateFolder>,
+) -> Result<Option<Bookmark>, Unusable> {
+    folder.map(StateFolder::create).transpose()?;
+    let path = folder.map(|folder| &*folder.path);
+    match (machine.open(path), path) {
+        (Ok(saved), _) => decode(&saved, own_version),
+        (Err(error), _) if error.kind() == io::ErrorKind::InvalidData => {
+            Err(Unusable::Damaged(format!("it is damaged: {}", with_causes(&error))))
+        }
+        (Err(error), Some(path)) => {
+            Err(StorageError::io("open the database in", path)(error).into())
+        }
+        (Err(error), None) => Err(Unusable::other(&error)),
+    }
+}
+
+fn decode(saved: &[u8], own_version: u32) -> Result<Option<Bookmark>, Unusable> {
+    Bookmark::decode(saved, own_version).map_err(|error| match error {
+        Unreadable::Damaged => Unusable::Damaged("its bookmark is damaged".to_owned()),
+        Unreadable::Refused(error) => Unusable::other(&error),
+    })
+}
+
+impl Unusable {
+    fn other(error: &io::Error) -> Unusable {
+        Unusable::Other(StartError::Database { problem: with_causes(error) })
+    }
+}
+
+impl From<StorageError> for Unusable {
+    fn from(error: StorageError) -> Unusable {
+        Unusable::Other(error.into())
+    }
+}

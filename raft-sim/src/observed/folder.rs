@@ -1,0 +1,161 @@
+//! A [`Folder`] gives any state machine a [`raft_rsm::Database`] on the simulated disk of its node.
+//!
+//! Each commit and each save stores the bookmark with an image of the machine. A machine that has a
+//! database of its own keeps that one in memory, and gets the same calls.
+
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use raft_rsm::raft_core::EntryId;
+use raft_rsm::{Reader, StateMachine};
+
+use super::database::failed;
+use super::{Database, Observer};
+use crate::disk::{DatabaseFile, Disk};
+use crate::event::{Digest, Event};
+use crate::model::machine::{create, save};
+use crate::workload::Factory;
+
+/// The path of the database on the disk of each node.
+pub(crate) const FOLDER_FILE: &str = "/data/state/database";
+
+pub(crate) struct Folder<M> {
+    disk: Disk,
+    factory: Factory<M>,
+    /// Holds only [`Database::may_return`], which must outlast a damaged database. The first save writes it.
+    marker: Option<Database>,
+    has_reader: bool,
+    /// `None` unless the node has opened the database.
+    file: Option<DatabaseFile>,
+    bookmark: Vec<u8>,
+    committed: Arc<Mutex<Committed<M>>>,
+}
+
+/// The image of the latest commit, and a machine that a query has restored from it.
+struct Committed<M> {
+    /// `None` for the initial state.
+    image: Option<Vec<u8>>,
+    copy: Option<M>,
+}
+
+impl<M: StateMachine> Folder<M> {
+    pub(crate) fn new(
+        disk: Disk,
+        factory: Factory<M>,
+        marker: Option<Database>,
+        has_reader: bool,
+    ) -> Folder<M> {
+        let committed = Arc::new(Mutex::new(Committed { image: None, copy: None }));
+        Folder { disk, factory, marker, has_reader, file: None, bookmark: Vec::new(), committed }
+    }
+
+    /// Replaces `machine` by one with the state in `folder`, and returns the bookmark.
+    pub(super) fn open(&mut self, machine: &mut M, folder: Option<&Path>) -> io::Result<Vec<u8>> {
+        self.file = None;
+        let Some(folder) = folder else { return Ok(Vec::new()) };
+        let (file, content) = self.disk.open_database(&folder.join("database"))?;
+        let (bookmark, image) = decode(&content)?.unzip();
+        *machine = restored(&self.factory, image.as_deref())?;
+        *lock(&self.committed) = Committed { image, copy: None };
+        (self.file, self.bookmark) = (Some(file), bookmark.unwrap_or_default());
+        Ok(self.bookmark.clone())
+    }
+
+    /// Saves `frame` as the bookmark, or commits it as an addition.
+    pub(super) fn write(
+        &mut self,
+        machine: &mut M,
+        observer: &Observer,
+        frame: &[u8],
+        is_save: bool,
+    ) -> io::Result<()> {
+        let last = last_of(frame).ok_or_else(|| io::Error::other("the bookmark has no entry"))?;
+        observer.emit(Event::StateSaving { node: observer.node, last });
+        match machine.database() {
+            Some(own) if !is_save => own.commit(frame)?,
+            Some(_) | None => save(machine)?,
+        }
+        if let Some(marker) = self.marker.take_if(|_| is_save) {
+            marker.write(&[], &[])?;
+        }
+        let mut image = Vec::new();
+        machine.snapshot().write_to(&mut image)?;
+        let bookmark = [if is_save { &[] } else { &self.bookmark[..] }, frame].concat();
+        let body = postcard::to_allocvec(&bookmark.len()).map_err(io::Error::other)?;
+        let body = [&body[..], &bookmark, &image].concat();
+        let content = [&Digest::of(&body).0.to_le_bytes()[..], &body].concat();
+        let file = self.file.as_ref().ok_or(io::ErrorKind::NotConnected)?;
+        let written = file.write(content, is_save).map_err(failed);
+        observer.ledger.count(match &written {
+            Ok(()) => "commits of databases",
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => "commits on a full disk",
+            Err(_) => "failed commits",
+        });
+        written?;
+        self.bookmark = bookmark;
+        *lock(&self.committed) = Committed { image: Some(image), copy: None };
+        Ok(())
+    }
+
+    /// Returns the machine's own reader, or one that answers from the image of the latest commit.
+    pub(super) fn reader(&self, machine: &mut M) -> Option<Reader<M::Query, M::Answer>> {
+        let (factory, committed) = (Arc::clone(&self.factory), Arc::clone(&self.committed));
+        let from_image = move |query, _| {
+            let Committed { image, copy } = &mut *lock(&committed);
+            let restore = || restored(&factory, image.as_deref());
+            let restore = || restore().unwrap_or_else(|error| panic!("cannot restore: {error}"));
+            copy.get_or_insert_with(restore).query(query)
+        };
+        let own = machine.database().and_then(|own| own.reader());
+        own.or(Some(Arc::new(from_image))).filter(|_| self.has_reader)
+    }
+}
+
+impl<M> std::fmt::Debug for Folder<M> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Folder").finish_non_exhaustive()
+    }
+}
+
+fn restored<M: StateMachine>(factory: &Factory<M>, image: Option<&[u8]>) -> io::Result<M> {
+    let mut machine = create(&**factory);
+    if let Some(mut image) = image {
+        machine.restore(&mut image)?;
+        save(&mut machine)?;
+    }
+    Ok(machine)
+}
+
+/// Returns the bookmark and the image in a file, or `None` if the file is empty.
+fn decode(content: &[u8]) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
+    if content.is_empty() {
+        return Ok(None);
+    }
+    let parts = content
+        .split_first_chunk()
+        .filter(|(digest, body)| Digest::of(body).0.to_le_bytes() == **digest)
+        .and_then(|(_, body)| postcard::take_from_bytes::<usize>(body).ok())
+        .and_then(|(bookmark_bytes, rest)| rest.split_at_checked(bookmark_bytes));
+    let (bookmark, image) = parts.ok_or(io::ErrorKind::InvalidData)?;
+    Ok(Some((bookmark.to_vec(), image.to_vec())))
+}
+
+/// Returns the entry in the last frame of a bookmark. A frame has a checksum, and then a body that begins
+/// with the entry.
+pub(super) fn last_of(mut bookmark: &[u8]) -> Option<EntryId> {
+    let mut body: &[u8] = &[];
+    while !bookmark.is_empty() {
+        ((_, body), bookmark) = postcard::take_from_bytes::<([u8; 4], &[u8])>(bookmark).ok()?;
+    }
+    Some(postcard::take_from_bytes(body).ok()?.0)
+}
+
+/// Returns the last entry of the database whose file has this content.
+pub(crate) fn last_in_file(content: &[u8]) -> Option<EntryId> {
+    last_of(&decode(content).ok()??.0)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,85 @@
+//! The error of a command or a query, and the errors that stop a node instead.
+
+use std::io;
+
+use rusqlite::ffi;
+use serde::{Deserialize, Serialize};
+
+/// Why a command or a query has failed. A failed command has changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+#[non_exhaustive]
+pub struct SqlError {
+    /// The [extended result code](https://www.sqlite.org/rescode.html), such as 2067 for a violated
+    /// `UNIQUE` constraint. It is 0 if the error does not come from SQLite itself.
+    pub code: i32,
+    /// The reason.
+    pub message: String,
+}
+
+impl SqlError {
+    /// Creates an error of your own, with which a command undoes its changes.
+    #[must_use]
+    pub fn new(message: impl Into<String>) -> SqlError {
+        SqlError { code: 0, message: message.into() }
+    }
+
+    pub(crate) fn primary_code(&self) -> i32 {
+        self.code & 0xff
+    }
+
+    /// Whether the error depends on this node's disk, memory or locks. The other nodes would give
+    /// another response.
+    pub(crate) fn is_local(&self) -> bool {
+        let is_determined = matches!(
+            self.primary_code(),
+            ffi::SQLITE_OK
+                | ffi::SQLITE_ERROR
+                | ffi::SQLITE_ABORT
+                | ffi::SQLITE_LOCKED
+                | ffi::SQLITE_TOOBIG
+                | ffi::SQLITE_CONSTRAINT
+                | ffi::SQLITE_MISMATCH
+                | ffi::SQLITE_MISUSE
+                | ffi::SQLITE_AUTH
+                | ffi::SQLITE_RANGE
+        );
+        // A command can damage a virtual table, and a query can try to write.
+        !is_determined && ![ffi::SQLITE_CORRUPT_VTAB, ffi::SQLITE_READONLY].contains(&self.code)
+    }
+
+    pub(crate) fn is_damage(&self) -> bool {
+        [ffi::SQLITE_CORRUPT, ffi::SQLITE_NOTADB].contains(&self.primary_code())
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        [ffi::SQLITE_FULL, ffi::SQLITE_IOERR_SHMSIZE].contains(&self.code)
+    }
+
+    /// The kinds are those that [`raft_rsm::Database`] defines.
+    pub(crate) fn into_io(self) -> io::Error {
+        let kind = match () {
+            () if self.is_damage() => io::ErrorKind::InvalidData,
+            () if self.is_full() => io::ErrorKind::StorageFull,
+            () => io::ErrorKind::Other,
+        };
+        io::Error::new(kind, self)
+    }
+}
+
+impl From<rusqlite::Error> for SqlError {
+    fn from(error: rusqlite::Error) -> SqlError {
+        if let rusqlite::Error::SqlInputError { error, msg, .. } = error {
+            // The offset of the error is left out, because a node with a cached statement lacks it.
+            return SqlError { code: error.extended_code.into(), message: msg };
+        }
+        SqlError {
+            code: error.sqlite_extended_error_code().unwrap_or(0),
+            message: error.to_string(),
+        }
+    }
+}
+
+pub(crate) fn to_io(error: rusqlite::Error) -> io::Error {
+    SqlError::from(error).into_io()
+}

@@ -1,0 +1,164 @@
+//! A replicated state machine for [`raft_rsm`] whose state is an SQLite database.
+//!
+//! You implement [`SqlMachine`]: a list of migrations, `apply` and `query`. [`Sqlite`] does the rest:
+//! transactions, sessions, snapshots, queries beside commands, and the repair of a lost file.
+//!
+//! ```
+//! use raft_rsm::testing::TestCluster;
+//! use raft_rsm::{Context, block_on};
+//! use raft_sqlite::rusqlite::Connection;
+//! use raft_sqlite::{SqlError, SqlMachine, Sqlite};
+//!
+//! struct Names;
+//!
+//! impl SqlMachine for Names {
+//!     type Command = String;
+//!     type Response = i64;
+//!     type Query = i64;
+//!     type Answer = String;
+//!
+//!     const MIGRATIONS: &[&str] = &["CREATE TABLE names (id INTEGER PRIMARY KEY, name TEXT UNIQUE)"];
+//!
+//!     fn apply(transaction: &Connection, _: &Context, name: String) -> Result<i64, SqlError> {
+//!         Ok(transaction.prepare_cached("INSERT INTO names (name) VALUES (?)")?.insert([name])?)
+//!     }
+//!
+//!     fn query(view: &Connection, id: i64) -> Result<String, SqlError> {
+//!         Ok(view.query_one("SELECT name FROM names WHERE id = ?", [id], |row| row.get(0))?)
+//!     }
+//! }
+//!
+//! // A program passes the machine to `raft_service::run` or to `raft_rsm::serve` instead.
+//! let cluster = TestCluster::start(3, Sqlite::<Names>::default);
+//! let client = cluster.client();
+//! assert_eq!(block_on(client.propose(&"Ada".to_owned()))?, Ok(1));
+//! let again = block_on(client.propose(&"Ada".to_owned()))?;
+//! assert_eq!(again.unwrap_err().message, "UNIQUE constraint failed: names.name");
+//! assert_eq!(block_on(client.query(&1))?, Ok("Ada".to_owned()));
+//! # Ok::<(), raft_rsm::ClientError>(())
+//! ```
+//!
+//! The page "SQLite" of the manual has the rules for SQL, and explains the operation.
+//!
+//! The feature `bundled` is on by default. Without it, the crate links the SQLite of the system, which
+//! must have version 3.45 or later.
+
+// | file | job |
+// |---|---|
+// | `machine.rs` | implements the traits of `raft-rsm` |
+// | `writer.rs` | the connection that applies commands, and its transaction |
+// | `guard.rs` | keeps a user's statements from breaking the replication |
+// | `functions.rs` | replaces the SQL functions that differ between nodes |
+// | `image.rs` | the format of a snapshot |
+// | `files.rs` | the files in the node's folder, and the connections that read them |
+// | `checkpoints.rs` | moves the write-ahead log into the database, beside the commands |
+
+mod checkpoints;
+mod error;
+mod files;
+mod functions;
+mod guard;
+mod image;
+mod machine;
+mod writer;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use raft_rsm::{Context, Principal};
+pub use rusqlite;
+use rusqlite::Connection;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub use crate::error::SqlError;
+pub use crate::machine::Sqlite;
+
+/// The schema, the commands and the queries of a service. [`Sqlite`] makes a
+/// [`StateMachine`](raft_rsm::StateMachine) of it, whose rules for the four types apply here too.
+///
+/// The functions get no `self`, because the whole state must be in the database.
+pub trait SqlMachine: 'static {
+    /// A command that changes the database.
+    type Command: Serialize + DeserializeOwned + Send + 'static;
+    /// The result of a successful command.
+    type Response: Serialize + DeserializeOwned + Send + 'static;
+    /// A question about the database.
+    type Query: Serialize + DeserializeOwned + Send + 'static;
+    /// The result of a successful query.
+    type Answer: Serialize + DeserializeOwned + Send + 'static;
+
+    /// The SQL that leads to each [version](raft_rsm::StateMachine::version) of the service. The first
+    /// item creates the schema. Append an item for each new version, and never change a released one.
+    ///
+    /// All nodes run an item at the entry that puts its version in force. Until then, a new program
+    /// works on the old schema: see [`Context::version`], and `PRAGMA user_version` in queries. A new
+    /// cluster also has version 1 until all its members have started.
+    ///
+    /// A node does not start if a migration fails on an empty database. If one fails on the real data, all
+    /// nodes stop. Correct it then, and start them again.
+    const MIGRATIONS: &'static [&'static str];
+
+    /// Applies a command in its own (nested) transaction. Every node must make the same changes.
+    ///
+    /// The SQL function `log_time()` returns [`Context::time`] in milliseconds. Functions whose results
+    /// differ between nodes, such as `random()` and `datetime('now')`, fail.
+    ///
+    /// # Errors
+    /// The command changes nothing, and the client gets the error. An error of the disk stops the node
+    /// instead. So pass on each error that you do not expect, with `?`.
+    fn apply(
+        transaction: &Connection,
+        context: &Context,
+        command: Self::Command,
+    ) -> Result<Self::Response, SqlError>;
+
+    /// Answers a query. All statements see the same state, and cannot change it. Commands go on meanwhile.
+    ///
+    /// # Errors
+    /// As for [`SqlMachine::apply`].
+    fn query(view: &Connection, query: Self::Query) -> Result<Self::Answer, SqlError>;
+
+    /// See [`raft_rsm::StateMachine::service_name`].
+    #[must_use]
+    fn service_name() -> Option<&'static str> {
+        None
+    }
+
+    /// See [`raft_rsm::StateMachine::since`].
+    #[must_use]
+    fn since(command: &Self::Command) -> u32 {
+        let _ = command;
+        1
+    }
+
+    /// Checks a command before it enters the log: see [`raft_rsm::StateMachine::admission`].
+    ///
+    /// # Errors
+    /// The reason why no client may send the command.
+    fn admit(command: &Self::Command) -> Result<(), String> {
+        let _ = command;
+        Ok(())
+    }
+
+    /// Checks the sender of a command: see [`raft_rsm::StateMachine::authorization`].
+    ///
+    /// # Errors
+    /// The reason why this client may not send the command.
+    fn authorize(client: Option<&Principal>, command: &Self::Command) -> Result<(), String> {
+        let (_, _) = (client, command);
+        Ok(())
+    }
+
+    /// Returns a short `SELECT` statement, whose rows the nodes compare as their
+    /// [digest](raft_rsm::StateMachine::digest). Default: `None`.
+    #[must_use]
+    fn digest_sql(context: &Context) -> Option<String> {
+        let _ = context;
+        None
+    }
+}
+
+/// A panic stops the node, so no later call depends on the data of a poisoned lock.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,53 @@
+//! A real file system that runs full. The test starts itself again with a small tmpfs, in namespaces of
+//! its own.
+
+use std::process::Command;
+use std::{env, fs};
+
+use raft_rsm::{Begin, ProposeError, block_on};
+use test_support::{Ran, eventually, skip};
+
+use crate::cluster::Nodes;
+
+const SMALL_DISK: &str = "RAFT_SQLITE_SMALL_DISK";
+
+#[test]
+fn full_disk_refuses_commands_and_loses_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let in_namespace = |script: &str| {
+        let mut command = Command::new("unshare");
+        let script = format!("mount -t tmpfs -o size=20m tmpfs \"${SMALL_DISK}\" && {script}");
+        command.args(["--map-root-user", "--mount", "sh", "-c", &script]);
+        command.arg(env::current_exe().unwrap()).env(SMALL_DISK, dir.path());
+        command
+    };
+    if !in_namespace("true").output().is_ok_and(|output| output.status.success()) {
+        return skip("`unshare` cannot mount a tmpfs");
+    }
+    let ran =
+        Ran::of(&mut in_namespace("exec \"$0\" --exact full_disk::on_small_disk --ignored")).ok();
+    assert!(ran.text().contains("1 passed"), "{}", ran.text());
+}
+
+#[test]
+#[ignore = "another test runs it as a process"]
+fn on_small_disk() {
+    let Ok(dir) = env::var(SMALL_DISK) else { return };
+    let mut nodes = Nodes::new(1);
+    nodes.dir = dir.into();
+    let (raft, ballast) = (nodes.start(1, Begin::Anew), nodes.dir.join("ballast"));
+    fs::write(&ballast, vec![1; 14 << 20]).unwrap();
+    nodes.add(1..=3);
+    // The command is short, so only the database finds the disk full.
+    let large = "CREATE TABLE large AS SELECT zeroblob(5 * 1024 * 1024) AS content";
+    assert_eq!(block_on(raft.propose(large.to_owned())), Ok(Ok(String::new())));
+    eventually("a full disk", || raft.status().disk_full.then_some(()));
+    assert_eq!(block_on(raft.propose("SELECT 1".to_owned())), Err(ProposeError::DiskFull));
+    let length = "SELECT length(content), (SELECT count(*) FROM notes) FROM large";
+    assert_eq!(block_on(raft.query(length.to_owned())), Ok(Ok("5242880|3".to_owned())));
+
+    fs::remove_file(ballast).unwrap();
+    nodes.wait_for_file(1, length, "5242880|3");
+    nodes.add(1..=5);
+    block_on(raft.shutdown());
+}

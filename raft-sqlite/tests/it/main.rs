@@ -1,0 +1,86 @@
+//! Tests with a machine whose commands and queries are SQL texts.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
+
+mod cluster;
+mod full_disk;
+mod images;
+mod sql;
+
+use std::sync::{Condvar, Mutex};
+use std::time::Duration;
+
+use raft_rsm::{Context, LogIndex, StateMachine, Term};
+use raft_sqlite::rusqlite::Connection;
+use raft_sqlite::rusqlite::types::ValueRef;
+use raft_sqlite::{SqlError, SqlMachine, Sqlite};
+
+/// Runs each line as a statement, and returns the rows of the last one. A line that begins with `?`
+/// ignores its error.
+struct Texts<const VERSION: usize = 1>;
+
+type Machine<const VERSION: usize = 1> = Sqlite<Texts<VERSION>>;
+
+const MIGRATIONS: [&str; 2] = [
+    "CREATE TABLE notes (id INTEGER PRIMARY KEY, text TEXT UNIQUE)",
+    "ALTER TABLE notes ADD COLUMN length INTEGER; UPDATE notes SET length = length(text)",
+];
+
+/// The line `-- wait` sets this value to 1, and waits until it is 2.
+static REPORT: (Mutex<u8>, Condvar) = (Mutex::new(0), Condvar::new());
+
+impl<const VERSION: usize> SqlMachine for Texts<VERSION> {
+    type Command = String;
+    type Response = String;
+    type Query = String;
+    type Answer = String;
+
+    const MIGRATIONS: &[&str] = MIGRATIONS.split_at(VERSION).0;
+
+    fn apply(transaction: &Connection, _: &Context, lines: String) -> Result<String, SqlError> {
+        Self::query(transaction, lines)
+    }
+
+    fn query(view: &Connection, lines: String) -> Result<String, SqlError> {
+        lines.lines().try_fold(String::new(), |before, line| match line.strip_prefix('?') {
+            Some(line) => Ok(rows(view, line).unwrap_or_default()),
+            None if line == "-- wait" => {
+                let mut step = REPORT.0.lock().unwrap();
+                *step = 1;
+                drop(REPORT.1.wait_while(step, |step| *step < 2));
+                Ok(before)
+            }
+            None => rows(view, line),
+        })
+    }
+
+    fn digest_sql(_: &Context) -> Option<String> {
+        Some("SELECT text FROM notes WHERE id = 1".to_owned())
+    }
+}
+
+fn rows(connection: &Connection, sql: &str) -> Result<String, SqlError> {
+    let mut statement = connection.prepare_cached(sql)?;
+    let (columns, mut rows, mut lines) = (statement.column_count(), statement.raw_query(), vec![]);
+    while let Some(row) = rows.next()? {
+        let text = |at| match row.get_ref_unwrap(at) {
+            ValueRef::Null => "null".to_owned(),
+            ValueRef::Integer(number) => number.to_string(),
+            ValueRef::Real(number) => format!("{number:?}"),
+            ValueRef::Text(text) => text.escape_ascii().to_string(),
+            ValueRef::Blob(blob) => format!("{blob:?}"),
+        };
+        lines.push((0..columns).map(text).collect::<Vec<_>>().join("|"));
+    }
+    Ok(lines.join(" "))
+}
+
+fn apply(machine: &mut Machine, lines: &str) -> Result<String, SqlError> {
+    let context = Context { index: LogIndex(1), term: Term(1), time: Duration::from_millis(1500) };
+    machine.apply(&context, lines.to_owned())
+}
+
+#[track_caller]
+fn query(machine: &Machine, lines: &str) -> String {
+    machine.query(lines.to_owned()).unwrap()
+}

@@ -1,0 +1,271 @@
+//! The rules for the SQL of commands and queries.
+
+use std::fs::File;
+use std::io::Read;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use raft_rsm::testing::while_in_force;
+use raft_rsm::{Context, Database, LogIndex, StateMachine, Term};
+use raft_sqlite::rusqlite::Connection;
+use raft_sqlite::{SqlError, SqlMachine, Sqlite};
+
+use crate::{Machine, apply, query};
+
+#[track_caller]
+fn assert_fails(machine: &mut Machine, lines: &str, words: &str) {
+    let error = apply(machine, lines).unwrap_err();
+    assert!(error.message.contains(words), "{lines}: {error}");
+}
+
+#[test]
+fn functions_that_differ_fail_only_in_commands() {
+    let machine = &mut Machine::default();
+    for call in [
+        "random()",
+        "randomblob(4)",
+        "CURRENT_TIMESTAMP",
+        "current_date",
+        "date()",
+        "datetime('NOW', '+1 day')",
+        "time(CAST('now' AS BLOB))",
+        "julianday('now' || char(0) || 'x')",
+        "unixepoch('subsec')",
+        "strftime('%s')",
+        "datetime(0, 'unixepoch', 'localtime')",
+        "timediff('2020-01-01', 'subsec')",
+        "sqlite_version()",
+        "total_changes()",
+    ] {
+        assert_fails(machine, &format!("SELECT {call}"), "differs between nodes");
+        assert_eq!(query(machine, &format!("SELECT {call} NOT NULL")), "1", "{call}");
+    }
+}
+
+#[test]
+fn functions_that_differ_fail_in_defaults_views_and_triggers() {
+    let machine = &mut Machine::default();
+    let schema = "CREATE TABLE events (name, at DEFAULT CURRENT_TIMESTAMP)
+        CREATE VIEW dice AS SELECT random()
+        CREATE TRIGGER noted AFTER INSERT ON notes BEGIN SELECT date(new.text); END";
+    apply(machine, schema).unwrap();
+    assert_fails(machine, "INSERT INTO events (name) VALUES (1)", "use log_time()");
+    assert_fails(machine, "SELECT * FROM dice", "it is random");
+    assert_fails(machine, "INSERT INTO notes (text) VALUES ('now')", "reads the clock");
+}
+
+#[test]
+fn fixed_dates_and_the_log_time_work() {
+    let machine = &mut Machine::default();
+    apply(machine, "CREATE INDEX by_day ON notes (date(text))").unwrap();
+    apply(machine, "INSERT INTO notes (text) VALUES ('2024-02-28 10:00')").unwrap();
+    let sql = "SELECT date(text, '+1 day'), unixepoch(text, 'subsec'), log_time() FROM notes";
+    assert_eq!(apply(machine, sql).unwrap(), "2024-02-29|1709114400.0|1500");
+}
+
+#[test]
+fn statements_outside_of_the_replication_are_refused() {
+    let machine = &mut Machine::default();
+    machine.commit(b"fills the cache of statements").unwrap();
+    for (sql, words) in [
+        ("COMMIT", "a transaction already"),
+        ("BEGIN IMMEDIATE", "a transaction already"),
+        ("ATTACH ':memory:' AS other", "cannot be attached"),
+        ("ATTACH ':mem' || 'ory:' AS other", "cannot be attached"),
+        ("PRAGMA foreign_keys = OFF", "PRAGMA is not replicated"),
+        ("PRAGMA user_version = 7", "PRAGMA is not replicated"),
+        ("ANALYZE", "order of rows"),
+        ("CREATE TEMP TABLE scratch (x)", "temporary objects"),
+        ("CREATE TABLE temp.scratch (x)", "temporary objects"),
+        (
+            "CREATE TRIGGER temp.noted AFTER INSERT ON notes BEGIN SELECT 1; END",
+            "temporary objects",
+        ),
+        ("CREATE VIEW temp.scratch AS SELECT 1", "temporary objects"),
+        ("SELECT count(*) FROM dbstat", "the file of this node"),
+        ("INSERT INTO notes (id) VALUES (9223372036854775807)", "at random"),
+        ("RELEASE _raft_command", "belong to the replication"),
+        ("SELECT count(*) FROM _raft_bookmark", "belong to the replication"),
+        ("DROP TABLE _RAFT_bookmark", "belong to the replication"),
+        ("ROLLBACK TO _raft_command", "belong to the replication"),
+        (
+            "CREATE TABLE late (x REFERENCES notes DEFERRABLE INITIALLY DEFERRED)",
+            "deferred foreign key",
+        ),
+    ] {
+        assert_fails(machine, sql, words);
+    }
+    assert_eq!(query(machine, "SELECT count(*) FROM sqlite_schema WHERE name = 'late'"), "0");
+}
+
+#[test]
+fn failed_command_changes_nothing_and_keeps_earlier_ones() {
+    for failing in [
+        "INSERT INTO notes (text) VALUES ('first')",
+        "INSERT OR FAIL INTO notes (text) VALUES ('third'), ('first')",
+        "INSERT OR ROLLBACK INTO notes (text) VALUES ('first')",
+        "?INSERT OR ROLLBACK INTO notes (text) VALUES ('first')\n?INSERT INTO notes (text) VALUES ('late')",
+        "?INSERT OR ROLLBACK INTO notes (text) VALUES ('first')\nSAVEPOINT own",
+        "SAVEPOINT own\nSELECT missing",
+        "INSERT INTO sqlite_sequence VALUES ('counted', 9223372036854775807)\nINSERT INTO counted VALUES (NULL)",
+    ] {
+        let machine = &mut Machine::default();
+        apply(machine, "CREATE TABLE counted (id INTEGER PRIMARY KEY AUTOINCREMENT)").unwrap();
+        apply(machine, "INSERT INTO notes (text) VALUES ('first')").unwrap();
+        let lines = format!("INSERT INTO notes (text) VALUES ('second')\n{failing}");
+        assert!(apply(machine, &lines).is_err(), "{failing}");
+        machine.commit(b"frame").unwrap();
+        assert_eq!(query(machine, "SELECT * FROM notes"), "1|first", "{failing}");
+    }
+}
+
+/// Version 2 copies a table to which other rows refer, and version 3 breaks the reference.
+struct Family;
+
+impl SqlMachine for Family {
+    type Command = ();
+    type Response = ();
+    type Query = ();
+    type Answer = i64;
+
+    const MIGRATIONS: &[&str] = &[
+        "CREATE TABLE parents (id INTEGER PRIMARY KEY); INSERT INTO parents VALUES (1);
+         CREATE TABLE children (parent REFERENCES parents ON DELETE CASCADE);
+         INSERT INTO children VALUES (1)",
+        "CREATE TABLE new (id INTEGER PRIMARY KEY) STRICT; INSERT INTO new SELECT * FROM parents;
+         DROP TABLE parents; ALTER TABLE new RENAME TO parents",
+        "DELETE FROM parents",
+    ];
+
+    fn apply(db: &Connection, _: &Context, (): ()) -> Result<(), SqlError> {
+        let mut delete = db.prepare("DELETE FROM parents RETURNING id")?;
+        let mut rows = delete.raw_query();
+        rows.next()?;
+        Ok(db.execute_batch("SAVEPOINT own")?)
+    }
+
+    fn query(db: &Connection, (): ()) -> Result<i64, SqlError> {
+        Ok(db.query_one("SELECT count(*) FROM children", [], |row| row.get(0))?)
+    }
+}
+
+const CONTEXT: Context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
+
+#[test]
+fn migration_can_copy_a_referenced_table_but_not_break_a_reference() {
+    let mut machine = Sqlite::<Family>::default();
+    while_in_force(2, || machine.migrate(&CONTEXT));
+    assert_eq!(machine.query(()), Ok(1));
+    let error = machine.open(Some(tempfile::tempdir().unwrap().path())).unwrap_err().to_string();
+    assert!(error.contains("version 3") && error.contains("children violates"), "{error}");
+}
+
+#[test]
+fn savepoint_within_a_statement_fails_only_the_command() {
+    let mut machine = Sqlite::<Family>::default();
+    assert!(machine.apply(&CONTEXT, ()).unwrap_err().message.contains("in progress"));
+    assert_eq!(machine.query(()), Ok(1));
+}
+
+#[test]
+fn cached_statements_follow_the_schema() {
+    let (machine, dir) = (&mut Machine::default(), tempfile::tempdir().unwrap());
+    machine.open(Some(dir.path())).unwrap();
+    let (all, reader) = ("SELECT * FROM notes", machine.reader().unwrap());
+    for (change, expected) in
+        [("INSERT INTO notes VALUES (1, 'a')", "1|a"), ("ALTER TABLE notes ADD x", "1|a|null")]
+    {
+        apply(machine, change).unwrap();
+        assert_eq!(apply(machine, all).unwrap(), expected);
+        machine.commit(b"frame").unwrap();
+        assert_eq!(reader(all.to_owned(), Duration::ZERO).unwrap(), expected);
+    }
+}
+
+#[test]
+fn wal_starts_again_although_queries_overlap() {
+    const SLOW: &str = "WITH up (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM up LIMIT 50000) \
+        SELECT count(*) FROM up, notes";
+    let (machine, dir) = (&mut Machine::default(), tempfile::tempdir().unwrap());
+    machine.open(Some(dir.path())).unwrap();
+    apply(machine, "CREATE TABLE blobs AS SELECT 0 AS data\nINSERT INTO notes DEFAULT VALUES")
+        .unwrap();
+    machine.commit(b"frame").unwrap();
+    let (reader, is_done) = (machine.reader().unwrap(), AtomicBool::new(false));
+    // These bytes of the header change whenever the WAL starts again.
+    let salt = || {
+        let mut header = [0; 24];
+        File::open(dir.path().join("state.db-wal")).unwrap().read_exact(&mut header).unwrap();
+        header
+    };
+    let first = salt();
+    let has_started_again = thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                while !is_done.load(Ordering::Relaxed) {
+                    reader(SLOW.to_owned(), Duration::ZERO).unwrap();
+                }
+            });
+        }
+        let has_started_again = (0..20_000).any(|round| {
+            apply(machine, &format!("UPDATE blobs SET data = zeroblob(100000 + {round})")).unwrap();
+            machine.commit(b"frame").unwrap();
+            salt() != first
+        });
+        is_done.store(true, Ordering::Relaxed);
+        has_started_again
+    });
+    assert!(has_started_again);
+}
+
+#[test]
+fn response_does_not_depend_on_earlier_commits() {
+    let responses = [false, true].map(|commits| {
+        let machine = &mut Machine::default();
+        apply(machine, "INSERT INTO notes VALUES (7, 'a'), (8, 'b')").unwrap();
+        if commits {
+            machine.commit(b"frame").unwrap();
+        }
+        apply(machine, "SELECT last_insert_rowid(), changes()")
+    });
+    assert_eq!(responses[0], responses[1]);
+}
+
+#[test]
+fn query_cannot_write_on_any_connection() {
+    let (mut machine, dir) = (Machine::<1>::default(), tempfile::tempdir().unwrap());
+    machine.open(Some(dir.path())).unwrap();
+    let (reader, sql) = (machine.reader().unwrap(), "INSERT INTO notes (text) VALUES ('a')");
+    let error = machine.query(sql.to_owned()).unwrap_err();
+    assert!(error.message.contains("readonly"), "{error}");
+    assert_eq!(reader(sql.to_owned(), Default::default()), Err(error));
+    assert_eq!(apply(&mut machine, sql), Ok(String::new()));
+}
+
+#[test]
+fn wrong_migration_or_foreign_file_prevents_the_start() {
+    struct Typo;
+    impl SqlMachine for Typo {
+        type Command = ();
+        type Response = ();
+        type Query = ();
+        type Answer = ();
+        const MIGRATIONS: &[&str] = &["CREATE TABLE notes (text)", "DROP TABLE nots"];
+
+        fn apply(_: &Connection, _: &Context, (): ()) -> Result<(), SqlError> {
+            Ok(())
+        }
+
+        fn query(_: &Connection, (): ()) -> Result<(), SqlError> {
+            Ok(())
+        }
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let error = Sqlite::<Typo>::default().open(Some(dir.path())).unwrap_err();
+    assert_eq!(error.to_string(), "the migration to version 2 has failed: no such table: nots");
+    let own = Connection::open(dir.path().join("state.db")).unwrap();
+    own.execute_batch("CREATE TABLE precious (x)").unwrap();
+    let error = Machine::<1>::default().open(Some(dir.path())).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::Other, "the node must not delete the file");
+}
