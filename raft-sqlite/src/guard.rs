@@ -56,8 +56,6 @@ pub(crate) struct Guard {
     log_time_millis: AtomicI64,
     /// Whether a statement has created or altered a table or a view.
     pub(crate) has_changed_schema: AtomicBool,
-    /// Whether SQLite has rolled back a whole transaction.
-    pub(crate) has_rolled_back: AtomicBool,
     /// Whether a row has got the greatest rowid. SQLite picks later rowids at random.
     pub(crate) has_used_last_rowid: AtomicBool,
     /// Why the latest statement was refused.
@@ -67,15 +65,11 @@ pub(crate) struct Guard {
 impl Guard {
     pub(crate) fn install(connection: &mut Connection) -> rusqlite::Result<Arc<Guard>> {
         let guard = Arc::<Guard>::default();
-        let [for_actions, for_commits, for_rollbacks, for_rows, for_time] =
-            [(); 5].map(|()| Arc::clone(&guard));
+        let [for_actions, for_commits, for_rows, for_time] = [(); 4].map(|()| Arc::clone(&guard));
         connection
             .authorizer(Some(move |action: AuthContext<'_>| for_actions.authorize(&action)))?;
         // After `OR ROLLBACK` has ended the transaction, a further statement would commit by itself.
         connection.commit_hook(Some(move || for_commits.is_command()))?;
-        connection.rollback_hook(Some(move || {
-            for_rollbacks.has_rolled_back.store(true, Ordering::Relaxed);
-        }))?;
         connection.update_hook(Some(move |_, _: &str, _: &str, rowid| {
             for_rows.has_used_last_rowid.fetch_or(rowid == i64::MAX, Ordering::Relaxed);
         }))?;

@@ -29,7 +29,7 @@ const TABLES: &str = r"
     FROM sqlite_schema AS own JOIN pragma_table_list AS list USING (name)
     WHERE own.type = 'table' AND list.schema = 'main' AND own.name <> '_raft_bookmark'
         AND (own.name NOT LIKE 'sqlite\_%' ESCAPE '\' OR own.name = 'sqlite_sequence')
-    ORDER BY own.name = 'sqlite_sequence', own.rowid";
+    ORDER BY own.name = 'sqlite_sequence', iif(list.type = 'shadow', own.name, own.rowid)";
 
 /// Indexes and triggers keep their order, because it can decide the order of rows and of changes.
 const OTHERS: &str =

@@ -78,12 +78,10 @@ impl Writer {
         again: Change,
     ) -> Result<Result<T, SqlError>, SqlError> {
         self.begin()?;
-        let Guard { has_changed_schema, has_rolled_back, has_used_last_rowid, .. } = &*self.guard;
-        let flags = [has_changed_schema, has_rolled_back, has_used_last_rowid];
+        let flags = [&self.guard.has_changed_schema, &self.guard.has_used_last_rowid];
         flags.iter().for_each(|flag| flag.store(false, Ordering::Relaxed));
         let result = self.guard.run(time, true, || work(&self.connection));
-        let [is_new_schema, is_rolled_back, is_last_rowid] =
-            flags.map(|flag| flag.load(Ordering::Relaxed));
+        let [is_new_schema, is_last_rowid] = flags.map(|flag| flag.load(Ordering::Relaxed));
         if is_new_schema {
             // A cached statement reports its old columns, and only some nodes have one.
             self.connection.flush_prepared_statement_cache();
@@ -94,20 +92,23 @@ impl Writer {
         let result = match result {
             Err(error) if error.is_local() && !is_own_fault(error.code) => return Err(error),
             _ if is_last_rowid => Err(SqlError::new(LAST_ROWID)),
-            Ok(_) if is_rolled_back => {
-                Err(SqlError::new("a statement has rolled the command back"))
-            }
             Ok(value) if is_new_schema => self.check_schema()?.map(|()| value),
             result => result,
         };
-        if is_rolled_back {
-            self.repeat()?;
-        } else if result.is_ok() {
-            self.run("RELEASE _raft_command")?;
-            self.uncommitted.push((time, again));
-        } else {
-            self.run("ROLLBACK TO _raft_command")?;
-            self.run("RELEASE _raft_command")?;
+        let end =
+            if result.is_ok() { "RELEASE _raft_command" } else { "ROLLBACK TO _raft_command" };
+        match self.run(end) {
+            Ok(()) if result.is_ok() => self.uncommitted.push((time, again)),
+            Ok(()) => self.run("RELEASE _raft_command")?,
+            // The savepoint is gone, because a statement has rolled back the whole transaction. A rollback
+            // hook would tell that too, but rusqlite 0.44 calls the freed hook when a connection closes.
+            Err(error) if error.code == ffi::SQLITE_ERROR => {
+                self.repeat()?;
+                return Ok(
+                    result.and(Err(SqlError::new("a statement has rolled the command back")))
+                );
+            }
+            Err(error) => return Err(error),
         }
         Ok(result)
     }

@@ -165,10 +165,16 @@ impl Bookmark {
         self.cluster.filter(|cluster| !own.is_empty() && !own.contains(cluster))
     }
 
-    /// Returns whether a former cluster of the data directory has applied entries after `meta`.
-    pub(crate) fn is_cut_off(&self, meta: &SnapshotMeta, clusters: &[ClusterId]) -> bool {
-        let mut former = clusters.iter().skip(1);
-        self.index() > meta.last.index && former.any(|it| Some(*it) == self.cluster)
+    /// Returns whether a former cluster of the data directory has applied the entries after `index`. The
+    /// cluster id changes only at a save, so the configuration tells whether they are those of `recovery`.
+    pub(crate) fn is_cut_off(
+        &self,
+        index: LogIndex,
+        recovery: &Configuration,
+        clusters: &[ClusterId],
+    ) -> bool {
+        let is_former = clusters.iter().skip(1).any(|it| Some(*it) == self.cluster);
+        is_former && self.index() > index && self.meta.configuration != *recovery
     }
 
     /// Gives the bookmark another entry and cluster. Returns the bytes for a save.
@@ -192,7 +198,7 @@ impl Bookmark {
         clusters: &[ClusterId],
     ) -> Result<(), String> {
         let (last, other) = (self.meta.last, self.other_cluster(clusters));
-        if !self.has_voters_of(log).unwrap_or(other.is_none()) {
+        if !self.has_voters_of(log, clusters.len() == 1).unwrap_or(other.is_none()) {
             return Err(match (other, clusters.first()) {
                 (Some(other), Some(own)) => format!("it belongs to cluster {other}, not to {own}"),
                 _ => "it belongs to another cluster than the log".to_owned(),
@@ -213,14 +219,19 @@ impl Bookmark {
 
     /// Compares the voters with those of `log` at the same entry. Two clusters can have the same id and
     /// the same entry ids, but incarnations are random. Returns `None` if there are none to compare.
-    fn has_voters_of(&self, log: &Restored) -> Option<bool> {
+    /// `is_original` tells that the data directory was never recovered.
+    fn has_voters_of(&self, log: &Restored, is_original: bool) -> Option<bool> {
         let SnapshotMeta { last, configuration } = &self.meta;
         let earlier = log.configurations.iter().rfind(|(index, _)| *index <= last.index);
         let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);
+        // The first configuration of a sole founder lacks its incarnation, and no entry adds it.
+        let is_first = earlier.is_none() && log.start.last.index == LogIndex::ZERO;
+        let implied =
+            (is_original && is_first && ours.voters().len() == 1).then_some(log.incarnation);
         let is_same = |own: &Member| {
             Some(
                 configuration.voters().iter().find(|it| it.id == own.id)?.incarnation?
-                    == own.incarnation?,
+                    == own.incarnation.or(implied)?,
             )
         };
         ours.voters().iter().filter_map(is_same).max().filter(|_| log.terms.contains(*last))

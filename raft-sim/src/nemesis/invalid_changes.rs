@@ -40,7 +40,7 @@ impl<M: StateMachine> Nemesis<M> {
             let soon = || until.min(nemesis.cluster.now().saturating_add(WAIT_MAX));
             let when_idle = || nemesis.committed().filter(|_| nemesis.is_idle());
             let first = random.chance(0.5);
-            for removes in [first, !first] {
+            for removes in [first, !first, true] {
                 let Some(members) = nemesis.when(soon(), when_idle).await else { return };
                 match removes {
                     true => nemesis.remove_wrong_voters(&members, &mut random, soon()).await,

@@ -102,7 +102,7 @@ fn other_programs_see_acknowledged_writes() {
         let mut shell = Command::new("sqlite3");
         assert_eq!(
             Ran::of(shell.arg(nodes.path("1/state/state.db")).arg(COUNT)).ok().text(),
-            "200"
+            "200\n"
         );
         assert!(nodes.path("1/state/state.db-wal").exists());
     } else {

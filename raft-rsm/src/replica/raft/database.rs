@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use raft_core::{EntryId, LogIndex, Restored, SnapshotMeta};
+use raft_core::{Configuration, EntryId, LogIndex, Restored, SnapshotMeta};
 
 use crate::codec::image::STUB_BYTES;
 use crate::error::{StartError, with_causes};
@@ -62,8 +62,9 @@ impl Loaded {
                 Some(saved) => decode(&saved, own_version),
                 None => open_or_replace(&mut *machine, own_version, folder.as_ref(), &*storage)
                     .and_then(|found| match (found, recovered_at) {
-                        (Some(found), Some(at))
-                            if found.is_cut_off(&at, &clusters) && has_stub(&*storage)? =>
+                        (Some(found), Some((at, recovery)))
+                            if found.is_cut_off(at.last.index, &recovery, &clusters)
+                                && has_stub(&*storage)? =>
                         {
                             move_back(&mut *machine, found, at, &clusters).map(Some)
                         }
@@ -139,17 +140,17 @@ fn has_stub(storage: &dyn Storage) -> Result<bool, StorageError> {
     Ok(storage.open_snapshot()?.is_some_and(|snapshot| snapshot.len_bytes() == STUB_BYTES))
 }
 
-/// If `log` is compacted and ends with the two entries of a recovery, returns the entry before them.
-/// No leader begins its term with a configuration, but a recovery does.
-fn before_recovery(log: &Restored) -> Option<SnapshotMeta> {
-    let ((first, _), earlier) = log.configurations.split_last()?;
+/// If `log` is compacted and ends with the two entries of a recovery, returns the entry before them, and
+/// the new configuration. No leader begins its term with a configuration, but a recovery does.
+fn before_recovery(log: &Restored) -> Option<(SnapshotMeta, Configuration)> {
+    let ((first, recovery), earlier) = log.configurations.split_last()?;
     let (index, end) = (first.previous(), log.terms.last());
     let last = EntryId::new(log.terms.term(index)?, index);
     let configuration = earlier.last().map_or(&log.start.configuration, |(_, it)| it).clone();
     (end.index == first.next()
         && log.terms.term(*first)? > last.term
         && log.start.last.index > LogIndex::ZERO)
-        .then_some(SnapshotMeta { last, configuration })
+        .then(|| (SnapshotMeta { last, configuration }, recovery.clone()))
 }
 
 /// A recovery from a damaged log cuts off entries that the database contains. The database is the only

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,6 +22,8 @@ use super::{SEEDS, bounds};
 struct Leases {
     held: BTreeMap<u8, (u64, Duration)>,
     fault: Option<Fault>,
+    /// A fault for the first machine that applies an entry.
+    planted: Arc<Mutex<Option<Fault>>>,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -59,6 +61,7 @@ impl StateMachine for Leases {
     }
 
     fn advance(&mut self, context: &Context) {
+        self.fault = self.fault.or_else(|| self.planted.lock().unwrap().take());
         let now = match self.fault {
             None => context.time,
             Some(Fault::EndsEarly) => context.time + Duration::from_millis(500),
@@ -162,11 +165,8 @@ fn run<W: Workload<Machine = Leases>>(
     fault: Option<Fault>,
     watched_by: Option<&str>,
 ) -> Result<(), Violated> {
-    let is_first = AtomicBool::new(true);
-    let machine = move || {
-        let fault = fault.filter(|_| is_first.swap(false, Ordering::Relaxed));
-        Leases { fault, ..Leases::default() }
-    };
+    let planted = Arc::new(Mutex::new(fault));
+    let machine = move || Leases { planted: Arc::clone(&planted), ..Leases::default() };
     let mut simulation = Simulation::new(seed).bounds(bounds(15, "all"));
     if let Some(checker) = watched_by {
         simulation = simulation.watched_by(&[checker]);

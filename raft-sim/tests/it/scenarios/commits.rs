@@ -66,20 +66,20 @@ fn leader_with_a_slow_disk_commits_under_steady_load() {
     });
 }
 
-/// The log grows by several times its limit during the transfer.
+/// The log grows by several times its limit during the transfer, but less than the size of the image.
 #[test]
 fn follower_catches_up_from_one_stream_under_load() {
-    list(20_000, |harness, leader| async move {
+    list(2000, |harness, leader| async move {
         let follower = harness.after(leader, 1);
         harness.crash(follower);
-        harness.add(leader, 800).await;
+        harness.add(leader, 3000).await;
         harness.start(follower);
-        for _ in 0..450 {
+        for _ in 0..130 {
             harness.add(leader, 1).await;
-            harness.sleep(MS * 10).await;
+            harness.sleep(MS * 150).await;
             assert_eq!(harness.cluster.status(leader).unwrap().snapshot_bytes, 1);
         }
-        assert!(harness.committed(follower) > 1200, "{}", harness.committed(follower));
+        assert!(harness.committed(follower) > 3120, "{}", harness.committed(follower));
     });
 }
 
@@ -90,7 +90,9 @@ fn full_disks_refuse_commands_and_answer_queries() {
         harness.ids().into_iter().for_each(|id| harness.cluster.disk(id).set_full(true));
         // The log has prepared room for this command, and the databases have none.
         harness.add(leader, 1).await;
-        harness.sleep(MS * 50).await;
+        // The leader hands over unless it hears first that the other disks are full too.
+        harness.sleep(SECOND * 2).await;
+        let leader = harness.one_leader().await;
         assert_eq!(harness.cluster.propose(leader, 1).await, Err(ProposeError::DiskFull));
         assert_eq!(harness.count(leader, Consistency::Linearizable).await, 6);
         harness.ids().into_iter().for_each(|id| harness.cluster.disk(id).set_full(false));
