@@ -43,8 +43,9 @@ fn checkers_report_disks_that_acknowledge_too_early() {
     let planted = disks_that_lie(disk::Lie::AcknowledgesBeforeDurable);
     Planted { bounds: Bounds { nodes: Some(3), ..bounds(15, "power-losses") }, ..planted }
         .would_be_fine_without()
-        .is_seen_first_by(&["durability"])
-        .is_seen_by(&BROKEN_BY_FORGETTING);
+        // If the sync markers survive, the nodes find the loss themselves, and refuse to start.
+        .is_seen_first_by(&["durability", "liveness"])
+        .is_seen_by(&[&["durability"], &BROKEN_BY_FORGETTING[..]].concat());
 }
 
 #[test]
