@@ -10,8 +10,10 @@
 //! | `join.rs` | how a new node learns the id of its cluster from the other nodes |
 //! | `restart.rs` | opens an existing data directory, and starts `storage/repair.rs` if it is damaged |
 //! | `copy.rs` | refuses to start from a copy of a running node's directory |
+//! | `backup.rs` | checks that a node could start on the database in a backup |
 
 pub(crate) mod auto;
+mod backup;
 pub(crate) mod begin;
 pub(crate) mod connect;
 pub(crate) mod copy;

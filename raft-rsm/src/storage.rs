@@ -69,6 +69,7 @@ pub use memory::MemoryStorage;
 pub use redb::RedbStorage;
 pub(crate) use state_folder::StateFolder;
 
+use crate::codec::image::STUB_BYTES;
 pub use crate::error::StorageError;
 
 /// The log, the hard state and the snapshots of one node.
@@ -183,6 +184,11 @@ pub trait SnapshotReader: io::Read + io::Seek + Send {
     fn len_bytes(&self) -> u64;
 }
 
+/// Returns whether the newest snapshot is a stub, so that the state is only in a database.
+pub(crate) fn has_stub(storage: &dyn Storage) -> Result<bool, StorageError> {
+    Ok(storage.open_snapshot()?.is_some_and(|image| image.len_bytes() == STUB_BYTES))
+}
+
 impl StorageError {
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
         move |source| StorageError::Io { action, path: path.to_owned(), source }
@@ -200,7 +206,7 @@ impl StorageError {
         self
     }
 
-    fn refused(path: &Path, problem: impl Into<String>) -> StorageError {
+    pub(crate) fn refused(path: &Path, problem: impl Into<String>) -> StorageError {
         StorageError::Refused { path: path.to_owned(), problem: problem.into() }
     }
 

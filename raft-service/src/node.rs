@@ -20,12 +20,14 @@ use std::fmt;
 
 use clap::Command;
 use futures::FutureExt;
+use raft_rsm::storage::Inspection;
 use raft_rsm::{Leadership, Options, Raft, StateMachine};
 
 use self::process::{Process, Task};
 use crate::NodeArgs;
 use crate::failure::Failure;
 use crate::http::Routes;
+use crate::operator::VerifiedCopy;
 use crate::stdio::finish;
 
 type Change = Box<dyn FnOnce(&mut Options) + Send>;
@@ -88,6 +90,13 @@ impl<M: StateMachine> Node<M> {
         let outcome = process.run(machine, routes, client, tasks).await;
         finish();
         outcome
+    }
+
+    /// Gives the state machine to the command `backup`, if it has a database.
+    pub(crate) fn into_verified_copy(self) -> Option<VerifiedCopy> {
+        let mut machine = self.machine;
+        machine.database()?;
+        Some(Box::new(move |dir, to| Inspection::back_up_with(&mut machine, dir, to)))
     }
 
     /// Lets the node report the name and the version of `program`.

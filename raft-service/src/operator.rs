@@ -27,6 +27,7 @@ mod view;
 use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
 use raft_rsm::{Addresses, Cluster};
 
+pub(crate) use self::backup::VerifiedCopy;
 use self::view::View;
 use crate::failure::Failure;
 use crate::stdio::finish;
@@ -72,12 +73,20 @@ impl OperatorCommand {
     /// # Errors
     /// The command has failed. [`Failure::report`] prints the error.
     pub async fn run(self) -> Result<(), Failure> {
-        self.run_with_token_prefix("raft").await
+        self.run_with_copy(None).await
+    }
+
+    pub(crate) async fn run_with_copy(self, copy: Option<VerifiedCopy>) -> Result<(), Failure> {
+        self.run_with("raft", copy).await
     }
 
     /// Does the same as [`OperatorCommand::run`]. New bearer tokens begin with `prefix`.
     #[doc(hidden)]
     pub async fn run_with_token_prefix(self, prefix: &str) -> Result<(), Failure> {
+        self.run_with(prefix, None).await
+    }
+
+    async fn run_with(self, prefix: &str, copy: Option<VerifiedCopy>) -> Result<(), Failure> {
         let outcome = match self.0 {
             Action::Status(args) => status::status(args).await,
             Action::Members(args) => members::members(args).await,
@@ -87,7 +96,7 @@ impl OperatorCommand {
             Action::Transfer(args) => members::transfer(args).await,
             Action::Snapshot(args) => members::snapshot(args).await,
             Action::Inspect(args) => inspect::inspect(&args),
-            Action::Backup(args) => backup::backup(&args).await,
+            Action::Backup(args) => backup::backup(&args, copy).await,
             Action::Restore(args) => recover::restore(args).await,
             Action::Recover(args) => recover::recover(args).await,
             Action::Certs(args) => certs::certs(&args),

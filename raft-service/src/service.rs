@@ -1,8 +1,10 @@
 //! Combines the commands into a program.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::fmt;
 use std::process::ExitCode;
+use std::rc::Rc;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use futures::FutureExt;
@@ -12,6 +14,7 @@ use raft_rsm::StateMachine;
 use crate::command_line::{matches, named, program};
 use crate::failure::Failure;
 use crate::machine_commands::MachineCommand;
+use crate::operator::VerifiedCopy;
 use crate::output::print_json_error;
 use crate::stdio::{finish, usage};
 use crate::{Node, NodeArgs, OperatorCommand};
@@ -90,11 +93,18 @@ struct NoArgs {}
 impl Service {
     /// Returns the program whose command `node` runs `node`.
     pub fn new<M: StateMachine>(node: Node<M>) -> Service {
-        Service::with_args(|NoArgs {}, _| Ok(node))
+        // A program runs only one command, which takes the node.
+        let node = Rc::new(Cell::new(Some(node)));
+        let for_backup = Rc::clone(&node);
+        Service::of(
+            move |NoArgs {}, _| node.take().ok_or_else(|| Failure::environment("there is no node")),
+            move || for_backup.take()?.into_verified_copy(),
+        )
     }
 
     /// Returns the program whose command `node` has the further options `A`, and runs the result of
-    /// `make`. Other commands do not call `make`, so it can open a database or read a secret.
+    /// `make`. Other commands do not call `make`, so it can open a database or read a secret. For the same
+    /// reason, `backup --data` cannot verify the database of a stopped node, and warns of that.
     ///
     /// ```no_run
     /// # use raft_service::raft_rsm::StateMachine;
@@ -120,6 +130,13 @@ impl Service {
     pub fn with_args<A: Args, M: StateMachine>(
         make: impl FnOnce(A, &NodeArgs) -> Result<Node<M>, Failure> + 'static,
     ) -> Service {
+        Service::of(make, || None)
+    }
+
+    fn of<A: Args, M: StateMachine>(
+        make: impl FnOnce(A, &NodeArgs) -> Result<Node<M>, Failure> + 'static,
+        copy: impl FnOnce() -> Option<VerifiedCopy> + 'static,
+    ) -> Service {
         let command = A::augment_args(NodeArgs::augment_args(Command::new("node")))
             .about("Run one node of a cluster until a signal stops it")
             .long_about(None);
@@ -130,7 +147,8 @@ impl Service {
             Ok(async { node?.run(args).await }.boxed_local())
         };
         let node = Group { commands: vec![command], start: Box::new(start), has_json_errors: true };
-        let groups = vec![node, group(MachineCommand::run::<M>), group(OperatorCommand::run)];
+        let operator = group(async |command: OperatorCommand| command.run_with_copy(copy()).await);
+        let groups = vec![node, group(MachineCommand::run::<M>), operator];
         Service { about: "A replicated service: server and client", groups, ..Service::operator() }
     }
 

@@ -165,16 +165,30 @@ impl Bookmark {
         self.cluster.filter(|cluster| !own.is_empty() && !own.contains(cluster))
     }
 
-    /// Returns whether a former cluster of the data directory has applied the entries after `index`. The
-    /// cluster id changes only at a save, so the configuration tells whether they are those of `recovery`.
-    pub(crate) fn is_cut_off(
+    /// If `log` is compacted and ends with a recovery that has cut off the entry of this bookmark, returns
+    /// the last entry before that recovery. `clusters` is as for [`Bookmark::other_cluster`].
+    pub(crate) fn cut_off_at(
         &self,
-        index: LogIndex,
-        recovery: &Configuration,
+        log: &Restored,
         clusters: &[ClusterId],
-    ) -> bool {
-        let is_former = clusters.iter().skip(1).any(|it| Some(*it) == self.cluster);
-        is_former && self.index() > index && self.meta.configuration != *recovery
+    ) -> Option<SnapshotMeta> {
+        // A recovery writes a configuration and one more entry. No leader begins its term like this.
+        let recovery_of = |index: LogIndex| {
+            let (first, _) = log.configurations.iter().rfind(|(first, _)| *first <= index)?;
+            let before = EntryId::new(log.terms.term(first.previous())?, first.previous());
+            (index <= first.next() && log.terms.term(*first)? > before.term).then_some(before)
+        };
+        let last = recovery_of(log.terms.last().index)?;
+        // The entries of a recovery can have the same ids as the entries that it has cut off.
+        let is_in_log = log.terms.contains(self.meta.last)
+            && (recovery_of(self.index()).is_none()
+                || self.meta.configuration == *configuration_at(log, self.index()));
+        // The cluster id changes only at a save, so a commit of the new cluster can have a former id.
+        let is_former = clusters.iter().skip(1).any(|it| Some(*it) == self.cluster)
+            && self.meta.configuration != *configuration_at(log, log.terms.last().index);
+        let is_current = self.index() >= log.snapshot.as_ref()?.last.index;
+        (is_former && is_current && !is_in_log && log.start.last.index > LogIndex::ZERO)
+            .then(|| SnapshotMeta::new(last, configuration_at(log, last.index).clone()))
     }
 
     /// Gives the bookmark another entry and cluster. Returns the bytes for a save.
@@ -222,10 +236,10 @@ impl Bookmark {
     /// `is_original` tells that the data directory was never recovered.
     fn has_voters_of(&self, log: &Restored, is_original: bool) -> Option<bool> {
         let SnapshotMeta { last, configuration } = &self.meta;
-        let earlier = log.configurations.iter().rfind(|(index, _)| *index <= last.index);
-        let ours = earlier.map_or(&log.start.configuration, |(_, configuration)| configuration);
+        let ours = configuration_at(log, last.index);
         // The first configuration of a sole founder lacks its incarnation, and no entry adds it.
-        let is_first = earlier.is_none() && log.start.last.index == LogIndex::ZERO;
+        let is_first = log.configurations.iter().all(|(index, _)| *index > last.index)
+            && log.start.last.index == LogIndex::ZERO;
         let implied =
             (is_original && is_first && ours.voters().len() == 1).then_some(log.incarnation);
         let is_same = |own: &Member| {
@@ -249,6 +263,11 @@ impl Bookmark {
     pub(crate) fn index(&self) -> LogIndex {
         self.meta.last.index
     }
+}
+
+fn configuration_at(log: &Restored, index: LogIndex) -> &Configuration {
+    let earlier = log.configurations.iter().rfind(|(at, _)| *at <= index);
+    earlier.map_or(&log.start.configuration, |(_, configuration)| configuration)
 }
 
 /// Reads the part that bookmarks and the images of snapshots have in common.

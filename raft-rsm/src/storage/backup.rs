@@ -14,16 +14,15 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Buf;
-use raft_core::LogIndex;
+use raft_core::{LogIndex, Restored};
 
 use self::file_list::Listed;
 use self::modes::PrivateFileSystem;
 use super::data_dir::{self, DataDir, IDENTITY, LOCK, LOG, SNAPSHOTS, STATE, SYNC_MARKER};
 use super::fs::{File, FileSystem, Lock, ReadOnly};
 use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
-use super::{Inspection, SnapshotReader, StateFolder, StorageError, incomplete, snapshots};
+use super::{Inspection, StateFolder, StorageError, incomplete, snapshots};
 use crate::Quoted;
-use crate::codec::image::STUB_BYTES;
 use crate::codec::protocol::{Chunk, Manifest};
 
 /// Why a directory has no state to copy. Clients recognize this case by the text, so it must not change.
@@ -39,8 +38,9 @@ impl Inspection {
     /// The copy lists its files with their lengths and checksums. On Unix, only its owner can read
     /// it, unless all users can read `dir`.
     ///
-    /// The files of a [`crate::Database`] can be copied only while their node is stopped. A running node
-    /// must take a [snapshot](crate::Raft::snapshot) first.
+    /// The files of a [`crate::Database`] can be copied only while their node is stopped, and only
+    /// [`Inspection::back_up_with`] notices damage in them. A running node must take a
+    /// [snapshot](crate::Raft::snapshot) first.
     ///
     /// A node cannot start from the copy, because the copy lacks the node's later votes and entries.
     /// To restore it, use [`super::Restore`].
@@ -50,10 +50,7 @@ impl Inspection {
     /// no state to restore, or if `to` lies inside a data directory or cannot be written. A second
     /// call replaces an unfinished copy.
     pub fn back_up(dir: &Path, to: &Path) -> Result<Inspection, StorageError> {
-        let resolved = resolve_outside(to)?;
-        let target =
-            PrivateFileSystem::like(dir, &resolved).map_err(StorageError::io("open", dir))?;
-        Inspection::back_up_between(Arc::new(ReadOnly), dir, Arc::new(target), to)
+        Inspection::back_up_between(Arc::new(ReadOnly), dir, private_like(dir, to)?, to)
     }
 
     /// Like [`Inspection::back_up`], from `dir` in the file system `source` to `to` in the file
@@ -67,9 +64,7 @@ impl Inspection {
         target: Arc<dyn FileSystem>,
         to: &Path,
     ) -> Result<Inspection, StorageError> {
-        let target = Target::new(target, to)?;
-        let source = Source::open(&source, dir)?;
-        target.write(&source.manifest, &mut |file, offset, piece| source.fill(file, offset, piece))
+        Target::new(target, to)?.copy(&Source::open(&source, dir)?, None)
     }
 
     /// Returns the files that hold the state, with their lengths.
@@ -79,9 +74,8 @@ impl Inspection {
         own.chain(database.map(|(path, bytes)| (&**path, *bytes)))
     }
 
-    fn has_stub(&self, fs: &dyn FileSystem) -> bool {
-        let image = self.snapshot.as_ref().map(|it| snapshots::read(fs, it.path.clone(), it.last));
-        image.and_then(Result::ok).is_some_and(|image| image.len_bytes() == STUB_BYTES)
+    fn has_stub(&self, fs: &dyn FileSystem, dir: &Path) -> bool {
+        self.snapshot.as_ref().is_some_and(|file| snapshots::is_stub(fs, dir, file.last))
     }
 
     /// Fails if a cluster could not be restored from a copy of the directory.
@@ -92,7 +86,7 @@ impl Inspection {
             return Err(damage);
         } else if self.last().index == LogIndex::ZERO || self.configuration().is_none() {
             "its node has not received the data of a cluster yet; use the directory of the leader"
-        } else if self.database.is_empty() && self.has_stub(fs) {
+        } else if self.database.is_empty() && self.has_stub(fs, dir) {
             IN_DATABASE
         } else {
             return Ok(self);
@@ -106,6 +100,7 @@ pub(crate) struct Source {
     pub(crate) manifest: Manifest,
     /// The files of the manifest, with their paths.
     files: Vec<(Arc<dyn File>, PathBuf)>,
+    pub(crate) log: Option<Restored>,
     dir: PathBuf,
     /// Keeps the node from starting while the files of its database are copied.
     _lock: Option<Box<dyn Lock>>,
@@ -118,7 +113,7 @@ impl Source {
         for _ in 0..ATTEMPTS_MAX {
             let found = Inspection::within(fs, dir)?.restorable(&**fs, dir)?;
             // No node can run on a backup.
-            let (has_stub, is_backup) = (found.has_stub(&**fs), found.owner.is_unfinished);
+            let (has_stub, is_backup) = (found.has_stub(&**fs, dir), found.owner.is_unfinished);
             if has_stub && !is_backup && lock.is_none() {
                 match fs.lock(&dir.join(LOCK)) {
                     Ok(None) => return Err(StorageError::refused(dir, IN_DATABASE)),
@@ -150,7 +145,13 @@ impl Source {
                 marker: found.marker.map(|marker| marker.encode(found.identity.incarnation).into()),
                 files: found.files(has_stub).map(|(path, bytes)| (name(path), bytes)).collect(),
             };
-            return Ok(Source { manifest, files, dir: dir.to_owned(), _lock: lock });
+            return Ok(Source {
+                manifest,
+                files,
+                log: found.state,
+                dir: dir.to_owned(),
+                _lock: lock,
+            });
         }
         Err(changes_too_fast(dir))
     }
@@ -181,6 +182,9 @@ pub(crate) struct Target {
 /// Fills a piece of a file. It gets the position of the file in the manifest, and the offset.
 pub(crate) type Fill<'f> = dyn FnMut(usize, u64, &mut [u8]) -> Result<(), StorageError> + 'f;
 
+/// Verifies the copy of a database. It may change the files, as any use of a database does.
+pub(crate) type Verify<'f> = dyn FnMut(&StateFolder) -> Result<(), StorageError> + 'f;
+
 impl Target {
     /// Prepares a backup that only its owner can read.
     pub(crate) fn private(dir: &Path) -> Result<Target, StorageError> {
@@ -195,13 +199,24 @@ impl Target {
         Ok(Target { fs, dir: dir.to_owned() })
     }
 
+    /// Writes and verifies a backup of `source`.
+    pub(crate) fn copy(
+        &self,
+        source: &Source,
+        verify: Option<&mut Verify<'_>>,
+    ) -> Result<Inspection, StorageError> {
+        let fill = &mut |file, offset, piece: &mut [u8]| source.fill(file, offset, piece);
+        let (copy, _lock) = self.write_marked(&source.manifest, fill, verify)?;
+        incomplete::unmark(&*self.fs, &self.dir).map(|()| copy)
+    }
+
     /// Writes and verifies the backup. `fill` gets all pieces of all files, in order.
     pub(crate) fn write(
         &self,
         manifest: &Manifest,
         fill: &mut Fill<'_>,
     ) -> Result<Inspection, StorageError> {
-        let (copy, _lock) = self.write_marked(manifest, fill)?;
+        let (copy, _lock) = self.write_marked(manifest, fill, None)?;
         incomplete::unmark(&*self.fs, &self.dir).map(|()| copy)
     }
 
@@ -210,6 +225,7 @@ impl Target {
         &self,
         manifest: &Manifest,
         fill: &mut Fill<'_>,
+        verify: Option<&mut Verify<'_>>,
     ) -> Result<(Inspection, Box<dyn Lock>), StorageError> {
         let Target { fs, dir } = self;
         if let Some((name, _)) = manifest.files.iter().find(|(name, _)| !is_data_file(name)) {
@@ -223,7 +239,8 @@ impl Target {
         DataDir::write_files(&**fs, dir, &owner, |_| {
             let folder = StateFolder::new(Arc::clone(fs), dir);
             folder.clear()?;
-            if manifest.files.iter().any(|(name, _)| name.starts_with(STATE)) {
+            let has_database = manifest.files.iter().any(|(name, _)| name.starts_with(STATE));
+            if has_database {
                 folder.create()?;
             }
             let mut list = Vec::new();
@@ -231,6 +248,10 @@ impl Target {
                 list.push(
                     self.write_file(name, *bytes, |piece, offset| fill(file, offset, piece))?,
                 );
+            }
+            if let Some(verify) = verify.filter(|_| has_database) {
+                verify(&folder)?;
+                file_list::renew_database(&**fs, dir, &folder, &mut list)?;
             }
             if let Some(marker) = &manifest.marker {
                 let mut rest = marker.as_slice();
@@ -262,6 +283,12 @@ impl Target {
         self.fs.sync_dir(path.parent().unwrap_or(&self.dir)).map_err(write)?;
         Ok(listed)
     }
+}
+
+/// Returns a file system that keeps a copy in `to` as private as the directory `source`.
+pub(crate) fn private_like(source: &Path, to: &Path) -> Result<Arc<dyn FileSystem>, StorageError> {
+    let fs = PrivateFileSystem::like(source, &resolve_outside(to)?);
+    Ok(Arc::new(fs.map_err(StorageError::io("open", source))?))
 }
 
 /// Returns whether these file names belong to a node or to a complete backup.

@@ -19,13 +19,12 @@ use raft_core::{
 };
 
 use super::backup::file_list;
-use super::data_dir::{DataDir, FORMER_MAX, LOG, Owner, SNAPSHOTS};
+use super::data_dir::{DataDir, FORMER_MAX, LOG, Owner};
 use super::fs::FileSystem;
 use super::log_state::LogState;
 use super::scan::Scan;
 use super::wal::{Replay, Wal};
-use super::{Env, FileStorageOptions, SnapshotReader, StateFolder, StorageError, snapshots};
-use crate::codec::image::STUB_BYTES;
+use super::{Env, FileStorageOptions, StateFolder, StorageError, snapshots};
 use crate::identity::{Cluster, ClusterId, Identity, Incarnation};
 use crate::runtime::{Runtime, blocking};
 
@@ -140,10 +139,10 @@ impl Recovery {
 
     /// Returns the newest snapshot if it is a stub, so that the state is only in a database.
     fn stub(&self) -> Option<&SnapshotMeta> {
-        self.scan.snapshot.as_ref().filter(|meta| {
-            let path = self.dir.path.join(SNAPSHOTS).join(snapshots::name(meta.last));
-            snapshots::read(&*self.fs, path, meta.last).is_ok_and(|it| it.len_bytes() == STUB_BYTES)
-        })
+        self.scan
+            .snapshot
+            .as_ref()
+            .filter(|it| snapshots::is_stub(&*self.fs, &self.dir.path, it.last))
     }
 
     /// The identity of the data directory.
@@ -288,11 +287,11 @@ impl Recovery {
         Write {
             id: WriteId(0),
             reset: self.received().cloned(),
-            // The database may contain entries that the damage has cut off. So no other node may build its
-            // state from this log.
+            // The database may contain entries that this recovery or an interrupted one has cut off. So
+            // no other node may build its state from this log.
             compact: self
                 .stub()
-                .filter(|_| self.scan.damage.is_some() && self.received().is_none())
+                .filter(|_| self.received().is_none())
                 .filter(|stub| stub.last.index > self.state.start.last.index)
                 .cloned(),
             entries: vec![

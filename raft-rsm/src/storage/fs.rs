@@ -262,7 +262,7 @@ fn try_lock(file: fs::File) -> io::Result<Option<Box<dyn Lock>>> {
 
 /// The file system of the operating system, which refuses every change.
 #[derive(Debug)]
-pub(super) struct ReadOnly;
+pub(crate) struct ReadOnly;
 
 impl FileSystem for ReadOnly {
     fn len_bytes(&self, path: &Path) -> io::Result<u64> {

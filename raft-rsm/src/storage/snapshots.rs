@@ -143,6 +143,12 @@ pub(crate) fn read(
     ImageReader::open(file, path, last)
 }
 
+/// Returns whether the snapshot up to `last` in the data directory `dir` is a stub.
+pub(super) fn is_stub(fs: &dyn FileSystem, dir: &Path, last: EntryId) -> bool {
+    let image = read(fs, dir.join(SNAPSHOTS).join(name(last)), last);
+    image.is_ok_and(|image| image.len_bytes() == STUB_BYTES)
+}
+
 /// Moves the `position` of a reader in an image of `image_bytes` bytes.
 pub(super) fn seek(position: &mut u64, image_bytes: u64, to: io::SeekFrom) -> io::Result<u64> {
     let new = match to {

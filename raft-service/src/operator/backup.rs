@@ -68,13 +68,25 @@ pub(super) struct BackupArgs {
     json: bool,
 }
 
-pub(super) async fn backup(args: &BackupArgs) -> Result<(), Failure> {
+/// Calls [`Inspection::back_up_with`] with the state machine of the program.
+pub(crate) type VerifiedCopy =
+    Box<dyn FnMut(&Path, &Path) -> Result<Inspection, StorageError> + Send>;
+
+const NOT_VERIFIED: &str = "this program cannot verify the database in the backup; test the backup with a \
+                            restore, or back up a running node";
+
+pub(super) async fn backup(
+    args: &BackupArgs,
+    verified: Option<VerifiedCopy>,
+) -> Result<(), Failure> {
     let to = &args.to;
     let bucket = bucket_at(to)?;
     let dir = bucket.as_ref().map_or(&**to, |(_, staged)| staged.path());
+    let is_verified = verified.is_some();
+    let back_up = verified.unwrap_or_else(|| Box::new(Inspection::back_up));
     // Ask the nodes before the copy begins. Otherwise writes during the copy would cause a warning.
     let (mut copy, (statuses, refusal)) = match (&args.data, &args.cluster) {
-        (Some(data), _) => from_directory(args, data, dir).await?,
+        (Some(data), _) => from_directory(args, data, dir, back_up).await?,
         (None, Some(list)) => over_network(args, list, dir).await?,
         (None, None) => return Err(Failure::environment("--data or --cluster is missing")),
     };
@@ -85,7 +97,10 @@ pub(super) async fn backup(args: &BackupArgs) -> Result<(), Failure> {
             *path = to.join(path.strip_prefix(staged).unwrap_or(path));
         }
     }
-    let warnings = warnings(&copy, &statuses, refusal);
+    let mut warnings = warnings(&copy, &statuses, refusal);
+    if !is_verified && !copy.database.is_empty() {
+        warnings.push(NOT_VERIFIED.to_owned());
+    }
     warnings.iter().for_each(|warning| tell(&format!("warning: {warning}")));
     if !args.json {
         return print_line(&summary_text(&copy));
@@ -144,22 +159,23 @@ async fn from_directory(
     args: &BackupArgs,
     data: &Path,
     dir: &Path,
+    mut back_up: impl FnMut(&Path, &Path) -> Result<Inspection, StorageError>,
 ) -> Result<(Inspection, Answers), Failure> {
     let source = Inspection::of(data).map_err(Failure::caused)?;
     let members = || source.configuration().and_then(addresses).map(Addresses::from);
     let Some(cluster) = source.configuration().and(args.cluster.clone()).or_else(members) else {
-        return Ok((Inspection::back_up(data, dir).map_err(Failure::caused)?, Answers::default()));
+        return Ok((back_up(data, dir).map_err(Failure::caused)?, Answers::default()));
     };
     let client = for_each_node(args.trust.options(cluster)?, args.timeout).connect();
     let answers = ask_the_cluster(&client, &source).await;
     let raft_rsm::Identity { node, incarnation, .. } = source.identity;
-    let mut copy = Inspection::back_up(data, dir);
+    let mut copy = back_up(data, dir);
     if matches!(&copy, Err(StorageError::Refused { problem, .. }) if problem.contains("for a snapshot"))
         && answers.0.iter().any(|status| status.incarnation == incarnation)
     {
         tell(&format!("node {node} takes a snapshot of its database"));
         client.snapshot(node, SNAPSHOT_WAIT).await.map_err(Failure::caused)?;
-        copy = Inspection::back_up(data, dir);
+        copy = back_up(data, dir);
     }
     Ok((copy.map_err(Failure::caused)?, answers))
 }

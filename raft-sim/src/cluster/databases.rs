@@ -75,7 +75,6 @@ impl<M: StateMachine> Cluster<M> {
     /// `None` if the node's program has no such database.
     pub(super) fn machine_to_look(
         &self,
-        observer: Observer,
         options: &Options,
         disk: &Disk,
     ) -> Option<ObservedMachine<M>> {
@@ -83,10 +82,18 @@ impl<M: StateMachine> Cluster<M> {
         let databases = self.databases(&mut machine).filter(|databases| databases.commit)?;
         let marker = disk.read_file(&Path::new(DATA).join("database")).unwrap_or_default();
         let may_return = postcard::from_bytes(&marker).unwrap_or_default();
-        let folder = Folder::new(disk.clone(), Arc::clone(&self.shared.machine), None, false);
-        let machine = ObservedMachine::new(Arc::new(Mutex::new(machine)), observer);
         (!self.is_old_program(databases, options, may_return))
-            .then(|| machine.with_folder(folder, true))
+            .then(|| self.machine_for_folder(options.core.id, disk))
+    }
+
+    /// Returns a machine that only looks at the database on `disk`.
+    pub(crate) fn machine_for_folder(&self, node: NodeId, disk: &Disk) -> ObservedMachine<M> {
+        let shared = &self.shared;
+        let (listener, ledger) = (Arc::clone(&shared.listener), Arc::clone(&shared.ledger));
+        let observer =
+            Observer::new(node, shared.executor.clone(), listener, Arc::new(|| ()), ledger);
+        let folder = Folder::new(disk.clone(), Arc::clone(&shared.machine), None, false);
+        ObservedMachine::new(Arc::new(Mutex::new((shared.machine)())), observer).with_folder(folder)
     }
 
     /// A node that offers an old version runs either the old program, or the new program limited by
@@ -147,7 +154,7 @@ impl<M: StateMachine> Cluster<M> {
             }
             let has_reader = self.random_of(id, "reader").chance(0.8);
             let folder = Folder::new(disk.clone(), Arc::clone(factory), Some(database), has_reader);
-            return Ok((machine.with_folder(folder, false), inner));
+            return Ok((machine.with_folder(folder), inner));
         }
         let what = match database.may_return {
             Some(_) => format!("node {id} returns from a program with a database"),

@@ -57,8 +57,7 @@ impl Start {
         };
         cluster.rot_before_start(id);
         let storage = loop {
-            let machine =
-                cluster.machine_to_look(observer.clone(), &self.setup.options, &self.disk);
+            let machine = cluster.machine_to_look(&self.setup.options, &self.disk);
             let opened = self.storage(machine, &*others, automatic.as_ref()).await;
             if !cluster.rot_after_start(id, opened.is_ok()) {
                 break opened?;

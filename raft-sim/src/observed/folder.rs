@@ -62,6 +62,11 @@ impl<M: StateMachine> Folder<M> {
         Ok(self.bookmark.clone())
     }
 
+    /// Returns the last entry of the latest commit or save.
+    pub(super) fn last(&self) -> Option<EntryId> {
+        last_of(&self.bookmark)
+    }
+
     /// Saves `frame` as the bookmark, or commits it as an addition.
     pub(super) fn write(
         &mut self,
@@ -143,7 +148,7 @@ fn decode(content: &[u8]) -> io::Result<Option<(Vec<u8>, Vec<u8>)>> {
 
 /// Returns the entry in the last frame of a bookmark. A frame has a checksum, and then a body that begins
 /// with the entry.
-pub(super) fn last_of(mut bookmark: &[u8]) -> Option<EntryId> {
+fn last_of(mut bookmark: &[u8]) -> Option<EntryId> {
     let mut body: &[u8] = &[];
     while !bookmark.is_empty() {
         ((_, body), bookmark) = postcard::take_from_bytes::<([u8; 4], &[u8])>(bookmark).ok()?;

@@ -10,7 +10,7 @@ use raft_rsm::wire::encode_command;
 use raft_rsm::{Admission, Authorization, Context, Reader, SnapshotView, StateMachine};
 
 use super::database::last_of;
-use super::{Database, Folder, Observer, folder};
+use super::{Database, Folder, Observer};
 use crate::event::{Digest, Event};
 use crate::model::machine::save;
 use crate::random::Random;
@@ -33,8 +33,6 @@ pub struct ObservedMachine<M> {
     /// Without one of these two, the node treats the state machine as one that keeps its state in memory.
     database: Option<Database>,
     folder: Option<Folder<M>>,
-    /// Whether the node has not started yet, and only looks at the database.
-    is_looked_at: bool,
     /// If `false`, the node does not learn that the state machine never blocks.
     may_run_inline: bool,
     /// Chooses the commands that take the time [`STALL`].
@@ -50,7 +48,6 @@ impl<M> ObservedMachine<M> {
             observer,
             database: None,
             folder: None,
-            is_looked_at: false,
             may_run_inline: true,
             stalls: None,
         }
@@ -69,8 +66,8 @@ impl<M> ObservedMachine<M> {
 }
 
 impl<M: StateMachine> ObservedMachine<M> {
-    pub(crate) fn with_folder(self, folder: Folder<M>, is_looked_at: bool) -> ObservedMachine<M> {
-        ObservedMachine { folder: Some(folder), is_looked_at, ..self }
+    pub(crate) fn with_folder(self, folder: Folder<M>) -> ObservedMachine<M> {
+        ObservedMachine { folder: Some(folder), ..self }
     }
 
     /// Loads the state from `database`, and saves all later states there.
@@ -88,7 +85,7 @@ impl<M: StateMachine> ObservedMachine<M> {
 
     fn report_restart(&self, last: Option<EntryId>) {
         let node = self.observer.node;
-        if let Some(last) = last.filter(|_| !self.is_looked_at) {
+        if let Some(last) = last {
             self.observer.emit_fault(RESTART, format!("node {node}, {last}"));
             self.observer.emit(Event::Restored { node, last });
         }
@@ -106,11 +103,7 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
         let folder = self.folder.as_mut().ok_or(io::ErrorKind::Unsupported)?;
         let opened =
             folder.open(&mut self.machine.lock().unwrap_or_else(PoisonError::into_inner), path);
-        match &opened {
-            Ok(bookmark) => self.report_restart(folder::last_of(bookmark)),
-            Err(_) => self.observer.ledger.count("damaged databases"),
-        }
-        opened
+        opened.inspect_err(|_| self.observer.ledger.count("damaged databases"))
     }
 
     fn commit(&mut self, addition: &[u8]) -> io::Result<()> {
@@ -122,6 +115,8 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
     }
 
     fn reader(&self) -> Option<Reader<M::Query, M::Answer>> {
+        // The node calls this method once, when it has accepted the bookmark or moved it after a recovery.
+        self.report_restart(self.folder.as_ref()?.last());
         let reader = self.folder.as_ref()?.reader(&mut self.machine())?;
         let ledger = Arc::clone(&self.observer.ledger);
         // The reader does not get the time, because a model cannot know a node's estimate of it.

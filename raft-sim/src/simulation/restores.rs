@@ -43,6 +43,9 @@ use crate::workload::Factory;
 /// The share of the runs that have backups and restores.
 const SHARE: f64 = 0.25;
 
+/// The share of the restores in which the log is damaged, and the operator accepts the loss.
+const DAMAGED_SHARE: f64 = 0.4;
+
 /// The maximum duration of the faults in a restored cluster.
 const DURATION_MAX: Duration = Duration::from_secs(6);
 
@@ -158,7 +161,22 @@ impl<M: StateMachine> Restores<M> {
             let kind = if number == 0 { "restore" } else { "restore (repeated)" };
             let restored = backup.refuses_damage(&mut self.random).and_then(|damage| {
                 emit("restore (cut backup)", damage);
-                self.restore(plan, *place, backup, fencing, &mut elapsed)
+                let mut random = self.random.fork(&format!("damaged log {number}"));
+                let damaged =
+                    random.chance(DAMAGED_SHARE).then(|| backup.with_damaged_log(&mut random));
+                let damaged = damaged.flatten().inspect(|Backup { last, snapshot, .. }| {
+                    emit(
+                        "restore (accepted loss)",
+                        format!("log up to {last}, state up to {snapshot}"),
+                    );
+                });
+                self.restore(
+                    plan,
+                    *place,
+                    damaged.as_ref().unwrap_or(backup),
+                    fencing,
+                    &mut elapsed,
+                )
             });
             match restored {
                 Ok(what) => emit(kind, what),

@@ -10,7 +10,7 @@ use raft_sim::registers::{self, ReadsAndWrites};
 use raft_sim::{Subject, cli};
 
 /// The names of the kinds of faults in the report.
-const KINDS: [&str; 47] = [
+const KINDS: [&str; 48] = [
     "slow leader",
     "slow link",
     "catch-up on a slow link",
@@ -28,6 +28,7 @@ const KINDS: [&str; 47] = [
     "backup",
     "backup (over the network)",
     "restore",
+    "restore (accepted loss)",
     "restore (cut backup)",
     "restore (repeated)",
     "deleted directory",

@@ -189,6 +189,12 @@ fn backups_of_a_running_and_a_stopped_node_are_restored() {
         let inspected = Ran::of(&mut site.command(&format!("inspect --data {backup}"))).ok();
         assert_eq!(inspected.text().contains("state.db"), has_database, "{}", inspected.text());
         site.nodes.clear();
+        if has_database {
+            fs::write(site.path("node1/state/state.db"), []).unwrap();
+            let refused = site.command("backup --data node1 --to empty").output().unwrap();
+            let error = String::from_utf8_lossy(&refused.stderr);
+            assert!(!refused.status.success() && error.contains("cannot be backed up"), "{error}");
+        }
         fs::remove_dir_all(site.path("node1")).unwrap();
         let restore = format!("restore --from {backup} --data node1 --members {}", site.members);
         Ran::of(&mut site.command(&restore)).ok();

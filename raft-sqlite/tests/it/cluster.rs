@@ -214,20 +214,56 @@ fn lost_or_damaged_database_is_rebuilt_from_a_stream() {
     stop([one, two, three]);
 }
 
+/// Returns the file of the stopped node 1 with damage that only a read of the notes finds.
+fn with_damaged_table(nodes: &Nodes) -> Vec<u8> {
+    let page = nodes.read(1, "SELECT rootpage FROM sqlite_schema WHERE name = 'notes'");
+    let page: usize = page.unwrap().parse().unwrap();
+    let mut bytes = fs::read(nodes.path("1/state/state.db")).unwrap();
+    bytes[(page - 1) * 4096..page * 4096].fill(0x55);
+    bytes
+}
+
+#[test]
+fn backup_refuses_a_database_that_cannot_be_restored() {
+    let (nodes, other) = (Nodes::new(1), Nodes::new(1));
+    let file_after = |nodes: &Nodes, begin, count| {
+        let raft = nodes.start(1, begin);
+        nodes.add(1..=count);
+        if count > 1 {
+            wait_for_stub(&raft);
+        }
+        stop([raft]);
+        fs::read(nodes.path("1/state/state.db")).unwrap()
+    };
+    let (old, intact) = (file_after(&nodes, Begin::Anew, 1), file_after(&nodes, Begin::Again, 100));
+    let back_up = |bytes: &[u8]| {
+        fs::write(nodes.path("1/state/state.db"), bytes).unwrap();
+        let machine = &mut Machine::<1>::default();
+        let copy = Inspection::back_up_with(machine, &nodes.path("1"), &nodes.path("backup"));
+        assert!(fs::read(nodes.path("1/state/state.db")).unwrap() == bytes);
+        assert_eq!(Inspection::of(&nodes.path("backup")).is_ok(), copy.is_ok());
+        copy
+    };
+    for (bytes, words) in [
+        (with_damaged_table(&nodes), "malformed"),
+        (vec![7; 5000], "it is damaged"),
+        (Vec::new(), "it is empty"),
+        (old, "an old copy"),
+        (file_after(&other, Begin::Anew, 200), "belongs to cluster"),
+    ] {
+        let error = back_up(&bytes).unwrap_err().to_string();
+        assert!(error.contains(words) && error.contains("1/state: "), "{words}: {error}");
+    }
+    assert!(back_up(&intact).unwrap().damage.is_none());
+}
+
 #[test]
 fn damaged_page_stops_the_node_and_the_restart_repairs_it() {
     let nodes = Nodes::new(1);
     let raft = nodes.start(1, Begin::Anew);
     nodes.add(1..=5);
     stop([raft]);
-    let page: usize = nodes
-        .read(1, "SELECT rootpage FROM sqlite_schema WHERE name = 'notes'")
-        .unwrap()
-        .parse()
-        .unwrap();
-    let mut bytes = fs::read(nodes.path("1/state/state.db")).unwrap();
-    bytes[(page - 1) * 4096..page * 4096].fill(0x55);
-    fs::write(nodes.path("1/state/state.db"), bytes).unwrap();
+    fs::write(nodes.path("1/state/state.db"), with_damaged_table(&nodes)).unwrap();
 
     let raft = nodes.start(1, Begin::Again);
     assert!(
@@ -265,6 +301,15 @@ fn recover(nodes: &Nodes) -> Result<Recovered, StorageError> {
 
 #[test]
 fn recovery_from_a_damaged_log_keeps_the_whole_database() {
+    recover_from_damaged_log(1);
+}
+
+#[test]
+fn repeated_recovery_keeps_the_whole_database() {
+    recover_from_damaged_log(3);
+}
+
+fn recover_from_damaged_log(times: usize) {
     let nodes = Nodes::new(1);
     let raft = nodes.start(1, Begin::Anew);
     nodes.add(1..=100);
@@ -281,6 +326,9 @@ fn recovery_from_a_damaged_log_keeps_the_whole_database() {
     fs::write(segment, bytes).unwrap();
     let recovered = recover(&nodes).unwrap();
     assert!(recovered.last.index < applied, "{recovered}");
+    for _ in 1..times {
+        recover(&nodes).unwrap();
+    }
 
     let nodes = Nodes { client: connect(&nodes.cluster), ..nodes };
     for next in [102, 103] {

@@ -1,7 +1,7 @@
 //! Saves and commits the state of a machine that has a database.
 //!
 //! The database must never be ahead of the log on disk. The driver queues a save only when that holds.
-//! The applier also commits by itself, so it checks [`super::Queue::durable`] first.
+//! The applier also commits by itself and saves after a restore, so it checks [`super::Queue::durable`] first.
 
 use std::collections::VecDeque;
 use std::io;

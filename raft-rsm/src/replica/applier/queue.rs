@@ -90,6 +90,8 @@ pub(crate) enum Report {
     Checksum(ChecksumPoint),
     /// The state contains the snapshot up to `last`. `image_bytes` is 0 if no image had to be read.
     Restored { last: EntryId, image_bytes: u64, summary: Summary },
+    /// The applier pauses until the entry at this index is committed and on disk: see [`Queue::resume`].
+    WaitsForLog(LogIndex),
     /// A snapshot of the machine is durable.
     SnapshotTaken { meta: SnapshotMeta, image_bytes: u64 },
     /// No snapshot was taken, because there was nothing new to store.
@@ -133,7 +135,7 @@ pub(crate) struct Queue {
     applied: AtomicU64,
     /// The driver's estimate of the current log time, in nanoseconds.
     log_time_nanos: AtomicU64,
-    /// The index up to which the log is on disk. Set only if the machine commits.
+    /// An index up to which the log is committed and on disk. It is current only if the machine commits.
     durable: AtomicU64,
     /// Whether work of the applier waits for a commit.
     awaits_commit: AtomicBool,
@@ -147,6 +149,8 @@ struct Inner {
     idle: Option<Box<Applier>>,
     driver: Option<Waker>,
     closed: bool,
+    /// Whether the first piece of work is a restore that waits for the log.
+    is_paused: bool,
     /// The queries for the reader of the database, and the number of threads that answer them.
     reads: VecDeque<Query>,
     readers: usize,
@@ -202,8 +206,8 @@ impl Queue {
     /// Returns the applier if it is idle and has work. The caller must run it. Also returns the
     /// number of queued entries and queries, or `None` if some work needs the disk.
     pub(crate) fn take_idle(&self) -> Option<(Box<Applier>, Option<usize>)> {
-        let Inner { work, idle, driver, .. } = &mut *lock(&self.inner);
-        let applier = idle.take_if(|_| !work.is_empty())?;
+        let Inner { work, idle, driver, is_paused, .. } = &mut *lock(&self.inner);
+        let applier = idle.take_if(|_| !work.is_empty() && !*is_paused)?;
         // The driver is awake, and polls again before it sleeps.
         *driver = None;
         let items = |work: &Work| match work {
@@ -266,6 +270,12 @@ impl Queue {
         self.durable.store(index.0, Ordering::Relaxed);
     }
 
+    /// Ends the pause after a [`Report::WaitsForLog`]. The log is committed and on disk up to `index`.
+    pub(crate) fn resume(&self, index: LogIndex) {
+        self.set_durable(index);
+        lock(&self.inner).is_paused = false;
+    }
+
     pub(crate) fn awaits_commit(&self) -> bool {
         self.awaits_commit.load(Ordering::Relaxed)
     }
@@ -325,7 +335,7 @@ impl Queue {
     /// driver is woken to take the queued answers.
     pub(super) fn park(&self, applier: Box<Applier>) -> Option<(Box<Applier>, usize)> {
         let (mut inner, mut applier) = (lock(&self.inner), Some(applier));
-        let count = inner.work.len();
+        let count = if inner.is_paused { 0 } else { inner.work.len() };
         if count == 0 && !inner.closed {
             inner.idle = applier.take();
         }
@@ -335,7 +345,20 @@ impl Queue {
     }
 
     pub(super) fn pop(&self) -> Option<Work> {
-        lock(&self.inner).work.pop_front()
+        let mut inner = lock(&self.inner);
+        if inner.is_paused { None } else { inner.work.pop_front() }
+    }
+
+    /// Delays the restore of `wanted` and all later work, until the log on disk has reached `index`.
+    pub(super) fn pause_restore(&self, wanted: SnapshotMeta, index: LogIndex) {
+        let mut inner = lock(&self.inner);
+        // The driver may have queued a restore that replaces this one.
+        if !matches!(inner.work.front(), Some(Work::Restore(_))) {
+            inner.work.push_front(Work::Restore(wanted));
+        }
+        inner.is_paused = true;
+        inner.reports.push(Report::WaitsForLog(index));
+        unlock(inner, true);
     }
 
     /// Returns unfinished work to the front of the queue. Only the driver's task may call this,

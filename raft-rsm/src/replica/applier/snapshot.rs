@@ -13,6 +13,7 @@ use crate::error::{StopReason, with_causes};
 use crate::replica::bookmark::read_state;
 use crate::replica::sessions::FrozenSessions;
 use crate::runtime::blocking;
+use crate::storage::has_stub;
 use crate::{SnapshotView, Storage, versions};
 
 /// The size of the buffer for reading and writing the image of a snapshot.
@@ -67,6 +68,12 @@ impl Applier {
                     format!("the newest snapshot ends at {}, not at {}", meta.last, wanted.last);
                 return Err(StopReason::Storage { problem });
             }
+            // A later snapshot may have arrived, whose last entry the log on disk does not have yet.
+            let durable = self.shared.queue.durable().max(wanted.last.index);
+            if self.has_database && meta.last.index > durable {
+                self.shared.queue.pause_restore(wanted, meta.last.index);
+                return Ok(());
+            }
             image_bytes = reader.len_bytes();
             let mut image = BufReader::with_capacity(IMAGE_BUFFER_BYTES, reader);
             let unreadable = |error: io::Error| StopReason::Unreadable {
@@ -82,9 +89,7 @@ impl Applier {
             versions::read_in(header.version, restore).map_err(unreadable)?;
             self.set_state(meta, header, sessions);
             self.save()?;
-        } else if self.has_database
-            && self.shared.storage.open_snapshot()?.is_some_and(|old| old.len_bytes() == STUB_BYTES)
-        {
+        } else if self.has_database && has_stub(&*self.shared.storage)? {
             image_bytes = STUB_BYTES;
         }
         let summary = self.summary();

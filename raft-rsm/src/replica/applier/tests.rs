@@ -70,6 +70,10 @@ impl StateMachine for Times {
         self.restores += 1;
         Ok(())
     }
+
+    fn save_with_bookmark(&mut self, _: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 fn seconds(seconds: u64) -> Duration {
@@ -243,9 +247,31 @@ fn newer_of_two_received_snapshots_is_restored_once() {
         | Report::SnapshotDoesNotFit { .. }
         | Report::Checksum(_)
         | Report::DatabaseFull(_)
+        | Report::WaitsForLog(_)
         | Report::Stop(_)) => panic!("{other:?}"),
     });
     assert_eq!(ends.collect::<Vec<u64>>(), [5, 6, 0, 8, 9]);
+}
+
+#[test]
+fn database_restores_a_later_snapshot_only_after_the_log() {
+    let mut applier = Box::new(applier());
+    applier.continue_from(Opened { bookmark: None, cluster: None }, 0);
+    store(&applier, 8, 80, seconds(8));
+    let queue = Arc::clone(&applier.shared.queue);
+    queue.push(restore(5));
+    queue.push(apply(6, &[(6, 6)]));
+    applier.run(None);
+    assert!(queue.take_idle().is_none());
+
+    queue.resume(LogIndex(8));
+    let (applier, _) = queue.take_idle().unwrap();
+    assert!(matches!(reports(&applier)[..], [Report::WaitsForLog(LogIndex(8))]));
+    assert_eq!((machine(&applier).value, machine(&applier).restores), (0, 0));
+    applier.run(None);
+    queue.push(Work::EndWaits);
+    let (applier, _) = queue.take_idle().unwrap();
+    assert_eq!((machine(&applier).value, machine(&applier).restores), (80, 1));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_core::Role;
+use raft_core::{LogIndex, Role};
 
 use super::callers::Callers;
 use super::commit_schedule::CommitSchedule;
@@ -29,6 +29,8 @@ pub(super) struct ApplySchedule {
     is_started: bool,
     /// An empty list, which is kept for its memory.
     answers: Vec<Answer>,
+    /// The index that the log on disk must reach before a paused applier continues.
+    pub(super) resume_at: Option<LogIndex>,
     /// Set if the machine has a [`crate::Database`].
     pub(super) commits: Option<Box<CommitSchedule>>,
 }
@@ -51,8 +53,14 @@ impl ApplySchedule {
     /// Tells the applier how far the disk is, and queues a commit if one is due.
     #[inline]
     pub(super) fn follow_disk(&mut self, state: &State) {
+        // A leader may still replace a durable entry that is not committed.
+        let durable = || state.node.durable().min(state.node.commit());
+        if self.resume_at.take_if(|index| *index <= durable()).is_some() {
+            self.queue.resume(durable());
+            self.is_urgent = true;
+        }
         let Some(commits) = &mut self.commits else { return };
-        self.queue.set_durable(state.node.durable());
+        self.queue.set_durable(durable());
         if commits.take_due(state, self.queue.awaits_commit()) {
             self.push(Work::Commit);
         }
@@ -106,7 +114,7 @@ impl ApplySchedule {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Applies, Entries, LogIndex};
+    use raft_core::{Applies, Entries};
 
     use super::*;
     use crate::replica::driver::fixtures::*;

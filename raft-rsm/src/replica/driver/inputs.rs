@@ -103,6 +103,7 @@ impl Driver {
                 duties.snapshots.restored(last, image_bytes, state);
                 self.applied(last.index, summary);
             }
+            Report::WaitsForLog(index) => self.applying.resume_at = Some(index),
             Report::SnapshotTaken { meta, image_bytes } => {
                 duties.snapshots.taken(meta, image_bytes, state, &mut self.callers);
             }

@@ -3,17 +3,16 @@
 use std::io;
 use std::sync::Arc;
 
-use raft_core::{Configuration, EntryId, LogIndex, Restored, SnapshotMeta};
+use raft_core::{EntryId, LogIndex, Restored, SnapshotMeta};
 
-use crate::codec::image::STUB_BYTES;
 use crate::error::{StartError, with_causes};
 use crate::replica::applier::Opened;
 use crate::replica::bookmark::{Bookmark, Unreadable};
 use crate::replica::driver::Home;
 use crate::replica::machine::Machine;
 use crate::runtime::blocking;
-use crate::storage::{StateFolder, StorageError};
-use crate::{ClusterId, Runtime, Storage};
+use crate::storage::{StateFolder, StorageError, has_stub};
+use crate::{ClusterId, Runtime, Storage, versions};
 
 /// The machine of a starting node.
 pub(super) struct Loaded {
@@ -55,20 +54,21 @@ impl Loaded {
             (None, None) => (Home::Snapshots, KEEP_TOGETHER.to_owned()),
             (Some(_), _) => (Home::OwnDatabase, KEEP_TOGETHER.to_owned()),
         };
-        let (storage, recovered_at) = (Arc::clone(storage), before_recovery(log));
+        // A repair also cuts off entries, but the node gets those again.
+        let (storage, whole_log) = (Arc::clone(storage), lost.is_none().then(|| log.clone()));
         let work = move || {
             let clusters = folder.as_ref().map(StateFolder::clusters).unwrap_or_default();
             let bookmark = match saved {
                 Some(saved) => decode(&saved, own_version),
                 None => open_or_replace(&mut *machine, own_version, folder.as_ref(), &*storage)
-                    .and_then(|found| match (found, recovered_at) {
-                        (Some(found), Some((at, recovery)))
-                            if found.is_cut_off(at.last.index, &recovery, &clusters)
-                                && has_stub(&*storage)? =>
-                        {
-                            move_back(&mut *machine, found, at, &clusters).map(Some)
+                    .and_then(|found| {
+                        let Some(found) = found else { return Ok(None) };
+                        match whole_log.and_then(|log| found.cut_off_at(&log, &clusters)) {
+                            Some(at) if has_stub(&*storage)? => {
+                                move_to(&mut *machine, found, at, &clusters).map(Some)
+                            }
+                            Some(_) | None => Ok(Some(found)),
                         }
-                        (found, _) => Ok(found),
                     }),
             };
             (machine, bookmark, clusters)
@@ -136,27 +136,40 @@ fn open_or_replace(
     open(machine, own_version, Some(folder))
 }
 
-fn has_stub(storage: &dyn Storage) -> Result<bool, StorageError> {
-    Ok(storage.open_snapshot()?.is_some_and(|snapshot| snapshot.len_bytes() == STUB_BYTES))
-}
-
-/// If `log` is compacted and ends with the two entries of a recovery, returns the entry before them, and
-/// the new configuration. No leader begins its term with a configuration, but a recovery does.
-fn before_recovery(log: &Restored) -> Option<(SnapshotMeta, Configuration)> {
-    let ((first, recovery), earlier) = log.configurations.split_last()?;
-    let (index, end) = (first.previous(), log.terms.last());
-    let last = EntryId::new(log.terms.term(index)?, index);
-    let configuration = earlier.last().map_or(&log.start.configuration, |(_, it)| it).clone();
-    (end.index == first.next()
-        && log.terms.term(*first)? > last.term
-        && log.start.last.index > LogIndex::ZERO)
-        .then(|| (SnapshotMeta { last, configuration }, recovery.clone()))
+/// Checks that a node with this `log` could start on the database in `folder`, and reads the whole
+/// state. `clusters` has the ids of the data directory. The database is closed afterwards.
+pub(crate) fn verify(
+    machine: &mut dyn Machine,
+    folder: &StateFolder,
+    log: &Restored,
+    clusters: &[ClusterId],
+) -> Result<(), String> {
+    let version = machine.version();
+    let found = open(machine, version, Some(folder)).map_err(|unusable| match unusable {
+        Unusable::Damaged(problem) | Unusable::Other(StartError::Database { problem }) => problem,
+        Unusable::Other(error) => with_causes(&error),
+    });
+    let verified = found.and_then(|found| {
+        let stub = log.snapshot.as_ref().map_or(LogIndex::ZERO, |meta| meta.last.index);
+        let bookmark = found.filter(|bookmark| bookmark.index() >= stub);
+        let bookmark = bookmark.ok_or("it is empty, or comes from an old copy")?;
+        if bookmark.cut_off_at(log, clusters).is_some() {
+            return Err("its node has not started since the recovery".to_owned());
+        }
+        bookmark.check(log, None, clusters)?;
+        let read = || machine.snapshot().write_to(&mut io::sink());
+        let (read, _) = versions::write_in(bookmark.header.version, read);
+        // The machine's advice would name the files of the copy.
+        let cause = |error| with_causes(&error).split("; ").take(1).collect::<String>();
+        read.map_err(|error| format!("it cannot be read: {}", cause(error)))
+    });
+    verified.and(machine.open(None).map(drop).map_err(|error| with_causes(&error)))
 }
 
 /// A recovery from a damaged log cuts off entries that the database contains. The database is the only
 /// copy of the state, so it counts as the state at `meta` from now on. No other node can get another state
 /// for that entry, because the log is compacted and the snapshot is a stub.
-fn move_back(
+fn move_to(
     machine: &mut dyn Machine,
     mut bookmark: Bookmark,
     meta: SnapshotMeta,

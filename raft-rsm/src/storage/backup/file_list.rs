@@ -13,9 +13,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::super::StorageError;
-use super::super::data_dir::{FILE_LIST, LOG, Owner, SNAPSHOTS, SYNC_MARKER};
+use super::super::data_dir::{FILE_LIST, LOG, Owner, SNAPSHOTS, STATE, SYNC_MARKER};
 use super::super::fs::{File, FileSystem, empty_if_missing, read_up_to};
+use super::super::{StateFolder, StorageError};
 
 const PIECE_BYTES: u64 = 1024 * 1024;
 
@@ -75,6 +75,22 @@ impl Listed {
         }
         Ok(())
     }
+}
+
+/// Syncs the files in the `folder` of the backup `dir`, and replaces their lines in `list`.
+pub(super) fn renew_database(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    folder: &StateFolder,
+    list: &mut Vec<Listed>,
+) -> Result<(), StorageError> {
+    list.retain(|listed| !listed.name.starts_with(STATE));
+    for path in folder.files().map_err(StorageError::io("list", &folder.path))? {
+        fs.open(&path).and_then(|file| file.sync()).map_err(StorageError::io("sync", &path))?;
+        let name = format!("{STATE}/{}", path.file_name().unwrap_or_default().display());
+        list.push(Listed::of(fs, dir, &name)?);
+    }
+    fs.sync_dir(&folder.path).map_err(StorageError::io("sync", &folder.path))
 }
 
 /// Fills `piece` from the file at `path`.

@@ -7,8 +7,7 @@ use super::super::StorageError;
 use super::super::data_dir::LOCK;
 use super::super::fs::{FileSystem, Lock, ReadOnly, StdFileSystem};
 use super::super::incomplete;
-use super::modes::PrivateFileSystem;
-use super::{Source, Target, holds_data, resolve_outside};
+use super::{Source, Target, holds_data, private_like, resolve_outside};
 
 /// A new data directory that waits for a backup. All methods block.
 ///
@@ -53,9 +52,8 @@ impl Restore {
     /// # Errors
     /// As for [`Inspection::back_up`](crate::storage::Inspection::back_up).
     pub fn copy(self, backup: &Path) -> Result<(), StorageError> {
-        let target = PrivateFileSystem::like(backup, &resolve_outside(&self.dir)?)
-            .map_err(StorageError::io("open", backup))?;
-        self.copy_between(Arc::new(ReadOnly), backup, Arc::new(target))
+        let target = private_like(backup, &self.dir)?;
+        self.copy_between(Arc::new(ReadOnly), backup, target)
     }
 
     /// Like [`Restore::copy`], between the file systems of a test.
@@ -69,7 +67,7 @@ impl Restore {
         let source = Source::open(&source, backup)?;
         drop(self.lock);
         let fill = &mut |file, offset, piece: &mut [u8]| source.fill(file, offset, piece);
-        Target { fs: target, dir: self.dir }.write_marked(&source.manifest, fill).map(drop)
+        Target { fs: target, dir: self.dir }.write_marked(&source.manifest, fill, None).map(drop)
     }
 
     /// Undoes [`Restore::begin`] as far as possible, for example because the backup is damaged. The

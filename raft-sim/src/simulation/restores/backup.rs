@@ -42,6 +42,8 @@ pub(super) struct Backup {
     pub(super) snapshot: LogIndex,
     /// Up to this index, the entries were on the node's disk and known to be committed.
     pub(super) commit: LogIndex,
+    /// A byte of the log that is damaged before the recovery: the file, and the offset.
+    damage: Option<(PathBuf, usize)>,
 }
 
 impl Backup {
@@ -51,11 +53,24 @@ impl Backup {
         cluster: &Cluster<M>,
         node: NodeId,
     ) -> Result<Result<Backup, String>, Found> {
-        let target = Disk::new(Random::new(0));
-        match copy(&files_of(&cluster.disk(node)), target.mount()) {
-            Ok(copy) => Backup::checked(cluster, node, cluster.status(node), copy, &target).map(Ok),
-            Err(refusal) => Ok(Err(refusal.to_string())),
+        let back_up = |files: &Files| {
+            let (target, dir) = (Disk::new(Random::new(0)), Path::new(DATA));
+            let machine = &mut cluster.machine_for_folder(node, &target);
+            Inspection::back_up_between_with(machine, disk_with(files)?, dir, target.mount(), dir)
+                .map(|copy| (copy, target))
+        };
+        let mut files = files_of(&cluster.disk(node));
+        let (copy, target) = match back_up(&files) {
+            Ok(made) => made,
+            Err(refusal) => return Ok(Err(refusal.to_string())),
+        };
+        for (path, _) in &copy.database {
+            files.get_mut(path).and_then(Vec::pop);
+            if back_up(&files).is_ok() {
+                return Err(lost(format!("node {node} is backed up with a damaged database")));
+            }
         }
+        Backup::checked(cluster, node, cluster.status(node), copy, &target).map(Ok)
     }
 
     /// Like [`Backup::of`], but a client fetches the files while the node works and the faults go on.
@@ -107,7 +122,25 @@ impl Backup {
         let database = target.read_file(FOLDER_FILE.as_ref()).and_then(|file| last_in_file(&file));
         let snapshot = database.map_or(snapshot, |last| last.index.max(snapshot));
         let commit = copy.state.map_or(commit, |state| commit.max(state.hard_state.commit));
-        Ok(Backup { files: files_of(target), last, snapshot, commit })
+        Ok(Backup { files: files_of(target), last, snapshot, commit, damage: None })
+    }
+
+    /// Returns the last index of the restored log that the snapshot or the database covers.
+    pub(super) fn covered(&self) -> LogIndex {
+        self.snapshot.min(self.last.index)
+    }
+
+    /// Returns this backup with damage in its log, whose loss the operator accepts. Returns `None` if
+    /// the library finds no usable data then.
+    pub(super) fn with_damaged_log(&self, random: &mut Random) -> Option<Backup> {
+        let log = Path::new(DATA).join("log");
+        let segments: Vec<_> = self.files.iter().filter(|(it, _)| it.starts_with(&log)).collect();
+        // Early damage often leaves no log after the snapshot, so late bytes are more likely.
+        let mut late = |count| random.index(count).max(random.index(count));
+        let (path, bytes) = *segments.get(late(segments.len()))?;
+        let damaged = Backup { damage: Some((path.clone(), late(bytes.len()))), ..self.clone() };
+        let recovery = damaged.open_on(&Disk::new(Random::new(0)), Duration::ZERO, 0).ok()?;
+        Some(Backup { last: recovery.last(), commit: recovery.commit(), ..damaged })
     }
 
     /// Damages a copy of the backup as an interrupted or faulty transfer would, and checks that the
@@ -159,6 +192,27 @@ impl Backup {
         })
     }
 
+    /// Copies the backup to `disk`, and begins the recovery.
+    fn open_on(
+        &self,
+        disk: &Disk,
+        wall_time: Duration,
+        seed: u64,
+    ) -> Result<Recovery, Box<dyn std::error::Error>> {
+        let fs = disk.mount();
+        copy(&self.files, Arc::clone(&fs))?;
+        let runtime =
+            Arc::new(Inline { wall_time, random: Mutex::new((Some(CLUSTER), Random::new(seed))) });
+        let opened = if let Some((path, at)) = &self.damage {
+            let file = fs.open(path)?;
+            file.write_at(&[!self.files[path][*at]], *at as u64).and_then(|()| file.sync())?;
+            Recovery::open_accepting_loss(DATA, fs, runtime).now_or_never()
+        } else {
+            Recovery::open(DATA, fs, runtime).now_or_never()
+        };
+        Ok(opened.ok_or("the recovery waits")??)
+    }
+
     fn restore_on(
         &self,
         disk: &Disk,
@@ -166,14 +220,8 @@ impl Backup {
         wall_time: Duration,
         seed: u64,
     ) -> Result<Vec<Event>, Box<dyn std::error::Error>> {
-        let fs = disk.mount();
-        copy(&self.files, Arc::clone(&fs))?;
-        let runtime =
-            Arc::new(Inline { wall_time, random: Mutex::new((Some(CLUSTER), Random::new(seed))) });
         let members = format!("{node}=restored:1").parse()?;
-        let recover = async {
-            Recovery::open(DATA, fs, runtime).await?.begin_cluster_as(node, &members).await
-        };
+        let recover = self.open_on(disk, wall_time, seed)?.begin_cluster_as(node, &members);
         recover.now_or_never().ok_or("the recovery waits")??;
 
         let found = copy(&files_of(disk), Disk::new(Random::new(0)).mount())?;
@@ -207,6 +255,10 @@ fn files_of(disk: &Disk) -> Files {
 
 /// Backs up a directory that contains `files` to the same path in `target`.
 fn copy(files: &Files, target: Arc<dyn FileSystem>) -> Result<Inspection, StorageError> {
+    Inspection::back_up_between(disk_with(files)?, Path::new(DATA), target, Path::new(DATA))
+}
+
+fn disk_with(files: &Files) -> Result<Arc<dyn FileSystem>, StorageError> {
     let (source, dir) = (Disk::new(Random::new(0)).mount(), Path::new(DATA));
     let write = |(path, bytes): (&PathBuf, &Vec<u8>)| -> io::Result<()> {
         // The directories may exist already.
@@ -215,7 +267,7 @@ fn copy(files: &Files, target: Arc<dyn FileSystem>) -> Result<Inspection, Storag
     };
     let failed = |source| StorageError::Io { action: "fill", path: dir.to_owned(), source };
     files.iter().try_for_each(write).map_err(failed)?;
-    Inspection::back_up_between(source, dir, target, dir)
+    Ok(source)
 }
 
 /// The runtime of the operator's tool, which does all work at once.

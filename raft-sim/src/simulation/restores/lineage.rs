@@ -23,9 +23,31 @@ use crate::workload::Factory;
 /// An entry, with the version of the state machine that was in force.
 type Applied = (u32, Told<Bytes>);
 
+/// An entry of a lineage.
+#[derive(Clone)]
+struct Entry {
+    applied: Applied,
+    /// The index in the log. The entries that a recovery has cut off, and that a database has kept,
+    /// have the last index before that recovery.
+    at: LogIndex,
+    /// The index to which this entry jumps ahead, if it begins a restored cluster.
+    skips_to: Option<LogIndex>,
+}
+
+impl Entry {
+    fn seen(&self) -> LogIndex {
+        self.applied.1.context.index
+    }
+
+    fn is_same(&self, other: &Entry) -> bool {
+        let content = |(version, told): &Applied| (*version, told.context, told.command.clone());
+        content(&self.applied) == content(&other.applied)
+    }
+}
+
 pub(super) struct Lineage {
     /// All entries since the beginning of the log, in order.
-    entries: Vec<Applied>,
+    entries: Vec<Entry>,
     skips: Skips,
 }
 
@@ -41,6 +63,15 @@ impl Skips {
         skip.map_or(seen, |(at, to)| LogIndex(at.0 + (seen.0 - to.0)))
     }
 
+    fn place(&self, log: Vec<Applied>) -> Vec<Entry> {
+        let place = |applied: Applied| {
+            let at = self.in_log(applied.1.context.index);
+            let skips_to = self.0.iter().rfind(|(skips_at, _)| *skips_at == at).map(|(_, to)| *to);
+            Entry { applied, at, skips_to }
+        };
+        log.into_iter().map(place).collect()
+    }
+
     /// Returns the log index at which the latest restored cluster begins.
     fn begin(&self) -> LogIndex {
         self.0.last().map_or(LogIndex::ZERO, |(at, _)| *at)
@@ -49,18 +80,21 @@ impl Skips {
 
 impl Lineage {
     pub(super) fn first(entries: Vec<Applied>) -> Lineage {
-        Lineage { entries, skips: Skips::default() }
+        Lineage { entries: Skips::default().place(entries), skips: Skips::default() }
     }
 
     /// Returns the lineage of a cluster that is restored at `wall_time` from a backup of this
     /// cluster.
     pub(super) fn restored(&self, backup: &Backup, wall_time: Duration) -> Lineage {
         let mut skips = self.skips.clone();
-        skips.0.retain(|(at, _)| *at <= backup.last.index);
-        let is_kept = |(_, told): &&Applied| {
-            self.skips.in_log(told.context.index) <= backup.commit.max(backup.snapshot)
-        };
-        let entries = self.entries.iter().filter(is_kept).cloned().collect();
+        let (last, kept) = (backup.last.index, backup.commit.max(backup.snapshot));
+        skips.0.retain(|(at, _)| *at <= last.max(kept));
+        // A database keeps the jump of an entry that the recovery has cut off.
+        for (at, to) in skips.0.iter_mut().filter(|(at, _)| *at > last) {
+            (*at, *to) = (last, LogIndex(to.0 - (at.0 - last.0)));
+        }
+        let entries = self.entries.iter().filter(|entry| entry.at <= kept);
+        let entries = entries.map(|it| Entry { at: it.at.min(last), ..it.clone() }).collect();
         // A restore appends the new configuration first, and then the entry that makes the indexes
         // jump.
         let to = LogIndex(u64::try_from(wall_time.as_micros()).unwrap_or(u64::MAX));
@@ -70,56 +104,46 @@ impl Lineage {
 
     /// Returns the greatest index that a machine has seen.
     pub(super) fn greatest(&self) -> LogIndex {
-        self.entries.last().map_or(LogIndex::ZERO, |(_, told)| told.context.index)
+        self.entries.last().map_or(LogIndex::ZERO, Entry::seen)
     }
 
     /// Draws `count` of the applied commands. Returns none if no command was applied.
     pub(super) fn commands(&self, random: &mut Random, count: u32) -> Vec<Bytes> {
         let all: Vec<_> =
-            self.entries.iter().filter_map(|(_, told)| told.command.as_ref()).collect();
+            self.entries.iter().filter_map(|entry| entry.applied.1.command.as_ref()).collect();
         (0..count).filter_map(|_| Some(all.get(random.index(all.len()))?.0.clone())).collect()
     }
 
     /// Wraps a checker so that it works in the restored cluster.
     pub(super) fn adapt(&self, checker: Box<dyn Checker>, backup: &Backup) -> Box<dyn Checker> {
-        Box::new(InLog { checker, skips: self.skips.clone(), snapshot: backup.snapshot })
+        Box::new(InLog { checker, skips: self.skips.clone(), snapshot: backup.covered() })
     }
 
     /// Checks the `log` that the restored cluster has applied, and adds it to the lineage.
     /// `greatest` is the greatest index of all earlier clusters.
     pub(super) fn end<M: StateMachine>(
         &mut self,
-        mut log: Vec<Applied>,
+        log: Vec<Applied>,
         backup: &Backup,
         greatest: LogIndex,
         machine: &Factory<M>,
     ) -> Result<(), String> {
-        let in_log = |(_, told): &Applied| self.skips.in_log(told.context.index);
-        let new = log.iter().find(|entry| in_log(entry) > self.skips.begin());
-        if let Some((_, Told { context: Context { index, .. }, .. })) = new
-            && *index <= greatest
-        {
+        let mut log = self.skips.place(log);
+        let new = log.iter().find(|entry| entry.at > self.skips.begin()).map(Entry::seen);
+        if let Some(index) = new.filter(|index| *index <= greatest) {
             return Err(format!("the index {index} is not above {greatest} of an earlier cluster"));
         }
-        let covered = self.entries.partition_point(|entry| in_log(entry) <= backup.snapshot);
-        let content = |(version, told): &Applied| (*version, told.context, told.command.clone());
-        let early = log.partition_point(|entry| in_log(entry) <= backup.snapshot);
+        let covered = self.entries.partition_point(|entry| entry.at <= backup.covered());
+        let early = log.partition_point(|entry| entry.at <= backup.covered());
         for entry in log.drain(..early) {
-            if !self.entries[..covered].iter().any(|kept| content(kept) == content(&entry)) {
-                return Err(format!(
-                    "entry {} differs from that of the backup",
-                    entry.1.context.index
-                ));
+            if !self.entries[..covered].iter().any(|kept| kept.is_same(&entry)) {
+                return Err(format!("entry {} differs from that of the backup", entry.seen()));
             }
         }
-        let mut pairs = self.entries[covered..].iter().enumerate();
-        if let Some((_, (_, told))) =
-            pairs.find(|(at, kept)| log.get(*at).map(content) != Some(content(kept)))
-        {
-            return Err(format!(
-                "the committed entry {} of the backup is lost",
-                told.context.index
-            ));
+        for (place, kept) in self.entries[covered..].iter().enumerate() {
+            if !log.get(place).is_some_and(|entry| entry.is_same(kept)) {
+                return Err(format!("the committed entry {} of the backup is lost", kept.seen()));
+            }
         }
         self.entries.truncate(covered);
         self.entries.extend(log);
@@ -128,11 +152,12 @@ impl Lineage {
 
     fn replay<M: StateMachine>(&self, mut copy: M) -> Result<(), String> {
         let mut in_force = 1;
-        for (version, Told { context, command, .. }) in &self.entries {
+        for Entry { applied: (version, Told { context, command, .. }), skips_to, .. } in
+            &self.entries
+        {
             advance(&mut copy, &mut in_force, *version, context);
-            let at = self.skips.in_log(context.index);
             let agrees = while_in_force(*version, || {
-                if let Some((_, to)) = self.skips.0.iter().find(|(skips_at, _)| *skips_at == at) {
+                if let Some(to) = skips_to {
                     copy.recovered(&Context { index: *to, ..*context });
                 }
                 let Some((command, response)) = command else { return true };
