@@ -59,6 +59,15 @@ pub trait Database<Query, Answer> {
     /// As for [`Database::commit`].
     fn save(&mut self, bookmark: &[u8]) -> io::Result<()>;
 
+    /// Checks the parts of the open database that a snapshot does not read, such as indexes. A
+    /// [backup](crate::storage::Inspection::back_up_with) calls this method on its copy. The default checks nothing.
+    ///
+    /// # Errors
+    /// The database is damaged. The backup then fails.
+    fn verify(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Returns a function that answers queries on other threads, while the machine applies commands.
     /// The node calls this method once, after [`Database::open`]. By default, queries and commands
     /// take turns.

@@ -14,6 +14,7 @@ use rusqlite::Connection;
 use crate::checkpoints::Checkpoints;
 use crate::error::to_io;
 use crate::files::Folder;
+use crate::guard::prepare_own;
 use crate::writer::Writer;
 use crate::{SqlError, SqlMachine, image};
 
@@ -201,6 +202,17 @@ impl<M: SqlMachine> Database<M::Query, Result<M::Answer, SqlError>> for Sqlite<M
 
     fn save(&mut self, bookmark: &[u8]) -> io::Result<()> {
         self.write(bookmark, true)
+    }
+
+    fn verify(&mut self) -> io::Result<()> {
+        let found = self.with_writer(|writer| {
+            let mut check = prepare_own(&writer.connection, "PRAGMA integrity_check(1)")?;
+            Ok(check.query_row([], |row| row.get::<_, String>(0))?)
+        });
+        match found.map_err(SqlError::into_io)?.replace('\n', " ") {
+            found if found == "ok" => Ok(()),
+            problem => Err(io::Error::new(io::ErrorKind::InvalidData, problem)),
+        }
     }
 
     fn reader(&self) -> Option<Reader<M::Query, Result<M::Answer, SqlError>>> {

@@ -173,21 +173,28 @@ impl Bookmark {
         clusters: &[ClusterId],
     ) -> Option<SnapshotMeta> {
         // A recovery writes a configuration and one more entry. No leader begins its term like this.
-        let recovery_of = |index: LogIndex| {
+        let before_recovery = |index: LogIndex| {
             let (first, _) = log.configurations.iter().rfind(|(first, _)| *first <= index)?;
             let before = EntryId::new(log.terms.term(first.previous())?, first.previous());
             (index <= first.next() && log.terms.term(*first)? > before.term).then_some(before)
         };
-        let last = recovery_of(log.terms.last().index)?;
+        let last = before_recovery(log.terms.last().index)?;
         // The entries of a recovery can have the same ids as the entries that it has cut off.
         let is_in_log = log.terms.contains(self.meta.last)
-            && (recovery_of(self.index()).is_none()
+            && (before_recovery(self.index()).is_none()
                 || self.meta.configuration == *configuration_at(log, self.index()));
         // The cluster id changes only at a save, so a commit of the new cluster can have a former id.
         let is_former = clusters.iter().skip(1).any(|it| Some(*it) == self.cluster)
             && self.meta.configuration != *configuration_at(log, log.terms.last().index);
-        let is_current = self.index() >= log.snapshot.as_ref()?.last.index;
-        (is_former && is_current && !is_in_log && log.start.last.index > LogIndex::ZERO)
+        // The bookmark may skip repeated recoveries, and entries that its own cluster had replaced. An
+        // old copy of the database must not skip the commands of a later cluster.
+        let cut = std::iter::successors(Some(last), |it| before_recovery(it.index)).last()?.index;
+        let was_voter = |it: &Member| {
+            it.incarnation.is_some() && configuration_at(log, cut).voters().contains(it)
+        };
+        let skips_no_command = self.index() >= log.snapshot.as_ref()?.last.index
+            && (self.index() > cut || self.meta.configuration.voters().iter().any(was_voter));
+        (is_former && skips_no_command && !is_in_log && log.start.last.index > LogIndex::ZERO)
             .then(|| SnapshotMeta::new(last, configuration_at(log, last.index).clone()))
     }
 

@@ -131,6 +131,7 @@ pub(crate) trait Machine: Any + Send {
     fn commits(&mut self) -> bool;
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
     fn commit(&mut self, addition: &[u8]) -> io::Result<()>;
+    fn verify(&mut self) -> io::Result<()>;
     fn reader(&mut self) -> Option<Reader>;
 }
 
@@ -221,6 +222,10 @@ impl<M: StateMachine> Machine for M {
 
     fn commit(&mut self, addition: &[u8]) -> io::Result<()> {
         self.database().ok_or(io::ErrorKind::Unsupported)?.commit(addition)
+    }
+
+    fn verify(&mut self) -> io::Result<()> {
+        self.database().map_or(Ok(()), |database| database.verify())
     }
 
     fn reader(&mut self) -> Option<Reader> {

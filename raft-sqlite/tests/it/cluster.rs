@@ -214,9 +214,9 @@ fn lost_or_damaged_database_is_rebuilt_from_a_stream() {
     stop([one, two, three]);
 }
 
-/// Returns the file of the stopped node 1 with damage that only a read of the notes finds.
-fn with_damaged_table(nodes: &Nodes) -> Vec<u8> {
-    let page = nodes.read(1, "SELECT rootpage FROM sqlite_schema WHERE name = 'notes'");
+/// Returns the file of the stopped node 1 with damage that only a read of this table or index finds.
+fn with_damage_in(name: &str, nodes: &Nodes) -> Vec<u8> {
+    let page = nodes.read(1, &format!("SELECT rootpage FROM sqlite_schema WHERE name = '{name}'"));
     let page: usize = page.unwrap().parse().unwrap();
     let mut bytes = fs::read(nodes.path("1/state/state.db")).unwrap();
     bytes[(page - 1) * 4096..page * 4096].fill(0x55);
@@ -236,6 +236,9 @@ fn backup_refuses_a_database_that_cannot_be_restored() {
         fs::read(nodes.path("1/state/state.db")).unwrap()
     };
     let (old, intact) = (file_after(&nodes, Begin::Anew, 1), file_after(&nodes, Begin::Again, 100));
+    let file = Connection::open(nodes.path("1/state/state.db")).unwrap();
+    file.execute_batch("CREATE INDEX by_text ON notes (text)").unwrap();
+    drop(file);
     let back_up = |bytes: &[u8]| {
         fs::write(nodes.path("1/state/state.db"), bytes).unwrap();
         let machine = &mut Machine::<1>::default();
@@ -245,7 +248,8 @@ fn backup_refuses_a_database_that_cannot_be_restored() {
         copy
     };
     for (bytes, words) in [
-        (with_damaged_table(&nodes), "malformed"),
+        (with_damage_in("notes", &nodes), "cannot be read"),
+        (with_damage_in("by_text", &nodes), "cannot be read"),
         (vec![7; 5000], "it is damaged"),
         (Vec::new(), "it is empty"),
         (old, "an old copy"),
@@ -263,7 +267,7 @@ fn damaged_page_stops_the_node_and_the_restart_repairs_it() {
     let raft = nodes.start(1, Begin::Anew);
     nodes.add(1..=5);
     stop([raft]);
-    fs::write(nodes.path("1/state/state.db"), with_damaged_table(&nodes)).unwrap();
+    fs::write(nodes.path("1/state/state.db"), with_damage_in("notes", &nodes)).unwrap();
 
     let raft = nodes.start(1, Begin::Again);
     assert!(
@@ -309,7 +313,17 @@ fn repeated_recovery_keeps_the_whole_database() {
     recover_from_damaged_log(3);
 }
 
-fn recover_from_damaged_log(times: usize) {
+#[test]
+fn database_from_before_an_earlier_recovery_is_refused() {
+    let (nodes, old) = recover_from_damaged_log(1);
+    recover(&nodes).unwrap();
+    fs::write(nodes.path("1/state/state.db"), old).unwrap();
+    let error = nodes.serve::<1>(1, Begin::Again).unwrap_err().to_string();
+    assert!(error.contains("the database"), "{error}");
+}
+
+/// Returns the stopped node, and its database from before the recovery.
+fn recover_from_damaged_log(times: usize) -> (Nodes, Vec<u8>) {
     let nodes = Nodes::new(1);
     let raft = nodes.start(1, Begin::Anew);
     nodes.add(1..=100);
@@ -317,13 +331,14 @@ fn recover_from_damaged_log(times: usize) {
     block_on(nodes.client.propose(&"INSERT INTO notes (text) VALUES ('cut off')".to_owned()))
         .unwrap()
         .unwrap();
-    let applied = raft.status().applied;
-    stop([raft]);
+    stop([raft.clone()]);
+    let applied = raft.status().commit;
     let segment = Inspection::of(&nodes.path("1")).unwrap().segments.pop().unwrap().path;
     let mut bytes = fs::read(&segment).unwrap();
     let at = bytes.windows(7).position(|it| it == b"cut off").unwrap();
     bytes[at] ^= 1;
     fs::write(segment, bytes).unwrap();
+    let old = fs::read(nodes.path("1/state/state.db")).unwrap();
     let recovered = recover(&nodes).unwrap();
     assert!(recovered.last.index < applied, "{recovered}");
     for _ in 1..times {
@@ -336,6 +351,7 @@ fn recover_from_damaged_log(times: usize) {
         nodes.add(next..=next);
         stop([raft]);
     }
+    (nodes, old)
 }
 
 #[test]

@@ -157,11 +157,9 @@ pub(crate) fn verify(
             return Err("its node has not started since the recovery".to_owned());
         }
         bookmark.check(log, None, clusters)?;
-        let read = || machine.snapshot().write_to(&mut io::sink());
+        let read = || machine.verify().and_then(|()| machine.snapshot().write_to(&mut io::sink()));
         let (read, _) = versions::write_in(bookmark.header.version, read);
-        // The machine's advice would name the files of the copy.
-        let cause = |error| with_causes(&error).split("; ").take(1).collect::<String>();
-        read.map_err(|error| format!("it cannot be read: {}", cause(error)))
+        read.map_err(|error| format!("it cannot be read: {}", with_causes(&error)))
     });
     verified.and(machine.open(None).map(drop).map_err(|error| with_causes(&error)))
 }

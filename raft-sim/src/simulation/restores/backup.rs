@@ -44,6 +44,8 @@ pub(super) struct Backup {
     pub(super) commit: LogIndex,
     /// A byte of the log that is damaged before the recovery: the file, and the offset.
     damage: Option<(PathBuf, usize)>,
+    /// How often the operator runs the recovery before the node starts.
+    recoveries: u32,
 }
 
 impl Backup {
@@ -62,6 +64,9 @@ impl Backup {
         let mut files = files_of(&cluster.disk(node));
         let (copy, target) = match back_up(&files) {
             Ok(made) => made,
+            Err(refusal) if refuses_intact_database(&refusal, &files) => {
+                return Err(lost(format!("node {node}: {refusal}")));
+            }
             Err(refusal) => return Ok(Err(refusal.to_string())),
         };
         for (path, _) in &copy.database {
@@ -122,7 +127,12 @@ impl Backup {
         let database = target.read_file(FOLDER_FILE.as_ref()).and_then(|file| last_in_file(&file));
         let snapshot = database.map_or(snapshot, |last| last.index.max(snapshot));
         let commit = copy.state.map_or(commit, |state| commit.max(state.hard_state.commit));
-        Ok(Backup { files: files_of(target), last, snapshot, commit, damage: None })
+        Ok(Backup { files: files_of(target), last, snapshot, commit, damage: None, recoveries: 1 })
+    }
+
+    /// Returns the wall time of each recovery, if the first one is at `first`.
+    pub(super) fn recovery_times(&self, first: Duration) -> impl Iterator<Item = Duration> {
+        (0..self.recoveries).map(move |number| first + number * Duration::from_millis(1))
     }
 
     /// Returns the last index of the restored log that the snapshot or the database covers.
@@ -140,7 +150,8 @@ impl Backup {
         let (path, bytes) = *segments.get(late(segments.len()))?;
         let damaged = Backup { damage: Some((path.clone(), late(bytes.len()))), ..self.clone() };
         let recovery = damaged.open_on(&Disk::new(Random::new(0)), Duration::ZERO, 0).ok()?;
-        Some(Backup { last: recovery.last(), commit: recovery.commit(), ..damaged })
+        let recoveries = *random.choose(&[1, 1, 2, 3]);
+        Some(Backup { last: recovery.last(), commit: recovery.commit(), recoveries, ..damaged })
     }
 
     /// Damages a copy of the backup as an interrupted or faulty transfer would, and checks that the
@@ -201,8 +212,7 @@ impl Backup {
     ) -> Result<Recovery, Box<dyn std::error::Error>> {
         let fs = disk.mount();
         copy(&self.files, Arc::clone(&fs))?;
-        let runtime =
-            Arc::new(Inline { wall_time, random: Mutex::new((Some(CLUSTER), Random::new(seed))) });
+        let runtime = Inline::new(wall_time, seed);
         let opened = if let Some((path, at)) = &self.damage {
             let file = fs.open(path)?;
             file.write_at(&[!self.files[path][*at]], *at as u64).and_then(|()| file.sync())?;
@@ -223,6 +233,11 @@ impl Backup {
         let members = format!("{node}=restored:1").parse()?;
         let recover = self.open_on(disk, wall_time, seed)?.begin_cluster_as(node, &members);
         recover.now_or_never().ok_or("the recovery waits")??;
+        for (number, time) in (0..).zip(self.recovery_times(wall_time)).skip(1) {
+            let opened = Recovery::open(DATA, disk.mount(), Inline::new(time, seed ^ number));
+            let again = async { opened.await?.begin_cluster(&members).await };
+            again.now_or_never().ok_or("the recovery waits")??;
+        }
 
         let found = copy(&files_of(disk), Disk::new(Random::new(0)).mount())?;
         let start = found.state.as_ref().ok_or("it has no log")?.start.last;
@@ -242,6 +257,14 @@ impl Backup {
             Event::Crashed { node, crash: Crash::Killed },
         ])
     }
+}
+
+/// An intact database must always fit its log, except between a recovery and the next start.
+fn refuses_intact_database(refusal: &StorageError, files: &Files) -> bool {
+    let text = refusal.to_string();
+    files.get(Path::new(FOLDER_FILE)).and_then(|file| last_in_file(file)).is_some()
+        && text.contains("this database cannot be backed up")
+        && !text.contains("has not started since the recovery")
 }
 
 fn lost(problem: String) -> Found {
@@ -276,6 +299,12 @@ struct Inline {
     wall_time: Duration,
     /// The first random number, and the generator of the later ones.
     random: Mutex<(Option<ClusterId>, Random)>,
+}
+
+impl Inline {
+    fn new(wall_time: Duration, seed: u64) -> Arc<Inline> {
+        Arc::new(Inline { wall_time, random: Mutex::new((Some(CLUSTER), Random::new(seed))) })
+    }
 }
 
 impl Runtime for Inline {

@@ -97,8 +97,10 @@ impl Lineage {
         let entries = entries.map(|it| Entry { at: it.at.min(last), ..it.clone() }).collect();
         // A restore appends the new configuration first, and then the entry that makes the indexes
         // jump.
-        let to = LogIndex(u64::try_from(wall_time.as_micros()).unwrap_or(u64::MAX));
-        skips.0.push((backup.last.index.next().next(), to));
+        for (number, time) in (1..).zip(backup.recovery_times(wall_time)) {
+            let to = LogIndex(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+            skips.0.push((LogIndex(last.0 + 2 * number), to));
+        }
         Lineage { entries, skips }
     }
 
