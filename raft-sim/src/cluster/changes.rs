@@ -14,6 +14,7 @@ pub(super) struct Seen {
     commit: LogIndex,
     applied: LogIndex,
     last: EntryId,
+    log_bytes: u64,
     transferring: Option<NodeId>,
 }
 
@@ -24,6 +25,7 @@ impl Seen {
             commit: status.commit,
             applied: status.applied,
             last: status.last,
+            log_bytes: status.log_bytes,
             transferring: status.transferring,
         }
     }
@@ -78,7 +80,10 @@ impl<M: StateMachine> Cluster<M> {
                 changed,
             });
         }
-        if (before.commit, before.applied, before.last) != (now.commit, now.applied, now.last) {
+        // Without the second condition, the checkers would miss a compaction after the last entry.
+        if (before.commit, before.applied, before.last) != (now.commit, now.applied, now.last)
+            || now.log_bytes < before.log_bytes
+        {
             self.emit(Event::Progress {
                 node,
                 commit: now.commit,
