@@ -37,6 +37,7 @@ pub use self::backup::BackupError;
 pub(crate) use self::call::ask_once;
 use self::call::{CANNOT_READ, IS_BUSY, decode, encode, encode_for, refused, without_effect};
 use self::leader_cache::RequiredNode;
+pub(crate) use self::route::jitter;
 use self::router::{AfterMaybe, Plan, Router};
 pub use self::session::Session;
 use crate::codec::protocol::{self, Kind};

@@ -20,4 +20,4 @@ pub(crate) mod copy;
 pub(crate) mod join;
 mod restart;
 pub(crate) mod serve;
-mod sockets;
+pub(crate) mod sockets;

@@ -32,7 +32,7 @@ pub fn wire(input: &[u8]) {
     }
 
     // The stream has the input as the body of a frame, and then in place of the next frame.
-    let header = frame::header(FrameKind::Packet, input.len().try_into().unwrap(), &[input]);
+    let header = frame::header(FrameKind::Packet, 0, input.len().try_into().unwrap(), &[input]);
     let (mut decoder, mut bodies) = (FrameDecoder::new(input.len()), Vec::new());
     for piece in [&header, input, input].concat().chunks(1 + input.len() / 3) {
         let (buffer, wanted) = decoder.buffer();

@@ -29,3 +29,7 @@ pub mod upgrades {}
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/databases")]
 pub mod databases {}
+
+#[doc = include_str!("guide/links.txt")]
+#[doc = include_str!("guide/hosts")]
+pub mod hosts {}

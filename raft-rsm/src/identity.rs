@@ -17,6 +17,17 @@ const ADDRESS_BYTES_MAX: usize = 253 + 1 + 5;
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
+/// Identifies one Raft group among those on a set of hosts. The user chooses it.
+// Users must be able to write `GroupId(7)`, so the type is exhaustive like the other ids.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct GroupId(pub u64);
+
+impl fmt::Display for GroupId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
 /// The identity of a node. The data directory stores it, and the node sends it in each handshake.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {

@@ -84,6 +84,7 @@
 //! | Choose between fresh and fast answers | [`Consistency`], [`guide::consistency`] |
 //! | Find out whether a failed command may take effect | [`ProposeError::may_take_effect`], [`ClientError::may_take_effect`], [`guide::client_and_errors`] |
 //! | Add, replace or remove nodes | [`Begin::Join`], [`MembershipChange`], [`Client::change_membership`] |
+//! | Run many groups in one process | [`host`], [`guide::hosts`] |
 //! | Back up a node | [`Client::back_up`], [`storage::Inspection::back_up`] |
 //! | Continue after the loss of a majority | [`storage::Recovery`] |
 //! | Encrypt connections, and give clients roles | the feature `tls`, [`Access`], [`StateMachine::authorization`] |
@@ -107,7 +108,8 @@
 // 3. `storage` and `transport`, which do not use each other
 // 4. `replica` and `client`, which do not use each other
 // 5. `cluster`: starts a replica from these parts
-// 6. `testing`, `fuzz` and `guide`
+// 6. `host`: runs many replicas in one process
+// 7. `testing`, `fuzz` and `guide`
 
 mod access;
 mod addresses;
@@ -122,6 +124,7 @@ mod error;
 pub mod fuzz;
 #[cfg(any(doc, doctest))]
 pub mod guide;
+pub mod host;
 mod identity;
 mod membership;
 mod options;

@@ -56,8 +56,8 @@ use async_trait::async_trait;
 use raft_core::{Entry, EntryId, LogIndex, Restored, SnapshotMeta, Write};
 
 pub use backup::restore::Restore;
-pub(crate) use data_dir::IDENTITY;
 pub use data_dir::is_unused;
+pub(crate) use data_dir::{IDENTITY, is_clutter, remove_data_dir};
 pub use disaster_recovery::{Recovered, Recovery};
 pub(crate) use empty_dir::EmptyDir;
 pub(crate) use env::Env;

@@ -43,6 +43,7 @@ pub use self::tcp::{TokioConnector, TokioTransport};
 #[cfg(feature = "tls")]
 pub use self::tls::{Certificate, Tls, TlsError};
 pub use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
+use crate::identity::GroupId;
 use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
 
 /// Carries packets between nodes, and passes client requests to a [`Service`]. Each rule in the
@@ -95,6 +96,10 @@ pub trait Transport: Send + Sync + 'static {
     /// Queues a packet and returns at once. A full queue drops the packet.
     fn send(&self, packet: Packet);
 
+    /// Like [`Transport::send`], between hosts. The receiver calls [`Inbox::deliver_in_group`].
+    #[doc(hidden)]
+    fn send_in_group(&self, _group: GroupId, _packet: Packet) {}
+
     /// Returns the longest packet that the transport carries, in bytes of its binary form. `None`
     /// means no limit.
     ///
@@ -144,6 +149,16 @@ pub trait Transport: Send + Sync + 'static {
 pub trait Inbox: Send + Sync + 'static {
     /// Takes one packet for this node. Never blocks: drops the packet if the node cannot keep up.
     fn deliver(&self, packet: Packet);
+
+    /// Like [`Inbox::deliver`], for one replica of a host.
+    #[doc(hidden)]
+    fn deliver_in_group(&self, _group: GroupId, _packet: Packet) {}
+
+    /// Returns whether this inbox belongs to a host. Hosts and single nodes refuse each other.
+    #[doc(hidden)]
+    fn is_host(&self) -> bool {
+        false
+    }
 
     /// Reports that a connection to or from this peer was closed. Packets in transit may be lost.
     fn disconnected(&self, peer: NodeId);

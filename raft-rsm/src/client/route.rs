@@ -113,7 +113,7 @@ pub(super) fn following(node: NodeId, nodes: &[NodeId]) -> Option<NodeId> {
 
 /// Returns a random part of `pause`, at least half of it, so that clients do not all retry at the
 /// same time.
-pub(super) fn jitter(pause: Duration, random: u64) -> Duration {
+pub(crate) fn jitter(pause: Duration, random: u64) -> Duration {
     const STEPS: u32 = 1024;
     let step = u32::try_from(random % u64::from(STEPS)).unwrap_or(0);
     pause / 2 + pause / 2 * step / STEPS

@@ -113,8 +113,7 @@ impl Begin {
         }
         let (members, id) = match (self, env.options.cluster) {
             (Begin::Again, _) => {
-                env.database = last_in_database(machine, &env).await?;
-                let storage = restart::open(&env, connector).await?;
+                let storage = reopen(machine, env, connector).await?;
                 refuse_copy(&storage, cluster, connector).await?;
                 return Ok(storage);
             }
@@ -159,6 +158,16 @@ impl Begin {
         }
         error
     }
+}
+
+/// Opens the data directory of a replica that ran before, and begins to repair its log or its database.
+pub(crate) async fn reopen<M: StateMachine>(
+    machine: &mut Option<M>,
+    mut env: Env,
+    connector: &dyn Connector,
+) -> Result<FileStorage, StorageError> {
+    env.database = last_in_database(machine, &env).await?;
+    restart::open(&env, connector).await
 }
 
 /// Returns the last entry of the database in the data directory, if `machine` keeps one there.

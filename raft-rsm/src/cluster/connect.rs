@@ -12,7 +12,7 @@ use crate::transport::Tls;
 #[cfg(feature = "tokio")]
 use crate::transport::TokioConnector;
 use crate::transport::net::security::MaybeTls;
-use crate::transport::{TcpConnector, TcpLimits};
+use crate::transport::{Connector, TcpConnector, TcpLimits};
 use crate::{Addresses, Client, ClientOptions, Cluster, ClusterId, Runtime, StateMachine};
 
 /// Creates a [`Client`] with options of your choice. [`connect`] is the short form, with the default
@@ -124,6 +124,11 @@ impl ConnectOptions {
     /// Returns a new client. It connects when it is first used, and any executor can poll its futures.
     #[must_use]
     pub fn connect<M: StateMachine>(&self) -> Client<M> {
+        let (connector, runtime, options) = self.parts();
+        Client::new(connector, runtime, options)
+    }
+
+    pub(crate) fn parts(&self) -> (Arc<dyn Connector>, Arc<dyn Runtime>, ClientOptions) {
         let ConnectOptions { addresses, cluster, mut options, mut limits, runtime, tls } =
             self.clone();
         options.call_timeout = options.call_timeout.min(options.deadline);
@@ -132,13 +137,13 @@ impl ConnectOptions {
             RuntimeKind::Std(runtime) => {
                 let connector =
                     TcpConnector::create(addresses, cluster, limits, tls, Arc::clone(&runtime));
-                Client::new(connector, runtime, options)
+                (connector, runtime, options)
             }
             #[cfg(feature = "tokio")]
             RuntimeKind::Tokio(runtime) => {
                 let connector =
                     TokioConnector::create(addresses, cluster, limits, tls, Arc::clone(&runtime));
-                Client::new(connector, runtime, options)
+                (connector, runtime, options)
             }
         }
     }

@@ -15,7 +15,6 @@ use raft_core::NodeId;
 
 use super::sockets::{RuntimeKind, Sockets, retry_while_held};
 use crate::replica::raft::Starting;
-use crate::runtime::ThreadRuntime;
 #[cfg(feature = "tokio")]
 use crate::runtime::TokioRuntime;
 use crate::storage::fs::{FileSystem, StdFileSystem};
@@ -95,15 +94,7 @@ impl ServeOptions {
     /// ```
     #[must_use]
     pub fn auto(cluster: &Cluster, id: NodeId, dir: impl Into<PathBuf>) -> ServeOptions {
-        let sockets = Sockets {
-            cluster: cluster.clone(),
-            listen: cluster.address(id).map(str::to_owned),
-            advertise: None,
-            limits: TcpLimits::default(),
-            runtime: RuntimeKind::Std(Arc::new(ThreadRuntime::new())),
-            network: None,
-            tls: None,
-        };
+        let sockets = Sockets::new(cluster, id);
         let storage = FileStorageOptions::new(dir, None, id);
         ServeOptions {
             begin: None,
@@ -177,7 +168,7 @@ impl ServeOptions {
     ///
     /// By default, the replica starts its own threads. On Linux, its protocol loop then shares a
     /// thread with its sockets, which saves switches of threads. It does not do so on a runtime that is
-    /// given here, not even on a [`ThreadRuntime`].
+    /// given here, not even on a [`crate::runtime::ThreadRuntime`].
     #[must_use]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> ServeOptions {
         self.sockets.runtime = RuntimeKind::Std(runtime);

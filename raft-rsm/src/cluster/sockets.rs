@@ -10,7 +10,7 @@ use raft_core::NodeId;
 
 #[cfg(feature = "tokio")]
 use crate::runtime::TokioRuntime;
-use crate::runtime::blocking;
+use crate::runtime::{ThreadRuntime, blocking};
 use crate::transport::net::security::MaybeTls;
 use crate::transport::net::socket::NodeNetwork;
 use crate::transport::{BindError, Connector, TcpConnector, TcpLimits, TcpOptions, TcpTransport};
@@ -28,28 +28,40 @@ const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
 
 /// The settings of a node's port and connections.
 #[derive(Clone)]
-pub(super) struct Sockets {
-    pub(super) cluster: Cluster,
+pub(crate) struct Sockets {
+    pub(crate) cluster: Cluster,
     /// `None` if the node is not listed, and has no other address either.
-    pub(super) listen: Option<String>,
-    pub(super) advertise: Option<String>,
-    pub(super) limits: TcpLimits,
-    pub(super) runtime: RuntimeKind,
+    pub(crate) listen: Option<String>,
+    pub(crate) advertise: Option<String>,
+    pub(crate) limits: TcpLimits,
+    pub(crate) runtime: RuntimeKind,
     /// The network of all transports, after [`Sockets::share_thread`]. Otherwise each has its own.
-    pub(super) network: Option<NodeNetwork>,
-    pub(super) tls: MaybeTls,
+    pub(crate) network: Option<NodeNetwork>,
+    pub(crate) tls: MaybeTls,
 }
 
 /// The runtime of a replica. It determines the kind of sockets.
 #[derive(Clone)]
-pub(super) enum RuntimeKind {
+pub(crate) enum RuntimeKind {
     Std(Arc<dyn Runtime>),
     #[cfg(feature = "tokio")]
     Tokio(Arc<TokioRuntime>),
 }
 
 impl Sockets {
-    pub(super) fn runtime(&self) -> Arc<dyn Runtime> {
+    pub(crate) fn new(cluster: &Cluster, id: NodeId) -> Sockets {
+        Sockets {
+            cluster: cluster.clone(),
+            listen: cluster.address(id).map(str::to_owned),
+            advertise: None,
+            limits: TcpLimits::default(),
+            runtime: RuntimeKind::Std(Arc::new(ThreadRuntime::new())),
+            network: None,
+            tls: None,
+        }
+    }
+
+    pub(crate) fn runtime(&self) -> Arc<dyn Runtime> {
         match &self.runtime {
             RuntimeKind::Std(runtime) => Arc::clone(runtime),
             #[cfg(feature = "tokio")]
@@ -58,7 +70,7 @@ impl Sockets {
     }
 
     /// Replaces the runtime by one whose tasks share the thread of the sockets, if the system allows it.
-    pub(super) fn share_thread(&mut self) -> Result<(), BindError> {
+    pub(crate) fn share_thread(&mut self) -> Result<(), BindError> {
         let failed = |source| BindError { address: self.listen_address(), source };
         let network = NodeNetwork::new(self.runtime()).map_err(failed)?;
         (self.runtime, self.network) = (RuntimeKind::Std(network.runtime()), Some(network));
@@ -70,21 +82,21 @@ impl Sockets {
     }
 
     /// Returns the address at which other nodes reach the node `id`, according to its settings.
-    pub(super) fn own_address(&self, id: NodeId) -> Option<String> {
+    pub(crate) fn own_address(&self, id: NodeId) -> Option<String> {
         let is_wildcard =
             |text: &str| text.parse().is_ok_and(|at: SocketAddr| at.ip().is_unspecified());
         let listen = self.listen.as_deref().filter(|listen| !is_wildcard(listen));
         self.advertise.as_deref().or(listen).or(self.cluster.address(id)).map(str::to_owned)
     }
 
-    pub(super) fn check_port(&self) -> Result<(), BindError> {
+    pub(crate) fn check_port(&self) -> Result<(), BindError> {
         let address = self.listen_address();
         TcpListener::bind(&address).map(drop).map_err(|source| BindError { address, source })
     }
 
     /// Waits until the name in the listen address belongs to this machine. An orchestrator may
     /// publish the name only after it has started the process.
-    pub(super) async fn wait_for_own_name(&self, waits_for: &(dyn Fn(String) + Sync)) {
+    pub(crate) async fn wait_for_own_name(&self, waits_for: &(dyn Fn(String) + Sync)) {
         let (address, runtime) = (self.listen_address(), self.runtime());
         if address.parse::<SocketAddr>().is_ok() || crate::check_address(&address).is_err() {
             return;
@@ -102,7 +114,7 @@ impl Sockets {
     }
 
     /// Opens the port. Returns the transport, and the address on which it listens.
-    pub(super) async fn bind(
+    pub(crate) async fn bind(
         &self,
         identity: Identity,
     ) -> Result<(Arc<dyn Transport>, SocketAddr), BindError> {
@@ -152,7 +164,7 @@ impl Ports for Sockets {
 }
 
 /// Repeats `attempt` for a short time, as long as it fails because another process holds a resource.
-pub(super) async fn retry_while_held<T, E, F: Future<Output = Result<T, E>>>(
+pub(crate) async fn retry_while_held<T, E, F: Future<Output = Result<T, E>>>(
     runtime: &dyn Runtime,
     is_held: impl Fn(&E) -> bool,
     attempt: impl Fn() -> F,

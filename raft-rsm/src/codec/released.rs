@@ -57,7 +57,7 @@ fn handshakes() -> Vec<Bytes> {
     let identity = Identity { cluster, node: TO, incarnation: Incarnation(9) };
     let refused = Refused { refusal: Refusal::OtherIncarnation, reason: "why".to_owned() };
     let answers = [Ok(()), Err(refused)].map(|verdict| HelloAnswer { version, identity, verdict });
-    let header = frame::header(FrameKind::Packet, 2, &[&[1, 2]]);
+    let header = frame::header(FrameKind::Packet, 0, 2, &[&[1, 2]]);
     [&hello, &client]
         .map(|hello| encoded(&|bytes| hello.encode(bytes)))
         .into_iter()

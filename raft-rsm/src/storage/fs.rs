@@ -79,6 +79,12 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// dropped, or when the process ends for any reason.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>>;
 
+    /// Removes a directory with all its contents. Only a host needs this.
+    #[doc(hidden)]
+    fn remove_all(&self, _dir: &Path) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// Returns how many more bytes the files in a directory can have, or `None` if this is not known.
     fn available_bytes(&self, dir: &Path) -> Option<u64> {
         let _ = dir;
@@ -214,6 +220,10 @@ impl FileSystem for StdFileSystem {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         fs::remove_file(path)
+    }
+
+    fn remove_all(&self, dir: &Path) -> io::Result<()> {
+        fs::remove_dir_all(dir)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

@@ -25,6 +25,7 @@ use super::{
     BindError, CallError, Connector, IdentifyError, Inbox, Packet, Service, TcpLimits, TcpOptions,
     Transport, TransportCounters,
 };
+use crate::identity::GroupId;
 use crate::{Addresses, Cluster, ClusterId, Identity, TlsStatus};
 
 macro_rules! transport_and_connector {
@@ -111,7 +112,11 @@ macro_rules! transport_and_connector {
             }
 
             fn send(&self, packet: Packet) {
-                self.0.send(packet);
+                self.0.send(None, packet);
+            }
+
+            fn send_in_group(&self, group: GroupId, packet: Packet) {
+                self.0.send(Some(group), packet);
             }
 
             fn packet_bytes_max(&self) -> Option<usize> {

@@ -22,6 +22,7 @@ mod database_commits;
 mod database_released;
 mod database_saves;
 mod error_texts;
+mod hosts;
 mod layers;
 mod leadership;
 mod logs;

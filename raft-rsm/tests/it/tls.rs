@@ -20,6 +20,7 @@ mod connections;
 mod files;
 mod forwarding;
 mod harness;
+mod hosts;
 mod plain_addresses;
 mod refusals;
 mod reloads;

@@ -135,6 +135,23 @@ impl FileSystem for Mount {
         })
     }
 
+    /// A fault can interrupt the removal after any file. An empty directory is removed durably.
+    fn remove_all(&self, dir: &Path) -> io::Result<()> {
+        for path in self.list(dir)?.into_iter().map(|name| dir.join(name)) {
+            let is_directory = self.disk.lock().directories.contains_key(&path);
+            if is_directory { self.remove_all(&path)? } else { self.remove(&path)? }
+        }
+        self.operate(Operation::Remove, |state| {
+            let (parent, name) = split(dir)?;
+            let mut names = state.directory(parent)?.names().clone();
+            names.remove(name);
+            *state.directory_mut(parent)? = Directory::new(names);
+            state.directories.remove(dir);
+            state.drop_unreachable();
+            Ok(())
+        })
+    }
+
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         self.operate(Operation::List, |state| {
             Ok(state.directory(dir)?.names().keys().cloned().collect())

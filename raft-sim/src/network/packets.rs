@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use raft_rsm::Transport;
+use raft_rsm::host::GroupId;
 use raft_rsm::raft_core::{Envelope, Incarnation, Member, Message, NodeId};
 use raft_rsm::transport::{Inbox, Packet, Service};
 use raft_rsm::wire::{decode_packet, encode_packet};
@@ -37,6 +38,8 @@ pub(super) struct Flight {
     /// the packet arrives, the packet is lost.
     life: u64,
     connection: u64,
+    /// Set between hosts.
+    group: Option<GroupId>,
     packet: Bytes,
     /// The forged sender. `None`: the sender is `from`.
     forged_sender: Option<(NodeId, Option<Incarnation>)>,
@@ -63,7 +66,11 @@ impl Transport for NodeTransport {
     fn set_peers(&self, _peers: &[Member]) {}
 
     fn send(&self, packet: Packet) {
-        self.network.send(self.node, self.life, packet);
+        self.network.send(self.node, self.life, None, packet);
+    }
+
+    fn send_in_group(&self, group: GroupId, packet: Packet) {
+        self.network.send(self.node, self.life, Some(group), packet);
     }
 
     async fn shutdown(&self) {
@@ -78,7 +85,7 @@ impl fmt::Debug for NodeTransport {
 }
 
 impl Network {
-    fn send(&self, from: NodeId, life: u64, packet: Packet) {
+    fn send(&self, from: NodeId, life: u64, group: Option<GroupId>, packet: Packet) {
         let mut state = self.lock();
         if !self.is_alive(&state, from, life) {
             return;
@@ -112,8 +119,16 @@ impl Network {
         match departed {
             Ok((life, departure)) => {
                 let connection = departure.connection;
-                let flight =
-                    Flight { id, from, to, life, connection, packet: encoded, forged_sender: None };
+                let flight = Flight {
+                    id,
+                    from,
+                    to,
+                    life,
+                    connection,
+                    group,
+                    packet: encoded,
+                    forged_sender: None,
+                };
                 if direction == Direction::Response {
                     self.maybe_forge(&mut state, departure.at, &flight);
                 }
@@ -151,7 +166,8 @@ impl Network {
     }
 
     fn arrive(&self, flight: Flight) {
-        let Flight { id, from, to, life, connection, packet, forged_sender: name } = flight.clone();
+        let Flight { id, from, to, life, connection, group, packet, forged_sender: name } =
+            flight.clone();
         let mut state = self.lock();
         let bytes = packet.len() + FRAME_BYTES;
         let way = (Site::Node(from), Site::Node(to));
@@ -186,7 +202,10 @@ impl Network {
             Some((name, incarnation)) => with_sender(packet, name, incarnation),
             None => packet,
         };
-        self.deliver_to(endpoint.process, move || endpoint.inbox.deliver(packet));
+        self.deliver_to(endpoint.process, move || match group {
+            Some(group) => endpoint.inbox.deliver_in_group(group, packet),
+            None => endpoint.inbox.deliver(packet),
+        });
     }
 
     /// With [`Lie::AnswersForAnother`], sends some responses a second time, with a third node as

@@ -3,6 +3,7 @@
 
 mod bad_input;
 mod determinism;
+mod hosts;
 mod planted;
 mod scenarios;
 mod shrinking;

@@ -8,6 +8,7 @@ use smallvec::SmallVec;
 
 use super::frame::{FrameKind, HEADER_BYTES, header};
 use crate::codec::packet_codec::encode_packet_with;
+use crate::identity::GroupId;
 use crate::transport::Packet;
 
 /// The minimum length of a payload that is written without a copy, in bytes. For a shorter payload,
@@ -62,7 +63,7 @@ impl WriteBatch {
         body_bytes_max: usize,
         encode: impl FnOnce(&mut BytesMut) -> Option<&'p Bytes>,
     ) -> Result<(), TooLong> {
-        self.frame_with_gaps(kind, body_bytes_max, |out, gaps| {
+        self.frame_with_gaps(kind, 0, body_bytes_max, |out, gaps| {
             if let Some(payload) = encode(out) {
                 gaps.put(payload, out);
             }
@@ -71,7 +72,7 @@ impl WriteBatch {
 
     /// Adds a frame whose body is always far shorter than any limit.
     pub(crate) fn short_frame(&mut self, kind: FrameKind, encode: impl FnOnce(&mut BytesMut)) {
-        let _ = self.frame_with_gaps(kind, usize::MAX, |out, _| encode(out));
+        let _ = self.frame_with_gaps(kind, 0, usize::MAX, |out, _| encode(out));
     }
 
     pub(crate) fn keep_alive(&mut self, body: &[u8]) {
@@ -79,8 +80,15 @@ impl WriteBatch {
     }
 
     /// Adds a frame with `packet`. Long commands and chunks of snapshots are not copied.
-    pub(crate) fn packet(&mut self, packet: &Packet, body_bytes_max: usize) -> Result<(), TooLong> {
-        self.frame_with_gaps(FrameKind::Packet, body_bytes_max, |out, gaps| {
+    pub(crate) fn packet(
+        &mut self,
+        group: Option<GroupId>,
+        packet: &Packet,
+        body_bytes_max: usize,
+    ) -> Result<(), TooLong> {
+        let (kind, group) =
+            group.map_or((FrameKind::Packet, 0), |it| (FrameKind::GroupPacket, it.0));
+        self.frame_with_gaps(kind, group, body_bytes_max, |out, gaps| {
             encode_packet_with(packet, out, &mut |payload, out| gaps.put(payload, out));
         })
     }
@@ -88,6 +96,7 @@ impl WriteBatch {
     fn frame_with_gaps<'p>(
         &mut self,
         kind: FrameKind,
+        group: u64,
         body_bytes_max: usize,
         encode: impl FnOnce(&mut BytesMut, &mut Gaps<'p>),
     ) -> Result<(), TooLong> {
@@ -103,7 +112,7 @@ impl WriteBatch {
         parts.push(&self.tail[from..]);
         let body_bytes = parts.iter().map(|part| part.len()).sum();
         let length = u32::try_from(body_bytes).ok().filter(|_| body_bytes <= body_bytes_max);
-        let header = length.map(|length| header(kind, length, &parts));
+        let header = length.map(|length| header(kind, group, length, &parts));
         drop(parts);
         let Some(header) = header else {
             self.tail.truncate(start);
@@ -253,9 +262,9 @@ mod tests {
             message,
         });
         let mut batch = WriteBatch::default();
-        batch.packet(&packet, BODY_BYTES_MAX).unwrap();
-        batch.packet(&packet, 30_000).unwrap_err();
-        batch.packet(&packet, BODY_BYTES_MAX).unwrap();
+        batch.packet(None, &packet, BODY_BYTES_MAX).unwrap();
+        batch.packet(None, &packet, 30_000).unwrap_err();
+        batch.packet(None, &packet, BODY_BYTES_MAX).unwrap();
         let is_shared = |command: Bytes| {
             batch.segments.iter().any(|segment| segment.as_ptr() == command.as_ptr())
         };

@@ -9,11 +9,13 @@ use raft_core::{Member, NodeId};
 
 use super::accepted::{Accepted, PacedListener, PeerId};
 use super::context::Context;
+use super::handshake::{HOST_PROTOCOL_VERSION, PROTOCOL_VERSION};
 use super::incoming::accept_connections;
 use super::link::Link;
 use super::moved::left_addresses;
 use super::runs::Runs;
 use super::socket::Listener;
+use crate::identity::GroupId;
 use crate::runtime::{within, yield_now};
 use crate::sync::lock;
 use crate::transport::budget::open_files_max;
@@ -222,9 +224,9 @@ impl Endpoint {
         self.read_links().by_peer.get(&peer)?.target(|target| target.reported.clone())
     }
 
-    pub(crate) fn send(&self, packet: Packet) {
+    pub(crate) fn send(&self, group: Option<GroupId>, packet: Packet) {
         match self.read_links().by_peer.get(&packet.to()) {
-            Some(link) => link.send(packet),
+            Some(link) => link.send(group, packet),
             None => self.context.counters.dropped_unknown.add(1),
         }
     }
@@ -276,6 +278,12 @@ impl Endpoint {
     pub(crate) fn tls_status(&self) -> Option<TlsStatus> {
         let status = self.context.tls.as_ref()?.status();
         Some(TlsStatus { plain_connections: lock(&self.accepted).plain, ..status })
+    }
+
+    /// Returns the protocol version of this node's connections to its peers.
+    pub(crate) fn peer_version(&self) -> u16 {
+        let is_host = self.delivery().is_some_and(|delivery| delivery.inbox.is_host());
+        if is_host { HOST_PROTOCOL_VERSION } else { PROTOCOL_VERSION }
     }
 
     pub(crate) fn delivery(&self) -> Option<Delivery> {

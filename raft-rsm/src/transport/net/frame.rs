@@ -1,8 +1,8 @@
 //! Frames, which divide a stream of bytes into messages.
 //!
 //! A frame consists of magic bytes (2 bytes), kind (1), zero (1), body length (4), CRC-32 of all
-//! other bytes (4), group (8) and body. Integers are little-endian. The group is reserved for
-//! several Raft groups on one connection, and is always 0.
+//! other bytes (4), group (8) and body. Integers are little-endian. The group is 0 in all
+//! frames but [`FrameKind::GroupPacket`].
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -11,8 +11,8 @@ pub(crate) const HEADER_BYTES: usize = 20;
 
 const MAGIC: [u8; 2] = *b"Rf";
 
-/// The only value of a frame's group field.
-const GROUP: u64 = 0;
+/// The offset of the group, which is the last field of the header.
+const GROUP_AT: usize = 12;
 
 /// The minimum and maximum number of bytes to read at once. Between these limits, the number adapts
 /// to the traffic.
@@ -42,6 +42,8 @@ pub(crate) enum FrameKind {
     Response = 5,
     /// Shows that the sender is alive. The body is empty, [`GOODBYE`], or a run id.
     KeepAlive = 6,
+    /// A packet between hosts. The decoder leaves the group in front of the body.
+    GroupPacket = 7,
 }
 
 /// A complete frame with a valid checksum.
@@ -75,20 +77,25 @@ impl Frame {
 
 impl FrameKind {
     fn decode(kind: u8) -> Option<FrameKind> {
-        use FrameKind::{Hello, HelloAnswer, KeepAlive, Packet, Request, Response};
-        let all = [Hello, HelloAnswer, Packet, Request, Response, KeepAlive];
+        use FrameKind::{GroupPacket, Hello, HelloAnswer, KeepAlive, Packet, Request, Response};
+        let all = [Hello, HelloAnswer, Packet, Request, Response, KeepAlive, GroupPacket];
         all.into_iter().find(|known| *known as u8 == kind)
     }
 }
 
 /// Returns the header of a frame. Its body consists of `parts`, with a total length of
 /// `body_bytes`.
-pub(crate) fn header(kind: FrameKind, body_bytes: u32, parts: &[&[u8]]) -> [u8; HEADER_BYTES] {
+pub(crate) fn header(
+    kind: FrameKind,
+    group: u64,
+    body_bytes: u32,
+    parts: &[&[u8]],
+) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[0..2].copy_from_slice(&MAGIC);
     header[2] = kind as u8;
     header[4..8].copy_from_slice(&body_bytes.to_le_bytes());
-    header[12..20].copy_from_slice(&GROUP.to_le_bytes());
+    header[GROUP_AT..].copy_from_slice(&group.to_le_bytes());
     let checksum = checksum(&header, parts);
     header[8..12].copy_from_slice(&checksum.to_le_bytes());
     header
@@ -168,12 +175,14 @@ impl FrameDecoder {
         if checksum(header, &[body]) != (&header[8..12]).get_u32_le() {
             return Err(FrameError::Checksum);
         }
-        let group = (&header[12..20]).get_u64_le();
-        if group != GROUP {
-            return Err(FrameError::Group(group));
-        }
-        let body = if whole < COPY_BYTES_MAX {
-            let body = Bytes::copy_from_slice(body);
+        let body_at = match (&header[GROUP_AT..]).get_u64_le() {
+            _ if kind == FrameKind::GroupPacket => GROUP_AT,
+            0 => HEADER_BYTES,
+            group => return Err(FrameError::Group(group)),
+        };
+        // The entries of an idle group would keep a buffer with the packets of many groups in memory.
+        let body = if whole < COPY_BYTES_MAX || kind == FrameKind::GroupPacket {
+            let body = Bytes::copy_from_slice(&self.buffer[body_at..whole]);
             self.buffer.advance(whole);
             body
         } else {
@@ -214,7 +223,7 @@ mod tests {
 
     fn frame(kind: FrameKind, body: &[u8]) -> Vec<u8> {
         let len = u32::try_from(body.len()).unwrap();
-        [&header(kind, len, &[body])[..], body].concat()
+        [&header(kind, 0, len, &[body])[..], body].concat()
     }
 
     fn decode(bytes: &[u8], piece: usize) -> Result<Vec<Frame>, FrameError> {

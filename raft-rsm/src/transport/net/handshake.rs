@@ -13,6 +13,10 @@ use crate::{ClusterId, Identity, Incarnation};
 /// The version of the protocol, which covers all frames and messages.
 pub(crate) const PROTOCOL_VERSION: u16 = 4;
 
+/// The version in a hello from one host to another, whose packets all have a group. The clients of a host
+/// use [`PROTOCOL_VERSION`].
+pub(crate) const HOST_PROTOCOL_VERSION: u16 = 1001;
+
 /// The maximum length of a frame's body before the handshake is complete, in bytes.
 pub(crate) const HANDSHAKE_BODY_BYTES_MAX: usize = 1 << 10;
 
@@ -136,7 +140,7 @@ impl Hello {
     /// Decodes a hello. If it has another protocol version, the other fields are placeholders.
     pub(crate) fn decode(mut body: Bytes) -> Result<Hello, NoHandshake> {
         let version = body.try_get_u16_le().map_err(|_| NoHandshake)?;
-        if version != PROTOCOL_VERSION {
+        if ![PROTOCOL_VERSION, HOST_PROTOCOL_VERSION].contains(&version) {
             return Ok(Hello { version, cluster: None, to: None, dialler: Dialler::Client });
         }
         if body.len() < HELLO_BYTES {
@@ -157,15 +161,20 @@ impl Hello {
 
     /// Checks the hello against the identity of the accepting node, `me`. Limits and other
     /// connections are checked later.
-    pub(crate) fn judge(&self, me: &Identity) -> Result<(), Refused> {
-        if self.version != PROTOCOL_VERSION {
-            let reason = format!(
-                "protocol version {} is not supported, this node uses {PROTOCOL_VERSION}",
-                self.version
-            );
+    pub(crate) fn judge(&self, me: &Identity, peer_version: u16) -> Result<(), Refused> {
+        let is_peer = self.dialler != Dialler::Client;
+        if self.version != if is_peer { peer_version } else { PROTOCOL_VERSION } {
+            let reason = match self.version {
+                PROTOCOL_VERSION | HOST_PROTOCOL_VERSION => {
+                    "a host of many groups and a single node cannot be peers; check the addresses"
+                        .to_owned()
+                }
+                other => format!(
+                    "protocol version {other} is not supported, this node uses {peer_version}"
+                ),
+            };
             return Err(Refusal::WrongVersion.because(reason));
         }
-        let is_peer = matches!(self.dialler, Dialler::Peer { .. });
         if self.cluster.map_or(is_peer, |cluster| cluster != me.cluster) {
             let theirs = self.cluster.map_or("none".to_owned(), |cluster| cluster.to_string());
             let reason = format!("this is cluster {}, not {theirs}", me.cluster);
@@ -273,18 +282,28 @@ mod tests {
     }
 
     fn refusal(hello: Hello) -> Refusal {
-        hello.judge(&ME).unwrap_err().refusal
+        hello.judge(&ME, PROTOCOL_VERSION).unwrap_err().refusal
     }
 
     #[test]
     fn hello_for_this_node_is_accepted() {
-        assert_eq!(PEER.judge(&ME), Ok(()));
-        assert_eq!(CLIENT.judge(&ME), Ok(()));
-        assert_eq!(Hello { to: None, ..CLIENT }.judge(&ME), Ok(()), "a client may accept any node");
+        assert_eq!(PEER.judge(&ME, PROTOCOL_VERSION), Ok(()));
+        assert_eq!(CLIENT.judge(&ME, PROTOCOL_VERSION), Ok(()));
+        assert_eq!(
+            Hello { to: None, ..CLIENT }.judge(&ME, PROTOCOL_VERSION),
+            Ok(()),
+            "a client may accept any node"
+        );
     }
 
     #[test]
     fn hello_for_another_node_is_refused() {
+        let host = Hello { version: HOST_PROTOCOL_VERSION, ..PEER };
+        assert_eq!(host.judge(&ME, HOST_PROTOCOL_VERSION), Ok(()));
+        assert_eq!(refusal(host), Refusal::WrongVersion);
+        assert!(
+            PEER.judge(&ME, HOST_PROTOCOL_VERSION).unwrap_err().reason.contains("cannot be peers")
+        );
         assert_eq!(refusal(Hello { version: 99, ..PEER }), Refusal::WrongVersion);
         assert_eq!(refusal(Hello { cluster: Some(ClusterId(8)), ..PEER }), Refusal::WrongCluster);
         assert_eq!(refusal(Hello { cluster: None, ..PEER }), Refusal::WrongCluster);

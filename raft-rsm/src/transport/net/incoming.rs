@@ -135,7 +135,7 @@ async fn answer_hello(
     let (identity, admitted) = match authorize(endpoint, &reader.connection, hello) {
         Ok(client) => {
             let admitted = async {
-                hello.judge(&endpoint.identity)?;
+                hello.judge(&endpoint.identity, endpoint.peer_version())?;
                 let run = admit_run(endpoint, reader, dialler).await?;
                 Ok((admit(endpoint, &reader.connection, dialler, client)?, run))
             };

@@ -22,6 +22,7 @@ use super::runs::{Connected, Process};
 use super::target::{ADDRESSES_MAX, Dial, Target};
 use super::writer::{FrameWriter, KeepAlive};
 use crate::codec::packet_codec::packet_bytes;
+use crate::identity::GroupId;
 use crate::runtime::within;
 use crate::sync::lock;
 use crate::transport::Packet;
@@ -35,7 +36,7 @@ const RESET_BACKOFF_AFTER: Duration = Duration::from_secs(1);
 pub(crate) struct Link {
     pub(crate) peer: NodeId,
     context: Arc<Context>,
-    queue: BatchQueue<Packet>,
+    queue: BatchQueue<(Option<GroupId>, Packet)>,
     state: Mutex<State>,
 }
 
@@ -68,9 +69,9 @@ impl Link {
     }
 
     /// Queues a packet, or drops it if the queue is full.
-    pub(crate) fn send(&self, packet: Packet) {
+    pub(crate) fn send(&self, group: Option<GroupId>, packet: Packet) {
         let bytes = packet_bytes(&packet);
-        match self.queue.push(packet, bytes) {
+        match self.queue.push((group, packet), bytes) {
             Ok(()) => {}
             Err(PushError::Full) => self.context.counters.dropped_full.add(1),
             Err(PushError::Closed) => self.context.counters.dropped_unknown.add(1),
@@ -143,6 +144,7 @@ impl Link {
             };
             let advertised = endpoint.advertised.clone().filter(|_| asks_back);
             let hello = Hello::of_peer(endpoint.identity, peer, advertised);
+            let hello = Hello { version: endpoint.peer_version(), ..hello };
             match self.dial(&endpoint, &address, &hello).await {
                 Ok((dialled, connected)) => {
                     tracing::info!(%me, %peer, address, "connected");
@@ -236,8 +238,10 @@ impl Link {
             select(&mut reader_ended, pin!(writer.wait())).await,
             Either::Right((true, _))
         ) {
-            writer.encode(|packet, batch| {
-                if let Err(error) = batch.packet(&packet, self.context.limits.frame_bytes_max) {
+            writer.encode(|(group, packet), batch| {
+                if let Err(error) =
+                    batch.packet(group, &packet, self.context.limits.frame_bytes_max)
+                {
                     self.context.counters.dropped_too_long.add(1);
                     tracing::warn!(to = %packet.to(), %error, "a packet is too long to be sent");
                 }

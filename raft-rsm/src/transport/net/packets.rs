@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use bytes::Buf;
 use raft_core::{Envelope, Message, NodeId};
 
 use super::batch::WriteBatch;
@@ -10,6 +11,7 @@ use super::endpoint::Endpoint;
 use super::frame::{Frame, FrameKind, GOODBYE};
 use super::reader::{FrameReader, ReadError};
 use crate::codec::packet_codec::decode_packet;
+use crate::identity::GroupId;
 use crate::transport::Packet;
 
 /// An incomplete frame of this length, in bytes, has entries or a part of a snapshot. Only a leader
@@ -32,20 +34,24 @@ pub(super) async fn receive_packets(
 ) -> Result<Infallible, ReadError> {
     let (context, delivery) = (&endpoint.context, endpoint.delivery());
     let (runtime, limits) = (&context.runtime, &context.limits);
-    let deliver = |packet| {
+    let deliver = |group, packet| {
         if let Some(delivery) = delivery.as_ref().filter(|_| !context.is_stopped()) {
-            delivery.inbox.deliver(packet);
+            match group {
+                Some(group) => delivery.inbox.deliver_in_group(group, packet),
+                None => delivery.inbox.deliver(packet),
+            }
         }
     };
     let keep_alive_overdue = limits.keep_alive.saturating_add(limits.keep_alive / 2);
     let mut answered_at = runtime.now();
     // The last heartbeat, and the time of its latest delivery.
-    let mut heartbeat: Option<(Packet, Duration)> = None;
+    let mut heartbeat: Option<(Option<GroupId>, Packet, Duration)> = None;
     // The bytes that were read after the last frame, and whether that frame had a part of a snapshot.
     let (mut incomplete_bytes, mut was_chunk) = (0, false);
     loop {
         match reader.buffered()? {
-            Some(Frame { kind: FrameKind::Packet, body }) => {
+            Some(Frame { kind: kind @ (FrameKind::Packet | FrameKind::GroupPacket), mut body }) => {
+                let group = (kind == FrameKind::GroupPacket).then(|| GroupId(body.get_u64_le()));
                 let packet = decode_packet(body).map_err(ReadError::bad_frame)?;
                 let (from, to) = (packet.from(), packet.to());
                 if (from, to) != (peer, endpoint.identity.node) {
@@ -53,11 +59,11 @@ pub(super) async fn receive_packets(
                     return Err(ReadError::BadFrame(reason));
                 }
                 if needs_heartbeat_response(&packet) {
-                    heartbeat = Some((packet.clone(), runtime.now()));
+                    heartbeat = Some((group, packet.clone(), runtime.now()));
                 }
                 was_chunk = matches!(&packet, Packet::SnapshotChunk(it) if !it.data.is_empty());
                 incomplete_bytes = 0;
-                deliver(packet);
+                deliver(group, packet);
             }
             Some(Frame { kind: FrameKind::KeepAlive, .. }) => {
                 send_keep_alive(endpoint, reader).await?;
@@ -67,11 +73,11 @@ pub(super) async fn receive_packets(
             None => {
                 let now = runtime.now();
                 if (std::mem::take(&mut was_chunk) || incomplete_bytes >= LONG_FRAME_BYTES)
-                    && let Some((packet, delivered_at)) = &mut heartbeat
+                    && let Some((group, packet, delivered_at)) = &mut heartbeat
                     && now.saturating_sub(*delivered_at) >= REPEAT_AFTER
                 {
                     *delivered_at = now;
-                    deliver(packet.clone());
+                    deliver(*group, packet.clone());
                 }
                 if now.saturating_sub(answered_at) >= keep_alive_overdue {
                     send_keep_alive(endpoint, reader).await?;

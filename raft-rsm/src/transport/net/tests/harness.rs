@@ -357,12 +357,12 @@ impl Raw {
 
     fn try_write_frame(&mut self, kind: FrameKind, body: &[u8]) -> io::Result<()> {
         let len = u32::try_from(body.len()).unwrap();
-        self.stream.write_all(&[&header(kind, len, &[body])[..], body].concat())
+        self.stream.write_all(&[&header(kind, 0, len, &[body])[..], body].concat())
     }
 
     /// Writes only the header of a frame with this body length.
     pub(super) fn write_header(&mut self, kind: FrameKind, body_bytes: u32) {
-        let header: [u8; HEADER_BYTES] = header(kind, body_bytes, &[]);
+        let header: [u8; HEADER_BYTES] = header(kind, 0, body_bytes, &[]);
         self.stream.write_all(&header).unwrap();
     }
 
@@ -401,7 +401,7 @@ impl Raw {
 
 pub(super) fn packet_frame(packet: &Packet) -> Vec<u8> {
     let mut batch = WriteBatch::default();
-    batch.packet(packet, 1 << 20).unwrap();
+    batch.packet(None, packet, 1 << 20).unwrap();
     let mut bytes = vec![0; batch.remaining()];
     batch.copy_to_slice(&mut bytes);
     bytes
@@ -459,7 +459,7 @@ impl HungPeer {
                 let mut body = BytesMut::new();
                 answer.encode(&mut body);
                 let len = u32::try_from(body.len()).unwrap();
-                let header = header(FrameKind::HelloAnswer, len, &[&body]);
+                let header = header(FrameKind::HelloAnswer, 0, len, &[&body]);
                 let _ = stream.write_all(&[&header[..], &body].concat());
                 accepted.lock().unwrap().push(stream);
             }
@@ -469,7 +469,7 @@ impl HungPeer {
 
     pub(super) fn send_keep_alive(&self) {
         for stream in self.streams.lock().unwrap().iter_mut() {
-            let _ = stream.write_all(&header(FrameKind::KeepAlive, 0, &[]));
+            let _ = stream.write_all(&header(FrameKind::KeepAlive, 0, 0, &[]));
         }
     }
 

@@ -1,0 +1,153 @@
+//! Runs many Raft groups in one process. The [guide](crate::guide::hosts) has an example and the limits.
+//!
+//! A [`Host`] runs replicas of many groups, with one port, shared connections and a bounded number of
+//! threads. A [`HostClient`] creates, moves and destroys groups. Each replica is an ordinary [`Raft`],
+//! and each group has an ordinary [`Client`](crate::Client).
+
+// | file | job |
+// |---|---|
+// | `options.rs` | `HostOptions` starts a host |
+// | `server.rs` | takes packets and requests from the transport |
+// | `routes.rs`, `connector.rs` | the transport and the connector of one group, on those of the host |
+// | `lanes.rs`, `pool.rs` | the runtime of the replicas, on a few tasks and threads |
+// | `groups.rs` | adds and removes the replicas of this host |
+// | `replica.rs` | starts and stops one replica |
+// | `catalog.rs` | stores which groups this host has, or had |
+// | `protocol.rs` | the requests to a host |
+// | `client.rs` | combines these requests into the operations on a group |
+
+mod catalog;
+mod client;
+mod connector;
+mod groups;
+mod lanes;
+mod options;
+mod pool;
+mod protocol;
+mod replica;
+mod routes;
+mod server;
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_core::{Configuration, EntryId, LogIndex, NodeId, Term};
+use serde::{Deserialize, Serialize};
+
+pub use self::client::HostClient;
+use self::groups::Groups;
+pub use self::options::HostOptions;
+pub use crate::identity::GroupId;
+use crate::{Incarnation, Quoted, Raft, StateMachine};
+
+/// A running host, which [`HostOptions::serve`] returns. The host runs until [`Host::shutdown`], even
+/// if all handles are dropped.
+#[derive(Clone)]
+pub struct Host(Arc<Groups>);
+
+impl Host {
+    /// Returns this host's replica of a group. The handle stops working when the replica is moved or
+    /// destroyed.
+    ///
+    /// # Errors
+    /// This host has no replica of the group, the replica has not started, or it runs another machine.
+    pub fn group<M: StateMachine>(&self, id: GroupId) -> Result<Raft<M>, GroupError> {
+        self.0.replica(id)?.raft()
+    }
+
+    /// Returns the state of all replicas on this host, in the order of their groups.
+    #[must_use]
+    pub fn groups(&self) -> Vec<GroupStatus> {
+        self.0.list(GroupId(0), usize::MAX)
+    }
+
+    /// Creates a group from the directory `backup`, which is a backup of a group or of a cluster of
+    /// single nodes. This host becomes the only voter: add others with [`HostClient::place`].
+    ///
+    /// Use a new id, and call this method on one host only.
+    ///
+    /// # Errors
+    /// The id was used on this host, the host lacks the machine or room, or the backup is not whole.
+    pub async fn restore<M: StateMachine>(
+        &self,
+        id: GroupId,
+        backup: &Path,
+    ) -> Result<(), GroupError> {
+        self.0.restore(id, name_of::<M>()?, backup.to_owned()).await
+    }
+
+    /// Stops all replicas, closes the port, and releases the directory. Each leader first tries to
+    /// transfer its leadership.
+    pub async fn shutdown(&self) {
+        self.0.shutdown().await;
+    }
+}
+
+impl fmt::Debug for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Host").field("id", &self.0.parts.identity.node).finish_non_exhaustive()
+    }
+}
+
+/// The state of one replica of a group. [`crate::Client::status`] tells more.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct GroupStatus {
+    /// The group.
+    pub id: GroupId,
+    /// The [`StateMachine::service_name`] of its machine.
+    pub machine: String,
+    /// The leader, if the replica runs and knows one.
+    pub leader: Option<NodeId>,
+    /// The members that the replica knows. A new replica knows none.
+    pub configuration: Configuration,
+    /// Why the replica does not run, or what it waits for.
+    pub problem: Option<String>,
+    incarnation: Incarnation,
+    term: Term,
+    last: EntryId,
+    commit: LogIndex,
+}
+
+/// Why an operation on a group has failed. An operation that changes a group may be partly done after
+/// any error, and a second call with the same arguments continues it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[non_exhaustive]
+pub enum GroupError {
+    /// The hosts that were asked have no replica of this group.
+    #[error("there is no replica of group {0}; check its id and the list of hosts")]
+    Unknown(GroupId),
+    /// The group was destroyed.
+    #[error("group {0} was destroyed, and its id cannot be used again")]
+    Destroyed(GroupId),
+    /// The operation will fail again unless its arguments or the options of a host change.
+    #[error("{0}")]
+    Refused(String),
+    /// A host or the leader is not available, or another operation came between. Try again.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl GroupError {
+    fn other_machine(id: GroupId, own: &str, wanted: &str) -> GroupError {
+        GroupError::Refused(format!(
+            "group {id} runs the machine {}, not {}",
+            Quoted(own),
+            Quoted(wanted)
+        ))
+    }
+}
+
+const NO_NAME: &str =
+    "a state machine on a host needs a name; implement `StateMachine::service_name`";
+
+fn name_of<M: StateMachine>() -> Result<&'static str, GroupError> {
+    M::service_name().ok_or_else(|| GroupError::Refused(NO_NAME.to_owned()))
+}
+
+/// A hash that is the same on all hosts and in all releases.
+fn hash(numbers: impl IntoIterator<Item = u64>) -> u64 {
+    let mix = |hash, number: u64| crate::runtime::random::Random(u64::into(hash ^ number)).next();
+    numbers.into_iter().fold(0, mix)
+}

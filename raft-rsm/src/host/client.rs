@@ -1,0 +1,371 @@
+//! The operations on groups. Each one is a series of requests to single hosts.
+//!
+//! **A creation** must never give a group two first configurations, even if attempts overlap and disks are
+//! lost. So it has two phases, like Paxos with all hosts as the quorum. It reserves a replica on each host,
+//! and adopts a configuration that one of them has stored. Then it founds the replicas. A host accepts only
+//! its latest reservation. Both phases go through the hosts in ascending order, and end at the first error.
+//! So if two attempts pass the first host with different configurations, the later one has made all
+//! reservations of the earlier one invalid.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use raft_core::{Configuration, EntryId, NodeId};
+
+use super::connector::Hosts;
+use super::groups::ids;
+use super::protocol::{self, Answer, Change, LISTED_MAX, Outcome, Request};
+use super::{GroupError, GroupId, GroupStatus, name_of};
+use crate::transport::Connector;
+use crate::{Client, ClientOptions, ConnectOptions, MembershipChange, Runtime, StateMachine};
+
+/// Creates, moves and destroys groups, and gives out their clients. All of these share its connections.
+/// [`ConnectOptions::connect_hosts`] returns it.
+///
+/// An operation on a group tries again until [`ClientOptions::deadline`] has passed, and then completes
+/// its current attempt. Each operation can be repeated, also after an error or a crash of the caller. With
+/// TLS, it needs the role operator.
+#[derive(Clone)]
+pub struct HostClient {
+    hosts: Arc<Hosts>,
+    runtime: Arc<dyn Runtime>,
+    options: ClientOptions,
+}
+
+impl ConnectOptions {
+    /// Returns a client of [hosts](crate::host). The addresses must list all hosts with their ids. Set
+    /// [`ConnectOptions::cluster_id`] too, or the client accepts the hosts of any cluster.
+    #[must_use]
+    pub fn connect_hosts(&self) -> HostClient {
+        let (connector, runtime, options) = self.parts();
+        HostClient::new(connector, runtime, options)
+    }
+}
+
+/// The replicas of a group that have answered, by their hosts.
+type Replicas = BTreeMap<NodeId, GroupStatus>;
+
+impl HostClient {
+    /// Like [`ConnectOptions::connect_hosts`], on the parts of a simulator.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(
+        connector: Arc<dyn Connector>,
+        runtime: Arc<dyn Runtime>,
+        options: ClientOptions,
+    ) -> HostClient {
+        HostClient { hosts: Hosts::new(connector), runtime, options }
+    }
+
+    /// Returns a client of a group. Keep it, because it remembers the leader. It follows the group to
+    /// other hosts. Its requests fail with [`crate::ClientError::NotAdmitted`] if the group is destroyed,
+    /// or if no host has it.
+    #[must_use]
+    pub fn group<M: StateMachine>(&self, id: GroupId) -> Client<M> {
+        Client::new(self.hosts.of_group(id), Arc::clone(&self.runtime), self.options.clone())
+    }
+
+    /// Returns the result of [`super::Host::groups`] on this host.
+    ///
+    /// # Errors
+    /// The host does not answer.
+    pub async fn groups(&self, host: NodeId) -> Result<Vec<GroupStatus>, GroupError> {
+        let (mut all, mut next) = (Vec::new(), Some(0));
+        while let Some(from) = next {
+            let page = self.statuses(host, Request::List(GroupId(from))).await?;
+            next = page
+                .get(LISTED_MAX - 1)
+                .and_then(|last| last.id.0.checked_add(1))
+                .filter(|it| *it > from);
+            all.extend(page);
+        }
+        Ok(all)
+    }
+
+    /// Creates a group of the machine `M`, with a voter on each of these hosts. All of them must run. The
+    /// caller chooses the id, and must never use it for another group.
+    ///
+    /// # Errors
+    /// A host is not available, lacks the machine, or is at its limit. Or the id belongs to a group that
+    /// was created in another way, or was destroyed.
+    pub async fn create<M: StateMachine>(
+        &self,
+        id: GroupId,
+        hosts: &[NodeId],
+    ) -> Result<(), GroupError> {
+        let (machine, hosts) = (name_of::<M>()?, self.sorted(hosts)?);
+        self.repeat(|| self.try_create(id, machine, &hosts)).await
+    }
+
+    async fn try_create(
+        &self,
+        id: GroupId,
+        machine: &str,
+        hosts: &[NodeId],
+    ) -> Result<(), GroupError> {
+        let mut reserved = Vec::new();
+        for host in hosts {
+            let reserve = Change::Reserve { machine: machine.to_owned(), hosts: hosts.to_vec() };
+            match self.change(*host, id, reserve).await? {
+                Answer::Reserved(reservation) => reserved.push(reservation),
+                Answer::Done => return Ok(()),
+                Answer::Statuses(_) | Answer::Joined(_) => return Err(no_host(*host)),
+            }
+        }
+        let first = match reserved.iter().find_map(|it| it.first.clone()) {
+            Some(stored) => stored,
+            None => {
+                self.refuse_used_id(id, hosts).await?;
+                Configuration::of_members(reserved.iter().map(|it| it.member.clone()), [], [])
+            }
+        };
+        for (host, reservation) in hosts.iter().zip(reserved) {
+            let (machine, first, token) = (machine.to_owned(), first.clone(), reservation.token);
+            self.change(*host, id, Change::Found { machine, first, token }).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if a host that answers, and is not among `hosts`, has this group.
+    async fn refuse_used_id(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
+        let (replicas, _) = self.replicas(id).await?;
+        match replicas.keys().find(|host| !hosts.contains(host)) {
+            // An overlapping attempt may have created the group since the reservation.
+            Some(_) if hosts.iter().any(|host| replicas.contains_key(host)) => {
+                Err(came_between(id))
+            }
+            Some(host) => Err(GroupError::Refused(format!(
+                "group {id} exists on host {host}; move it with `place`"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Makes exactly these hosts the voters of a group, while the group serves. This also replaces a replica
+    /// that a host has lost with its disk. The other hosts delete their replicas. A host that does not
+    /// answer keeps its replica until a later call.
+    ///
+    /// # Errors
+    /// The group does not exist or has no leader, or a new replica cannot start or catch up in time.
+    pub async fn place(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
+        let hosts = self.sorted(hosts)?;
+        self.repeat(|| self.try_place(id, &hosts)).await
+    }
+
+    async fn try_place(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
+        let (leader, mut replicas, silent) = self.leader(id).await?;
+        let known = replicas[&leader].clone();
+        let mut voters = Vec::new();
+        for host in hosts {
+            let voter = known.configuration.voters().iter().find(|voter| voter.id == *host);
+            let answer = match voter.filter(|_| silent.contains_key(host)) {
+                Some(voter) => Answer::Joined(voter.clone()),
+                None => {
+                    self.change(*host, id, Change::Join { machine: known.machine.clone() }).await?
+                }
+            };
+            let Answer::Joined(member) = answer else { return Err(no_host(*host)) };
+            voters.push(member);
+        }
+        let target = Configuration::of_members(voters, [], []);
+        let change = MembershipChange::To(target.clone());
+        let changed = self.group::<()>(id).change_membership(&change, self.options.deadline).await;
+        changed.map_err(|error| GroupError::Unavailable(format!("group {id}: {error}")))?;
+        replicas.retain(|host, _| !hosts.contains(host));
+        if !replicas.is_empty() {
+            let at = self.committed_entry(id, &target).await?;
+            for (host, GroupStatus { incarnation, .. }) in replicas {
+                self.change(host, id, Change::Delete { incarnation, at }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a committed entry at which `configuration` is in force.
+    async fn committed_entry(
+        &self,
+        id: GroupId,
+        configuration: &Configuration,
+    ) -> Result<EntryId, GroupError> {
+        let (leader, replicas, _) = self.repeat(|| self.leader(id)).await?;
+        let before = &replicas[&leader];
+        let commit = || async {
+            let status = self.describe(leader, id).await?;
+            let has_ended = status.term != before.term || status.commit >= before.last.index;
+            let stuck = || GroupError::Unavailable(format!("group {id} commits no entries"));
+            has_ended.then_some(status.term).ok_or_else(stuck)
+        };
+        match before.configuration == *configuration && self.repeat(commit).await == Ok(before.term)
+        {
+            true => Ok(before.last),
+            false => Err(came_between(id)),
+        }
+    }
+
+    /// Moves all groups away from a host, which need not run. Each replica goes to the host with the fewest
+    /// replicas. The deadline applies to each group.
+    ///
+    /// # Errors
+    /// The first error of a group, after all groups were tried. A group needs a host that runs and is not
+    /// yet one of its voters.
+    pub async fn drain(&self, host: NodeId) -> Result<(), GroupError> {
+        let (mut counts, mut affected, mut problem) = (BTreeMap::new(), BTreeSet::new(), None);
+        for other in self.sorted(&self.hosts.listed)? {
+            let listed = self.groups(other).await.map_err(|error| problem = Some(error));
+            let Ok(groups) = listed else { continue };
+            counts.insert(other, groups.len());
+            let is_affected = |it: &&GroupStatus| other == host || it.configuration.contains(host);
+            affected.extend(groups.iter().filter(is_affected).map(|it| it.id));
+        }
+        let mut result = problem.filter(|_| counts.is_empty()).map_or(Ok(()), Err);
+        for id in affected {
+            result = result.and(self.move_away(id, host, &mut counts).await);
+        }
+        result
+    }
+
+    async fn move_away(
+        &self,
+        id: GroupId,
+        host: NodeId,
+        counts: &mut BTreeMap<NodeId, usize>,
+    ) -> Result<(), GroupError> {
+        let (leader, replicas, _) = self.repeat(|| self.leader(id)).await?;
+        let mut voters = ids(&replicas[&leader].configuration);
+        if let Some(at) = voters.iter().position(|voter| *voter == host) {
+            let free = counts.iter_mut().filter(|(other, _)| !voters.contains(other));
+            // An interrupted call may have started a replica already.
+            let best = free.min_by_key(|(other, count)| (!replicas.contains_key(other), **count));
+            let (other, count) = best.ok_or_else(|| {
+                GroupError::Refused(format!(
+                    "no other host that answers can take group {id}; add a host"
+                ))
+            })?;
+            (voters[at], *count) = (*other, *count + 1);
+        }
+        self.place(id, &voters).await
+    }
+
+    /// Deletes a group with all its data. Each host remembers the id for ever, and refuses it.
+    ///
+    /// # Errors
+    /// A listed host does not answer. The others have deleted their replicas, so repeat the call when this
+    /// host is back.
+    pub async fn destroy(&self, id: GroupId) -> Result<(), GroupError> {
+        let hosts = self.sorted(&self.hosts.listed)?.into_iter();
+        let destroy = |host| self.repeat(move || self.change(host, id, Change::Destroy));
+        join_all(hosts.map(destroy)).await.into_iter().try_for_each(|outcome| outcome.map(drop))
+    }
+
+    /// Returns the host of the leader, and the result of [`HostClient::replicas`].
+    async fn leader(&self, id: GroupId) -> Result<(NodeId, Replicas, Silent), GroupError> {
+        let (replicas, silent) = self.replicas(id).await?;
+        let leaders = replicas.iter().filter(|(host, status)| status.leader == Some(**host));
+        if let Some((leader, _)) = leaders.max_by_key(|(_, status)| status.term) {
+            return Ok((*leader, replicas, silent));
+        }
+        if replicas.is_empty() && silent.is_empty() {
+            return Err(GroupError::Unknown(id));
+        }
+        let problem = |(host, it): (_, GroupStatus)| Some(format!("host {host}: {}", it.problem?));
+        let causes = replicas.into_iter().filter_map(problem).chain(silent.into_values());
+        let text = causes
+            .fold(format!("group {id} has no leader"), |text, cause| format!("{text}; {cause}"));
+        Err(GroupError::Unavailable(text))
+    }
+
+    async fn replicas(&self, id: GroupId) -> Result<(Replicas, Silent), GroupError> {
+        let (mut replicas, mut silent) = (Replicas::new(), Silent::new());
+        let ask = |host| async move { (host, self.describe(host, id).await) };
+        for (host, answer) in join_all(self.hosts.connector.nodes().into_iter().map(ask)).await {
+            match answer {
+                Ok(status) => drop(replicas.insert(host, status)),
+                Err(GroupError::Unknown(_)) => {}
+                Err(GroupError::Unavailable(problem)) => drop(silent.insert(host, problem)),
+                Err(error @ (GroupError::Destroyed(_) | GroupError::Refused(_))) => {
+                    return Err(error);
+                }
+            }
+        }
+        Ok((replicas, silent))
+    }
+
+    /// Checks a list of hosts, and sorts it.
+    fn sorted(&self, hosts: &[NodeId]) -> Result<Vec<NodeId>, GroupError> {
+        let (sorted, listed) = (BTreeSet::from_iter(hosts.iter().copied()), &self.hosts.listed);
+        let problem = match hosts.iter().find(|host| !listed.contains(host)) {
+            _ if listed.is_empty() => {
+                "the client knows no hosts; list them as ID=HOST:PORT".to_owned()
+            }
+            Some(host) => format!("host {host} is not in the list of the client"),
+            None if hosts.is_empty() || sorted.len() < hosts.len() => {
+                "a group needs at least one host, and has at most one replica on each".to_owned()
+            }
+            None => return Ok(sorted.into_iter().collect()),
+        };
+        Err(GroupError::Refused(problem))
+    }
+
+    /// The pauses are random, so that two callers do not keep interrupting each other.
+    async fn repeat<T, F: Future<Output = Result<T, GroupError>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, GroupError> {
+        let ClientOptions { deadline, backoff_min: mut pause, backoff_max, .. } = self.options;
+        let ends_at = self.runtime.now().saturating_add(deadline);
+        loop {
+            match attempt().await {
+                Err(GroupError::Unavailable(_)) if self.runtime.now() < ends_at => {}
+                result => return result,
+            }
+            self.runtime.sleep(crate::client::jitter(pause, self.runtime.random())).await;
+            pause = pause.saturating_mul(2).min(backoff_max);
+        }
+    }
+
+    async fn describe(&self, host: NodeId, id: GroupId) -> Result<GroupStatus, GroupError> {
+        self.statuses(host, Request::Describe(id)).await?.pop().ok_or_else(|| no_host(host))
+    }
+
+    async fn statuses(
+        &self,
+        host: NodeId,
+        request: Request,
+    ) -> Result<Vec<GroupStatus>, GroupError> {
+        let answer = self.ask(host, request, self.options.call_timeout).await?;
+        if let Answer::Statuses(statuses) = answer { Ok(statuses) } else { Err(no_host(host)) }
+    }
+
+    async fn change(&self, host: NodeId, id: GroupId, change: Change) -> Outcome {
+        self.ask(host, Request::Change(id, change), self.options.deadline).await
+    }
+
+    async fn ask(&self, host: NodeId, request: Request, timeout: Duration) -> Outcome {
+        let called =
+            self.hosts.connector.call(host, protocol::encode(&request, &[]), timeout).await;
+        let answer = called.map_err(|error| GroupError::Unavailable(error.to_string()))?;
+        protocol::decode::<Outcome>(&answer).ok_or_else(|| no_host(host))?.0
+    }
+}
+
+/// The hosts that have not answered, each with the reason.
+type Silent = BTreeMap<NodeId, String>;
+
+fn no_host(host: NodeId) -> GroupError {
+    GroupError::Refused(format!(
+        "node {host} is a single node, or a host of another release; check its address"
+    ))
+}
+
+fn came_between(id: GroupId) -> GroupError {
+    GroupError::Unavailable(format!("an election or another operation on group {id} came between"))
+}
+
+impl fmt::Debug for HostClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HostClient").field("hosts", &self.hosts.listed).finish_non_exhaustive()
+    }
+}

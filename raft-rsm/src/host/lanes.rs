@@ -1,0 +1,104 @@
+//! The runtime of the replicas on a host.
+//!
+//! A *lane* is one task of the host's runtime that polls the tasks of many replicas. Blocking work runs
+//! in a pool for each kind of work. So slow queries and snapshots take no thread from commands, and slow
+//! commands take none from the log.
+
+use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::channel::mpsc;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
+
+use super::pool::{Pool, Work};
+use crate::Runtime;
+
+pub(super) const LANES: usize = 4;
+
+/// Each pool runs at most this many pieces of work at the same time.
+const RUNNING_MAX: usize = 32;
+
+/// A lane ends when its tasks have ended and this value is dropped.
+pub(super) struct Lane {
+    runtime: Arc<dyn Runtime>,
+    /// Each replica has only a few tasks, so the number of groups limits this queue.
+    tasks: mpsc::UnboundedSender<BoxFuture<'static, ()>>,
+    pools: Arc<Pools>,
+}
+
+struct Pools {
+    commands: Arc<Pool>,
+    queries: Arc<Pool>,
+    /// For work that takes as long as the state is large.
+    bulk: Arc<Pool>,
+    disk: Arc<Pool>,
+}
+
+impl Lane {
+    pub(super) fn start_all(runtime: &Arc<dyn Runtime>) -> [Arc<dyn Runtime>; LANES] {
+        let pool = || Pool::new(runtime, RUNNING_MAX);
+        let pools =
+            Arc::new(Pools { commands: pool(), queries: pool(), bulk: pool(), disk: pool() });
+        std::array::from_fn(|_| {
+            let (tasks, queued) = mpsc::unbounded();
+            runtime.spawn("lane", queued.for_each_concurrent(None, |task| task).boxed());
+            Arc::new(Lane { runtime: Arc::clone(runtime), tasks, pools: Arc::clone(&pools) }) as _
+        })
+    }
+}
+
+impl Runtime for Lane {
+    fn spawn(&self, _: &str, task: BoxFuture<'static, ()>) {
+        let runtime = Arc::clone(&self.runtime);
+        let task = AssertUnwindSafe(task).catch_unwind().map(move |ended| {
+            // The runtime gets the panic outside of the lane, so the other tasks continue.
+            if let Err(panic) = ended {
+                runtime.spawn_blocking("panic", Box::new(|| resume_unwind(panic)));
+            }
+        });
+        // If the runtime has dropped the lane, the task is dropped too.
+        let _ = self.tasks.unbounded_send(task.boxed());
+    }
+
+    fn spawn_blocking(&self, name: &str, work: Work) {
+        let pool = match name {
+            "apply" => &self.pools.commands,
+            "query" => &self.pools.queries,
+            "snapshot" | "open snapshot" | "read snapshot" | "backup" | "open storage"
+            | "open database" | "drop machine" => &self.pools.bulk,
+            _ => &self.pools.disk,
+        };
+        pool.run(name, work);
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        self.runtime.sleep(duration)
+    }
+
+    fn now(&self) -> Duration {
+        self.runtime.now()
+    }
+
+    fn counts_suspension(&self) -> bool {
+        self.runtime.counts_suspension()
+    }
+
+    fn wall_time(&self) -> SystemTime {
+        self.runtime.wall_time()
+    }
+
+    fn random(&self) -> u64 {
+        self.runtime.random()
+    }
+}
+
+#[test]
+fn lane_continues_after_the_panic_of_a_task() {
+    let [lane, ..] = Lane::start_all(&(Arc::new(crate::runtime::ThreadRuntime::new()) as _));
+    let (sender, receiver) = futures::channel::oneshot::channel();
+    lane.spawn("", async { panic!("a planned panic") }.boxed());
+    lane.spawn("", async { sender.send(7).unwrap() }.boxed());
+    assert_eq!(crate::block_on(receiver), Ok(7));
+}

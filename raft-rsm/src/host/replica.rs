@@ -1,0 +1,239 @@
+//! Starts and stops one replica on a host.
+
+use std::any::{Any, type_name};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::channel::oneshot;
+use futures::future::{BoxFuture, Either, Shared, select};
+use raft_core::Member;
+
+use super::catalog::{GROUPS, Stored};
+use super::connector::Hosts;
+use super::lanes::LANES;
+use super::routes::Routes;
+use super::{GroupError, GroupId, GroupStatus, hash};
+use crate::cluster::begin::reopen;
+use crate::runtime::{blocking, within};
+use crate::storage::fs::FileSystem;
+use crate::storage::{Env, FileStorageOptions, StorageError};
+use crate::sync::lock;
+use crate::{
+    ClusterId, Identity, Incarnation, Options, Raft, Runtime, ServeError, StateMachine, Status,
+    with_causes,
+};
+
+/// The pause after a start that has failed, for example on a full disk or without a voter for a repair.
+const START_AGAIN: Duration = Duration::from_secs(5);
+
+/// The parts of a host that its replicas use.
+pub(super) struct Parts {
+    pub(super) identity: Identity,
+    pub(super) address: String,
+    pub(super) dir: PathBuf,
+    pub(super) fs: Arc<dyn FileSystem>,
+    pub(super) lanes: [Arc<dyn Runtime>; LANES],
+    pub(super) routes: Arc<Routes>,
+    pub(super) hosts: Arc<Hosts>,
+    pub(super) machines: BTreeMap<&'static str, Factory>,
+    pub(super) options: GroupOptions,
+}
+
+pub(super) type GroupOptions = Arc<dyn Fn(GroupId) -> Options + Send + Sync>;
+
+/// Runs a replica with one type of state machine, until the sender of the channel is dropped.
+pub(super) type Factory = Arc<
+    dyn Fn(Arc<Parts>, Arc<Replica>, oneshot::Receiver<()>) -> BoxFuture<'static, ()> + Send + Sync,
+>;
+
+impl Parts {
+    pub(super) fn lane(&self, group: GroupId) -> &Arc<dyn Runtime> {
+        &self.lanes[usize::from(hash([group.0]).to_le_bytes()[0]) % LANES]
+    }
+
+    pub(super) fn env(&self, group: GroupId, cluster: Option<ClusterId>) -> Env {
+        let dir = self.dir.join(GROUPS).join(group.to_string());
+        let options = small_files(FileStorageOptions::new(dir, cluster, self.identity.node));
+        Env::new(options, Arc::clone(&self.fs), Arc::clone(self.lane(group)))
+    }
+
+    pub(super) fn member(&self, incarnation: Incarnation) -> Member {
+        Member::of_incarnation(self.identity.node, incarnation, &self.address)
+    }
+}
+
+/// The reserve and the zeroes ahead of a log follow from these sizes, and each group has its own.
+pub(super) fn small_files(options: FileStorageOptions) -> FileStorageOptions {
+    FileStorageOptions { segment_bytes: 1024 * 1024, preallocate_bytes: 32 * 1024, ..options }
+}
+
+pub(super) struct Replica {
+    group: GroupId,
+    pub(super) stored: Stored,
+    state: Mutex<State>,
+    /// Completes when the first attempt to start has ended.
+    pub(super) tried: Shared<oneshot::Receiver<()>>,
+    ended: Shared<oneshot::Receiver<()>>,
+}
+
+/// Dropping a sender is its signal.
+struct State {
+    /// Stays after the replica has stopped.
+    raft: Option<Box<dyn AnyRaft>>,
+    problem: Option<String>,
+    tried: Option<oneshot::Sender<()>>,
+    stop: Option<oneshot::Sender<()>>,
+}
+
+trait AnyRaft: Any + Send {
+    fn status(&self) -> Status;
+}
+
+impl<M: StateMachine> AnyRaft for Raft<M> {
+    fn status(&self) -> Status {
+        Raft::status(self)
+    }
+}
+
+impl Replica {
+    /// Begins to start the replica from its data directory.
+    pub(super) fn start(parts: &Arc<Parts>, group: GroupId, stored: Stored) -> Arc<Replica> {
+        let [(try_ends, tried), (ends, ended), (stop, stopped)] =
+            [(); 3].map(|()| oneshot::channel());
+        let problem = Some("it is starting".to_owned());
+        let state =
+            Mutex::new(State { raft: None, problem, tried: Some(try_ends), stop: Some(stop) });
+        let replica = Arc::new(Replica {
+            group,
+            stored,
+            state,
+            tried: tried.shared(),
+            ended: ended.shared(),
+        });
+        match parts.machines.get(&*replica.stored.machine) {
+            Some(run) => {
+                let running = run(Arc::clone(parts), Arc::clone(&replica), stopped);
+                parts.lane(group).spawn("replica", running.map(|()| drop(ends)).boxed());
+            }
+            None => replica.cannot_start("this program does not have its machine".to_owned()),
+        }
+        replica
+    }
+
+    pub(super) async fn stop(&self) {
+        lock(&self.state).stop = None;
+        let _ = self.ended.clone().await;
+    }
+
+    pub(super) fn raft<M: StateMachine>(&self) -> Result<Raft<M>, GroupError> {
+        let found =
+            lock(&self.state).raft.as_deref().map(|it| (it as &dyn Any).downcast_ref().cloned());
+        let other =
+            || GroupError::other_machine(self.group, &self.stored.machine, type_name::<M>());
+        found.ok_or_else(|| self.not_running())?.ok_or_else(other)
+    }
+
+    pub(super) fn not_running(&self) -> GroupError {
+        let (group, host) = (self.group, self.stored.identity.node);
+        let state = lock(&self.state);
+        let problem = state.problem.as_deref().unwrap_or("it is stopping");
+        GroupError::Unavailable(format!("group {group} does not run on host {host}: {problem}"))
+    }
+
+    pub(super) fn status(&self) -> GroupStatus {
+        let state = lock(&self.state);
+        let known = state.raft.as_ref().map(|raft| raft.status());
+        let (leader, configuration, waits_for, term, last, commit) =
+            known.map_or_else(Default::default, |it| {
+                (
+                    it.leader.filter(|_| it.running),
+                    it.configuration,
+                    it.waits_for,
+                    it.term,
+                    it.last,
+                    it.commit,
+                )
+            });
+        let problem =
+            state.problem.clone().or(waits_for.map(|text| format!("it waits for {text}")));
+        let (machine, incarnation) =
+            (self.stored.machine.clone(), self.stored.identity.incarnation);
+        GroupStatus {
+            id: self.group,
+            machine,
+            leader,
+            configuration,
+            problem,
+            incarnation,
+            term,
+            last,
+            commit,
+        }
+    }
+
+    fn cannot_start(&self, problem: String) {
+        let mut state = lock(&self.state);
+        if state.problem.as_ref() != Some(&problem) {
+            tracing::error!(group = %self.group, problem, "cannot start a replica");
+        }
+        (state.problem, state.tried) = (Some(problem), None);
+    }
+}
+
+type Make<M> = Arc<dyn Fn(GroupId) -> M + Send + Sync>;
+
+pub(super) fn factory<M: StateMachine>(make: Make<M>) -> Factory {
+    Arc::new(move |parts, replica, stop| run(Arc::clone(&make), parts, replica, stop).boxed())
+}
+
+/// A replica that has stopped by itself is not started again, because its disk or its machine has failed.
+async fn run<M: StateMachine>(
+    make: Make<M>,
+    parts: Arc<Parts>,
+    replica: Arc<Replica>,
+    mut stop: oneshot::Receiver<()>,
+) {
+    let raft = loop {
+        match launch(Arc::clone(&make), &parts, &replica).await {
+            Ok(raft) => break raft,
+            Err(problem) => replica.cannot_start(problem),
+        }
+        if within(&**parts.lane(replica.group), START_AGAIN, &mut stop).await.is_some() {
+            return;
+        }
+    };
+    {
+        let mut state = lock(&replica.state);
+        (state.raft, state.problem, state.tried) = (Some(Box::new(raft.clone()) as _), None, None);
+    }
+    if let Either::Left(_) = select(stop, raft.stopped().boxed()).await {
+        raft.shutdown().await;
+    }
+    let reason = raft.stopped().await;
+    lock(&replica.state).problem = Some(reason.to_string());
+    // A driver that has panicked has not shut down its transport.
+    parts.routes.remove(replica.group);
+}
+
+async fn launch<M: StateMachine>(
+    make: Make<M>,
+    parts: &Parts,
+    replica: &Replica,
+) -> Result<Raft<M>, String> {
+    let (group, identity) = (replica.group, replica.stored.identity);
+    let (env, connector) = (parts.env(group, Some(identity.cluster)), parts.hosts.of_group(group));
+    let runtime = Arc::clone(&env.runtime);
+    let made = blocking(&*runtime, "open database", move || make(group)).await;
+    let mut machine = Some(made.map_err(|_| "the function that creates its machine has panicked")?);
+    let started = async {
+        let storage = Arc::new(reopen(&mut machine, env, &*connector).await?);
+        let (machine, options) = (machine.ok_or(StorageError::Stopped)?, (parts.options)(group));
+        let transport = parts.routes.of_group(group);
+        Ok(Raft::start_with_connector(options, machine, storage, transport, runtime, connector)
+            .await?)
+    };
+    started.await.map_err(|error: ServeError| with_causes(&error))
+}

@@ -1,0 +1,348 @@
+//! Hosts with real sockets and files. `raft-sim` runs them with faults.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::RwLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use futures::future::join_all;
+use raft_rsm::host::{GroupError, GroupId, Host, HostClient, HostOptions};
+use raft_rsm::storage::Inspection;
+use raft_rsm::testing::Counter;
+use raft_rsm::{
+    Begin, Cluster, ClusterId, ConnectOptions, Context, NodeId, SnapshotView, StateMachine,
+    block_on, connect, serve, with_causes,
+};
+use test_support::{eventually, free_members};
+
+const CLUSTER: ClusterId = ClusterId(7);
+pub(crate) const ONE: GroupId = GroupId(1);
+const TWO: GroupId = GroupId(2);
+
+const PANIC: u64 = u64::MAX;
+/// This command waits for [`GATE`].
+const HANG: u64 = 1 << 40;
+static GATE: RwLock<()> = RwLock::new(());
+static HANGS: AtomicBool = AtomicBool::new(false);
+
+/// A sum. Each `KIND` is another machine.
+#[derive(Debug)]
+pub(crate) struct Sum<const KIND: usize = 0>(u64);
+
+impl<const KIND: usize> StateMachine for Sum<KIND> {
+    type Command = u64;
+    type Response = u64;
+    type Query = ();
+    type Answer = u64;
+
+    fn service_name() -> Option<&'static str> {
+        Some(["apples", "pears", "plums"][KIND])
+    }
+
+    fn apply(&mut self, _: &Context, add: u64) -> u64 {
+        assert!(add != PANIC, "a planned panic");
+        if add == HANG {
+            HANGS.store(true, Ordering::Relaxed);
+            drop(GATE.read());
+        }
+        self.0 += add;
+        self.0
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&self.0)
+    }
+
+    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut self.0, image)
+    }
+}
+
+pub(crate) struct Site {
+    pub(crate) list: Cluster,
+    hosts: BTreeMap<u64, Host>,
+    client: HostClient,
+    dir: tempfile::TempDir,
+}
+
+pub(crate) fn connect_options(list: &Cluster) -> ConnectOptions {
+    ConnectOptions::new(list).cluster_id(CLUSTER).deadline(Duration::from_secs(60))
+}
+
+fn ids(hosts: &[u64]) -> Vec<NodeId> {
+    hosts.iter().copied().map(NodeId).collect()
+}
+
+impl Site {
+    pub(crate) fn stopped(count: usize) -> Site {
+        let list = free_members(count).parse().unwrap();
+        let client = connect_options(&list).connect_hosts();
+        Site { list, hosts: BTreeMap::new(), client, dir: tempfile::tempdir().unwrap() }
+    }
+
+    fn new(count: usize) -> Site {
+        let mut site = Site::stopped(count);
+        (1..=count as u64).for_each(|id| site.start(id, |it| it));
+        site
+    }
+
+    fn path(&self, name: impl ToString) -> PathBuf {
+        self.dir.path().join(name.to_string())
+    }
+
+    fn options(&self, id: u64, list: &Cluster) -> HostOptions {
+        fs::create_dir_all(self.path(id)).unwrap();
+        HostOptions::new(CLUSTER, list, NodeId(id), self.path(id))
+            .machine(|_| Sum::<0>(0))
+            .machine(|_| Sum::<1>(100))
+    }
+
+    pub(crate) fn start(&mut self, id: u64, change: impl FnOnce(HostOptions) -> HostOptions) {
+        self.hosts.insert(id, block_on(change(self.options(id, &self.list)).serve()).unwrap());
+    }
+
+    fn stop(&mut self, id: u64) {
+        block_on(self.hosts.remove(&id).unwrap().shutdown());
+    }
+
+    fn create(&self, group: GroupId, hosts: &[u64]) -> Result<(), GroupError> {
+        block_on(self.client.create::<Sum>(group, &ids(hosts)))
+    }
+
+    fn add(&self, group: GroupId, add: u64) -> u64 {
+        block_on(self.client.group::<Sum>(group).session().propose(&add)).unwrap()
+    }
+
+    #[track_caller]
+    fn wait_for(&self, group: GroupId, host: u64, sum: u64) {
+        let client = self.client.group::<Sum>(group);
+        eventually("the sum", || {
+            block_on(client.query_at(NodeId(host), &())).ok().filter(|it| *it == sum)
+        });
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        block_on(join_all(self.hosts.values().map(Host::shutdown)));
+    }
+}
+
+#[track_caller]
+pub(crate) fn assert_fails<T: std::fmt::Debug>(
+    result: Result<T, impl std::error::Error>,
+    words: &str,
+) {
+    let text = with_causes(&result.unwrap_err());
+    assert!(text.contains(words), "{text}");
+}
+
+#[test]
+fn groups_share_connections_and_survive_a_restart() {
+    let (mut site, groups) = (Site::new(3), (10..22).map(GroupId));
+    block_on(site.client.create::<Sum<1>>(ONE, &ids(&[1, 2, 3]))).unwrap();
+    for group in groups.clone() {
+        site.create(group, &[3, 1, 2]).unwrap();
+        assert_eq!(site.add(group, group.0), group.0);
+    }
+    let counters = site.hosts[&1].group::<Sum<1>>(ONE).unwrap().metrics().transport.unwrap();
+    assert_eq!(counters.connects - counters.reconnects, 2);
+    (1..=3).for_each(|id| site.stop(id));
+    (1..=3).for_each(|id| site.start(id, |it| it));
+    groups.for_each(|group| assert_eq!(site.add(group, 1), group.0 + 1));
+    for (id, host) in &site.hosts {
+        let forwarding = host.group::<Sum<1>>(ONE).unwrap().forwarding();
+        let sum = eventually("an answer", || {
+            block_on(forwarding.propose_once(&id.to_le_bytes(), 1)).ok()
+        });
+        assert_eq!(sum, 100 + id);
+    }
+}
+
+#[test]
+fn returning_host_gets_its_share_of_the_leaders() {
+    let mut site = Site::new(3);
+    (0..9).for_each(|group| site.create(GroupId(group), &[1, 2, 3]).unwrap());
+    site.stop(3);
+    (0..9).for_each(|group| _ = site.add(GroupId(group), 1));
+    site.start(3, |it| it);
+    let leaders = || BTreeSet::from_iter(site.hosts[&1].groups().iter().filter_map(|it| it.leader));
+    eventually("leaders on all hosts", || (leaders().len() == 3).then_some(()));
+}
+
+#[test]
+fn client_follows_a_group_to_an_unlisted_host() {
+    let mut site = Site::stopped(2);
+    let short: Cluster = format!("1={}", site.list.address(NodeId(1)).unwrap()).parse().unwrap();
+    let first = site.options(1, &short);
+    site.start(1, |_| first);
+    site.start(2, |it| it);
+    site.create(ONE, &[1]).unwrap();
+    block_on(site.client.place(ONE, &ids(&[1, 2]))).unwrap();
+    let client = connect_options(&short).connect_hosts().group::<Sum>(ONE);
+    let session = client.session();
+    assert_eq!(block_on(session.propose(&5)), Ok(5));
+    eventually("the second host", || {
+        block_on(client.query(&())).ok().filter(|_| client.nodes().len() == 2)
+    });
+    block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
+    assert_eq!(block_on(session.propose(&1)), Ok(6));
+
+    site.create(ONE, &[1]).unwrap();
+    assert!(site.hosts[&1].groups().is_empty() && !site.path("1/groups/1").exists());
+    block_on(site.client.place(ONE, &ids(&[1]))).unwrap();
+    assert_eq!(block_on(session.propose(&1)), Ok(7));
+}
+
+#[test]
+fn drain_replaces_a_host_that_is_down() {
+    let mut site = Site::new(4);
+    for group in [ONE, TWO] {
+        site.create(group, &[1, 2, 3]).unwrap();
+        site.add(group, 3);
+    }
+    site.stop(1);
+    block_on(site.client.drain(NodeId(1))).unwrap();
+    [ONE, TWO].into_iter().for_each(|group| site.wait_for(group, 4, 3));
+    assert_fails(block_on(site.client.drain(NodeId(2))), "add a host");
+    site.start(1, |it| it);
+    eventually("its old replicas", || {
+        block_on(site.client.groups(NodeId(1))).ok().filter(|it| it.len() == 2)
+    });
+    block_on(site.client.drain(NodeId(1))).unwrap();
+    assert_eq!(site.hosts[&1].groups(), []);
+}
+
+#[test]
+fn repeated_creation_does_not_revive_a_lost_replica() {
+    let mut site = Site::new(3);
+    site.create(ONE, &[1, 2, 3]).unwrap();
+    site.add(ONE, 5);
+    site.stop(1);
+    fs::remove_dir_all(site.path(1)).unwrap();
+    site.start(1, |it| it);
+    site.create(ONE, &[1, 2, 3]).unwrap();
+    assert_eq!(site.add(ONE, 1), 6);
+    assert_eq!(site.hosts[&1].groups(), [], "neither the call nor a packet creates a replica");
+    block_on(site.client.place(ONE, &ids(&[1, 2, 3]))).unwrap();
+    site.wait_for(ONE, 1, 6);
+}
+
+#[test]
+fn damaged_log_of_one_group_is_repaired() {
+    let mut site = Site::new(3);
+    site.create(ONE, &[1, 2, 3]).unwrap();
+    site.wait_for(ONE, 1, site.add(ONE, 5));
+    site.stop(1);
+    let segment = Inspection::of(&site.path("1/groups/1")).unwrap().segments.pop().unwrap();
+    let mut bytes = fs::read(&segment.path).unwrap();
+    bytes[usize::try_from(segment.bytes).unwrap() / 2] ^= 1;
+    fs::write(segment.path, bytes).unwrap();
+    assert!(Inspection::of(&site.path("1/groups/1")).unwrap().damage.is_some());
+    site.start(1, |it| it);
+    site.wait_for(ONE, 1, site.add(ONE, 1));
+}
+
+#[test]
+fn hanging_or_panicking_machine_stops_no_other_group() {
+    let (site, three) = (Site::new(1), GroupId(3));
+    [ONE, TWO, three].into_iter().for_each(|group| site.create(group, &[1]).unwrap());
+    thread::scope(|scope| {
+        let _closed = GATE.write();
+        scope.spawn(|| site.add(ONE, HANG));
+        eventually("the command", || HANGS.load(Ordering::Relaxed).then_some(()));
+        block_on(site.client.group::<Sum>(TWO).propose(&PANIC)).unwrap_err();
+        let problem = || site.hosts[&1].groups().remove(1).problem;
+        eventually("the panic", || problem().filter(|it| it.contains("a planned panic")));
+        assert_eq!(site.add(three, 1), 1);
+    });
+}
+
+#[test]
+fn backups_of_a_single_node_and_of_a_group_become_groups() {
+    let (site, alone) = (Site::new(2), free_members(1).parse().unwrap());
+    let node =
+        block_on(serve(&alone, NodeId(1), site.path("node"), Begin::Anew, Sum::<0>(0))).unwrap();
+    block_on(connect::<Sum>(&alone).session().propose(&5)).unwrap();
+    block_on(node.shutdown());
+    Inspection::back_up(&site.path("node"), &site.path("first")).unwrap();
+    let restore = |group, name| block_on(site.hosts[&2].restore::<Sum>(group, &site.path(name)));
+    assert_fails(restore(ONE, "missing"), "missing");
+    restore(ONE, "first").unwrap();
+    assert_fails(restore(ONE, "first"), "exists already");
+    block_on(site.client.place(ONE, &ids(&[1, 2]))).unwrap();
+    assert_eq!(site.add(ONE, 1), 6);
+    block_on(site.client.group::<Sum>(ONE).back_up(NodeId(2), &site.path("second"), |_, _| ()))
+        .unwrap();
+    restore(TWO, "second").unwrap();
+    assert_eq!(site.add(TWO, 1), 7);
+}
+
+#[test]
+fn bad_requests_get_definite_errors() {
+    let mut site = Site::stopped(2);
+    (1..=2).for_each(|id| site.start(id, |it| it.groups_max(1)));
+    let client = site.client.clone();
+    site.create(ONE, &[1]).unwrap();
+    assert_fails(site.create(TWO, &[1]), "limit of 1 groups");
+    assert_fails(site.create(ONE, &[1, 2]), "created on other hosts");
+    assert_fails(site.create(ONE, &[2]), "exists on host 1");
+    assert_fails(site.create(TWO, &[]), "at least one host");
+    assert_fails(site.create(TWO, &[2, 2]), "at most one replica");
+    assert_fails(site.create(TWO, &[9]), "host 9 is not in the list");
+    assert_fails(block_on(client.create::<Sum<1>>(ONE, &ids(&[1]))), "apples");
+    assert_fails(block_on(client.create::<Sum<2>>(TWO, &ids(&[2]))), "does not have the machine");
+    assert_fails(block_on(client.create::<Counter>(TWO, &ids(&[2]))), "needs a name");
+    assert_fails(site.hosts[&1].group::<Sum<1>>(ONE), "runs the machine");
+    assert_fails(block_on(client.group::<Sum<1>>(ONE).propose(&1)), "apples");
+    assert_fails(block_on(client.group::<Counter>(ONE).propose(&1)), "needs a name");
+    assert_fails(block_on(connect::<Sum>(&site.list).propose(&1)), "connect_hosts");
+    assert_eq!(block_on(client.place(TWO, &ids(&[2]))), Err(GroupError::Unknown(TWO)));
+    let refusal = |group| block_on(client.group::<Sum>(group).query(&())).unwrap_err().to_string();
+    assert_eq!(refusal(TWO), GroupError::Unknown(TWO).to_string());
+
+    block_on(client.destroy(ONE)).unwrap();
+    assert!(!site.path("1/groups/1").exists());
+    site.stop(1);
+    site.start(1, |it| it);
+    assert_eq!(site.create(ONE, &[1]), Err(GroupError::Destroyed(ONE)));
+    assert_eq!(refusal(ONE), GroupError::Destroyed(ONE).to_string());
+}
+
+#[test]
+fn host_and_single_node_refuse_each_other() {
+    let mut site = Site::stopped(2);
+    site.start(1, |it| it);
+    let options = raft_rsm::ServeOptions::new(&site.list, NodeId(2), site.path(2), Begin::Anew);
+    let node =
+        block_on(options.storage(|it| it.cluster = Some(CLUSTER)).serve(Sum::<0>(0))).unwrap();
+    eventually("a refusal", || node.metrics().transport.filter(|it| it.refused_dials > 0));
+    assert_fails(site.create(ONE, &[2]), "is a single node");
+    block_on(node.shutdown());
+    assert_fails(block_on(site.options(2, &site.list).serve()), "belongs to a single node");
+}
+
+#[test]
+fn host_refuses_a_directory_that_is_not_its_own() {
+    let mut site = Site::new(2);
+    site.create(ONE, &[1]).unwrap();
+    let (list, own, missing) = (site.list.clone(), site.path(1), site.path("missing"));
+    let start =
+        |cluster, id, dir| block_on(HostOptions::new(cluster, &list, NodeId(id), dir).serve());
+    assert_fails(start(CLUSTER, 1, &own), "uses it");
+    site.stop(1);
+    assert_fails(start(CLUSTER, 1, &missing), "missing");
+    assert_fails(start(CLUSTER, 2, &own), "belongs to node 1");
+    assert_fails(start(ClusterId(8), 1, &own), "belongs to cluster");
+    let without_machines = start(CLUSTER, 1, &own).unwrap();
+    assert_fails(without_machines.group::<Sum>(ONE), "does not have its machine");
+    block_on(without_machines.shutdown());
+    fs::remove_dir_all(own.join("catalog")).unwrap();
+    assert_fails(start(CLUSTER, 1, &own), "but no catalog");
+}
