@@ -206,8 +206,12 @@ impl<M: SqlMachine> Database<M::Query, Result<M::Answer, SqlError>> for Sqlite<M
 
     fn verify(&mut self) -> io::Result<()> {
         let found = self.with_writer(|writer| {
-            let mut check = prepare_own(&writer.connection, "PRAGMA integrity_check(1)")?;
-            Ok(check.query_row([], |row| row.get::<_, String>(0))?)
+            // A constraint may use the log's time, so it need not hold any more.
+            writer.connection.execute_batch("PRAGMA ignore_check_constraints = ON")?;
+            let found = prepare_own(&writer.connection, "PRAGMA integrity_check(1)")
+                .and_then(|mut check| check.query_row([], |row| row.get::<_, String>(0)));
+            writer.connection.execute_batch("PRAGMA ignore_check_constraints = OFF")?;
+            Ok(found?)
         });
         match found.map_err(SqlError::into_io)?.replace('\n', " ") {
             found if found == "ok" => Ok(()),

@@ -230,6 +230,12 @@ fn backup_refuses_a_database_that_cannot_be_restored() {
         let raft = nodes.start(1, begin);
         nodes.add(1..=count);
         if count > 1 {
+            for sql in [
+                "CREATE TABLE past (at CHECK (at <= log_time()))",
+                "INSERT INTO past VALUES (log_time())",
+            ] {
+                block_on(raft.propose(sql.to_owned())).unwrap().unwrap();
+            }
             wait_for_stub(&raft);
         }
         stop([raft]);
