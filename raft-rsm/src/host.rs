@@ -7,7 +7,7 @@
 // | file | job |
 // |---|---|
 // | `options.rs` | `HostOptions` starts a host |
-// | `server.rs` | takes packets and requests from the transport |
+// | `server.rs` | takes the requests of clients |
 // | `routes.rs`, `connector.rs` | the transport and the connector of one group, on those of the host |
 // | `lanes.rs`, `pool.rs` | the runtime of the replicas, on a few tasks and threads |
 // | `groups.rs` | adds and removes the replicas of this host |
@@ -39,7 +39,7 @@ pub use self::client::HostClient;
 use self::groups::Groups;
 pub use self::options::HostOptions;
 pub use crate::identity::GroupId;
-use crate::{Incarnation, Quoted, Raft, StateMachine};
+use crate::{ClientOptions, Quoted, Raft, StateMachine};
 
 /// A running host, which [`HostOptions::serve`] returns. The host runs until [`Host::shutdown`], even
 /// if all handles are dropped.
@@ -65,20 +65,33 @@ impl Host {
     /// Creates a group from the directory `backup`, which is a backup of a group or of a cluster of
     /// single nodes. This host becomes the only voter: add others with [`HostClient::place`].
     ///
-    /// Use a new id, and call this method on one host only.
+    /// Use a new id, and call this method once, on one host. Other changes of groups wait meanwhile.
     ///
     /// # Errors
-    /// The id was used on this host, the host lacks the machine or room, or the backup is not whole.
+    /// A host that answers knows the id, this host lacks the machine or room, or the backup is not whole.
     pub async fn restore<M: StateMachine>(
         &self,
         id: GroupId,
         backup: &Path,
     ) -> Result<(), GroupError> {
-        self.0.restore(id, name_of::<M>()?, backup.to_owned()).await
+        let (groups, machine, backup) = (Arc::clone(&self.0), name_of::<M>()?, backup.to_owned());
+        let (lane, connector) = (self.0.parts.lane(id), Arc::clone(&self.0.parts.hosts.connector));
+        HostClient::new(connector, Arc::clone(lane), ClientOptions::default())
+            .refuse_used_id(id, &[])
+            .await?;
+        // The caller may drop this future, but a change must not end halfway.
+        let (sender, result) = futures::channel::oneshot::channel();
+        lane.spawn(
+            "change",
+            Box::pin(async move { drop(sender.send(groups.restore(id, machine, backup).await)) }),
+        );
+        result.await.map_err(|_| self.0.unavailable("its runtime has stopped"))??;
+        self.0.tried(id).await;
+        Ok(())
     }
 
     /// Stops all replicas, closes the port, and releases the directory. Each leader first tries to
-    /// transfer its leadership.
+    /// transfer its leadership. The threads end when all handles of the host are dropped.
     pub async fn shutdown(&self) {
         self.0.shutdown().await;
     }
@@ -104,13 +117,16 @@ pub struct GroupStatus {
     pub configuration: Configuration,
     /// Why the replica does not run, or what it waits for.
     pub problem: Option<String>,
-    incarnation: Incarnation,
+    /// See `catalog::Stored`.
+    origin: u64,
+    /// A random number that changes each time the host starts this replica.
+    run: u64,
     term: Term,
     last: EntryId,
     commit: LogIndex,
 }
 
-/// Why an operation on a group has failed. An operation that changes a group may be partly done after
+/// Why an operation on a group has failed. An operation of a [`HostClient`] may be partly done after
 /// any error, and a second call with the same arguments continues it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
@@ -124,12 +140,18 @@ pub enum GroupError {
     /// The operation will fail again unless its arguments or the options of a host change.
     #[error("{0}")]
     Refused(String),
-    /// A host or the leader is not available, or another operation came between. Try again.
+    /// A host or the leader is not available, or another operation has interfered. Try again.
     #[error("{0}")]
     Unavailable(String),
 }
 
 impl GroupError {
+    fn same_id(id: GroupId) -> GroupError {
+        GroupError::Refused(format!(
+            "two groups have the id {id}; back up both, restore them under new ids, and destroy this id"
+        ))
+    }
+
     fn other_machine(id: GroupId, own: &str, wanted: &str) -> GroupError {
         GroupError::Refused(format!(
             "group {id} runs the machine {}, not {}",

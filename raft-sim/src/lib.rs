@@ -88,6 +88,8 @@ pub mod event;
 pub mod executor;
 pub mod faults;
 pub mod history;
+#[doc(hidden)]
+pub mod hosts;
 pub mod model;
 mod nemesis;
 pub mod network;

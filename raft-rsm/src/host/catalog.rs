@@ -32,6 +32,8 @@ pub(super) enum Record {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Stored {
     pub(super) machine: String,
+    /// Is the same on all replicas of a group. It tells two groups apart that got the same id by mistake.
+    pub(super) origin: u64,
     /// The identity of the replica's data directory.
     pub(super) identity: Identity,
     /// The first configuration of the group, if this replica is one of its founders.
@@ -41,6 +43,8 @@ pub(super) struct Stored {
 pub(super) struct Catalog {
     storage: FileStorage,
     last: LogIndex,
+    /// Whether a write has failed or was given up. Only a restart shows whether its record is stored.
+    pub(super) has_failed: bool,
 }
 
 impl Catalog {
@@ -55,8 +59,6 @@ impl Catalog {
             false => FileStorage::open(env.options, env.fs, env.runtime).await?,
         };
         let last = storage.load_partial().await?.0.terms.last().index;
-        // From this call on, the storage keeps a reserve. So a group can be destroyed on a full disk.
-        storage.room_bytes().await;
         let (mut records, mut next) = (BTreeMap::new(), LogIndex(1));
         while let Some(entries) = storage.read(next, last, READ_BYTES_MAX).await? {
             for Entry { id, payload } in entries {
@@ -71,11 +73,18 @@ impl Catalog {
                 next = id.index.next();
             }
         }
-        Ok((Catalog { storage, last }, records))
+        let catalog = Catalog { storage, last, has_failed: false };
+        catalog.fill_reserve().await;
+        Ok((catalog, records))
     }
 
     pub(super) fn identity(&self) -> Identity {
         self.storage.identity()
+    }
+
+    /// Fills the reserve of the storage, with which a group can be deleted on a full disk.
+    pub(super) async fn fill_reserve(&self) {
+        self.storage.room_bytes().await;
     }
 
     /// Returns when the record is durable.
@@ -87,9 +96,9 @@ impl Catalog {
         let bytes = postcard::to_allocvec(&(group, record)).map_err(|_| StorageError::Stopped)?;
         self.last = self.last.next();
         let entries = vec![Entry::command(EntryId::new(Term(1), self.last), bytes)].into();
-        self.storage
-            .write(Write { id: WriteId(0), reset: None, compact: None, entries, hard_state: None })
-            .await
+        self.has_failed = true;
+        let write = Write { id: WriteId(0), reset: None, compact: None, entries, hard_state: None };
+        self.storage.write(write).await.map(|()| self.has_failed = false)
     }
 }
 

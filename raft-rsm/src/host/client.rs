@@ -2,7 +2,7 @@
 //!
 //! **A creation** must never give a group two first configurations, even if attempts overlap and disks are
 //! lost. So it has two phases, like Paxos with all hosts as the quorum. It reserves a replica on each host,
-//! and adopts a configuration that one of them has stored. Then it founds the replicas. A host accepts only
+//! and adopts a configuration that one of them has stored. Then it starts the replicas. A host accepts only
 //! its latest reservation. Both phases go through the hosts in ascending order, and end at the first error.
 //! So if two attempts pass the first host with different configurations, the later one has made all
 //! reservations of the earlier one invalid.
@@ -111,8 +111,10 @@ impl HostClient {
             let reserve = Change::Reserve { machine: machine.to_owned(), hosts: hosts.to_vec() };
             match self.change(*host, id, reserve).await? {
                 Answer::Reserved(reservation) => reserved.push(reservation),
-                Answer::Done => return Ok(()),
-                Answer::Statuses(_) | Answer::Joined(_) => return Err(no_host(*host)),
+                Answer::Moved => return Ok(()),
+                Answer::Done | Answer::Statuses(_) | Answer::Joined(_) => {
+                    return Err(no_host(*host));
+                }
             }
         }
         let first = match reserved.iter().find_map(|it| it.first.clone()) {
@@ -124,24 +126,34 @@ impl HostClient {
         };
         for (host, reservation) in hosts.iter().zip(reserved) {
             let (machine, first, token) = (machine.to_owned(), first.clone(), reservation.token);
-            self.change(*host, id, Change::Found { machine, first, token }).await?;
+            self.change(*host, id, Change::Bootstrap { machine, first, token }).await?;
         }
         Ok(())
     }
 
-    /// Fails if a host that answers, and is not among `hosts`, has this group.
-    async fn refuse_used_id(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
-        let (replicas, _) = self.replicas(id).await?;
-        match replicas.keys().find(|host| !hosts.contains(host)) {
-            // An overlapping attempt may have created the group since the reservation.
-            Some(_) if hosts.iter().any(|host| replicas.contains_key(host)) => {
-                Err(came_between(id))
+    /// Fails if a host that answers has or had this group. `reserved` did not have it a moment ago.
+    pub(super) async fn refuse_used_id(
+        &self,
+        id: GroupId,
+        reserved: &[NodeId],
+    ) -> Result<(), GroupError> {
+        let ask = |host| async move { (host, self.statuses(host, Request::Describe(id)).await) };
+        let mut result = Ok(());
+        for (host, answer) in join_all(self.hosts.connector.nodes().into_iter().map(ask)).await {
+            match answer {
+                Ok(_) if reserved.contains(&host) => return Err(interfered(id)),
+                Ok(_) => {
+                    result = Err(GroupError::Refused(format!(
+                        "group {id} exists already, as host {host} knows; choose a new id"
+                    )))
+                }
+                Err(GroupError::Unknown(_) | GroupError::Unavailable(_)) => {}
+                Err(error @ (GroupError::Destroyed(_) | GroupError::Refused(_))) => {
+                    return Err(error);
+                }
             }
-            Some(host) => Err(GroupError::Refused(format!(
-                "group {id} exists on host {host}; move it with `place`"
-            ))),
-            None => Ok(()),
         }
+        result
     }
 
     /// Makes exactly these hosts the voters of a group, while the group serves. This also replaces a replica
@@ -149,7 +161,8 @@ impl HostClient {
     /// answer keeps its replica until a later call.
     ///
     /// # Errors
-    /// The group does not exist or has no leader, or a new replica cannot start or catch up in time.
+    /// The group does not exist or has no leader, a new replica cannot start or catch up in time, or one of
+    /// these hosts does not answer.
     pub async fn place(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
         let hosts = self.sorted(hosts)?;
         self.repeat(|| self.try_place(id, &hosts)).await
@@ -164,7 +177,12 @@ impl HostClient {
             let answer = match voter.filter(|_| silent.contains_key(host)) {
                 Some(voter) => Answer::Joined(voter.clone()),
                 None => {
-                    self.change(*host, id, Change::Join { machine: known.machine.clone() }).await?
+                    self.change(
+                        *host,
+                        id,
+                        Change::Join { machine: known.machine.clone(), origin: known.origin },
+                    )
+                    .await?
                 }
             };
             let Answer::Joined(member) = answer else { return Err(no_host(*host)) };
@@ -177,11 +195,14 @@ impl HostClient {
         replicas.retain(|host, _| !hosts.contains(host));
         if !replicas.is_empty() {
             let at = self.committed_entry(id, &target).await?;
-            for (host, GroupStatus { incarnation, .. }) in replicas {
-                self.change(host, id, Change::Delete { incarnation, at }).await?;
+            for (host, GroupStatus { run, .. }) in replicas {
+                self.change(host, id, Change::Delete { run, at }).await?;
             }
         }
-        Ok(())
+        // A voter that does not answer may have lost its disk.
+        hosts.iter().find_map(|host| silent.get(host)).map_or(Ok(()), |problem| {
+            Err(GroupError::Unavailable(format!("group {id} has the wanted voters, but {problem}")))
+        })
     }
 
     /// Returns a committed entry at which `configuration` is in force.
@@ -201,28 +222,36 @@ impl HostClient {
         match before.configuration == *configuration && self.repeat(commit).await == Ok(before.term)
         {
             true => Ok(before.last),
-            false => Err(came_between(id)),
+            false => Err(interfered(id)),
         }
     }
 
-    /// Moves all groups away from a host, which need not run. Each replica goes to the host with the fewest
-    /// replicas. The deadline applies to each group.
+    /// Moves all groups away from these hosts, which need not run. Each replica goes to the other host with
+    /// the fewest replicas. So name all hosts that must stay empty. The deadline applies to each group.
+    ///
+    /// The call cannot find a group whose hosts are all down.
     ///
     /// # Errors
-    /// The first error of a group, after all groups were tried. A group needs a host that runs and is not
-    /// yet one of its voters.
-    pub async fn drain(&self, host: NodeId) -> Result<(), GroupError> {
-        let (mut counts, mut affected, mut problem) = (BTreeMap::new(), BTreeSet::new(), None);
-        for other in self.sorted(&self.hosts.listed)? {
-            let listed = self.groups(other).await.map_err(|error| problem = Some(error));
-            let Ok(groups) = listed else { continue };
-            counts.insert(other, groups.len());
-            let is_affected = |it: &&GroupStatus| other == host || it.configuration.contains(host);
-            affected.extend(groups.iter().filter(is_affected).map(|it| it.id));
+    /// The first error, after all groups were tried: one of the other hosts does not answer, a group has no
+    /// leader, or too few hosts remain for its voters.
+    pub async fn drain(&self, hosts: &[NodeId]) -> Result<(), GroupError> {
+        let (mut counts, mut affected, mut result) = (BTreeMap::new(), BTreeSet::new(), Ok(()));
+        for host in self.sorted(&self.hosts.listed)? {
+            if hosts.contains(&host) {
+                affected.extend(self.groups(host).await.into_iter().flatten().map(|it| it.id));
+                continue;
+            }
+            match self.repeat(|| self.groups(host)).await {
+                Ok(mut groups) => {
+                    counts.insert(host, groups.len());
+                    groups.retain(|it| hosts.iter().any(|host| it.configuration.contains(*host)));
+                    affected.extend(groups.into_iter().map(|it| it.id));
+                }
+                Err(error) => result = result.and(Err(error)),
+            }
         }
-        let mut result = problem.filter(|_| counts.is_empty()).map_or(Ok(()), Err);
         for id in affected {
-            result = result.and(self.move_away(id, host, &mut counts).await);
+            result = result.and(self.move_away(id, hosts, &mut counts).await);
         }
         result
     }
@@ -230,19 +259,17 @@ impl HostClient {
     async fn move_away(
         &self,
         id: GroupId,
-        host: NodeId,
+        hosts: &[NodeId],
         counts: &mut BTreeMap<NodeId, usize>,
     ) -> Result<(), GroupError> {
         let (leader, replicas, _) = self.repeat(|| self.leader(id)).await?;
         let mut voters = ids(&replicas[&leader].configuration);
-        if let Some(at) = voters.iter().position(|voter| *voter == host) {
+        while let Some(at) = voters.iter().position(|voter| hosts.contains(voter)) {
             let free = counts.iter_mut().filter(|(other, _)| !voters.contains(other));
             // An interrupted call may have started a replica already.
             let best = free.min_by_key(|(other, count)| (!replicas.contains_key(other), **count));
             let (other, count) = best.ok_or_else(|| {
-                GroupError::Refused(format!(
-                    "no other host that answers can take group {id}; add a host"
-                ))
+                GroupError::Refused(format!("no other host can take group {id}; add a host"))
             })?;
             (voters[at], *count) = (*other, *count + 1);
         }
@@ -290,7 +317,8 @@ impl HostClient {
                 }
             }
         }
-        Ok((replicas, silent))
+        let origins = BTreeSet::from_iter(replicas.values().map(|it| it.origin));
+        if origins.len() > 1 { Err(GroupError::same_id(id)) } else { Ok((replicas, silent)) }
     }
 
     /// Checks a list of hosts, and sorts it.
@@ -327,7 +355,7 @@ impl HostClient {
     }
 
     async fn describe(&self, host: NodeId, id: GroupId) -> Result<GroupStatus, GroupError> {
-        self.statuses(host, Request::Describe(id)).await?.pop().ok_or_else(|| no_host(host))
+        self.statuses(host, Request::Describe(id)).await?.pop().ok_or(GroupError::Unknown(id))
     }
 
     async fn statuses(
@@ -335,8 +363,11 @@ impl HostClient {
         host: NodeId,
         request: Request,
     ) -> Result<Vec<GroupStatus>, GroupError> {
-        let answer = self.ask(host, request, self.options.call_timeout).await?;
-        if let Answer::Statuses(statuses) = answer { Ok(statuses) } else { Err(no_host(host)) }
+        match self.ask(host, request, self.options.call_timeout).await? {
+            Answer::Statuses(statuses) => Ok(statuses),
+            Answer::Moved => Ok(Vec::new()),
+            Answer::Done | Answer::Reserved(_) | Answer::Joined(_) => Err(no_host(host)),
+        }
     }
 
     async fn change(&self, host: NodeId, id: GroupId, change: Change) -> Outcome {
@@ -360,8 +391,10 @@ fn no_host(host: NodeId) -> GroupError {
     ))
 }
 
-fn came_between(id: GroupId) -> GroupError {
-    GroupError::Unavailable(format!("an election or another operation on group {id} came between"))
+fn interfered(id: GroupId) -> GroupError {
+    GroupError::Unavailable(format!(
+        "an election or another operation on group {id} has interfered"
+    ))
 }
 
 impl fmt::Debug for HostClient {

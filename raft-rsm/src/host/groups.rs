@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use futures::future::join_all;
 use raft_core::{Configuration, EntryId, NodeId};
@@ -11,6 +12,7 @@ use super::catalog::{Catalog, GROUPS, Record, Stored};
 use super::protocol::{Answer, Change, Outcome, Reservation};
 use super::replica::{Parts, Replica};
 use super::{GroupError, GroupId, GroupStatus, hash};
+use crate::runtime::within;
 use crate::storage::fs::ReadOnly;
 use crate::storage::{Env, FileStorage, Recovery, Restore, StorageError, remove_data_dir};
 use crate::sync::lock;
@@ -19,11 +21,14 @@ use crate::{ClusterId, Incarnation, Quoted, with_causes};
 /// Beyond this number, a host forgets a reservation, whose creation must then be repeated.
 const RESERVATIONS_MAX: usize = 4096;
 
+/// The longest wait for the start or the stop of a replica, and for a write of the catalog.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
 pub(super) struct Groups {
     pub(super) parts: Arc<Parts>,
     groups_max: usize,
     slots: Mutex<BTreeMap<GroupId, Slot>>,
-    /// `None` after a shutdown, and after a failed write of the catalog.
+    /// `None` after a shutdown.
     changes: futures::lock::Mutex<Option<Catalog>>,
     /// The token of the latest reservation of each group.
     tokens: Mutex<BTreeMap<GroupId, u64>>,
@@ -60,16 +65,32 @@ impl Groups {
         records.into_iter().for_each(|(group, record)| self.follow(group, record));
     }
 
-    /// Waits until each replica has started, or has failed to start once.
-    pub(super) async fn tried(&self) {
-        join_all(self.replicas(GroupId(0), usize::MAX).iter().map(|it| it.tried.clone())).await;
+    /// Waits until the replica of the group has started, or has failed to start once.
+    pub(super) async fn tried(&self, group: GroupId) {
+        if let Ok(replica) = self.replica(group) {
+            within(&**self.parts.lane(group), WAIT_MAX, replica.tried.clone()).await;
+        }
     }
 
     pub(super) async fn shutdown(&self) {
         let mut turn = self.changes.lock().await;
-        join_all(self.replicas(GroupId(0), usize::MAX).iter().map(|it| it.stop())).await;
+        join_all(self.list(GroupId(0), usize::MAX).iter().map(|it| self.stop(it.id))).await;
         self.parts.routes.transport.shutdown().await;
         *turn = None;
+    }
+
+    async fn stop(&self, group: GroupId) -> Result<(), GroupError> {
+        let Ok(replica) = self.replica(group) else { return Ok(()) };
+        let stopped = within(&**self.parts.lane(group), WAIT_MAX, replica.stop()).await;
+        stopped
+            .ok_or_else(|| self.unavailable(&format!("the replica of group {group} does not stop")))
+    }
+
+    pub(super) fn describe(&self, group: GroupId) -> Outcome {
+        if let Some(Slot::Moved) = self.slot(group) {
+            return Ok(Answer::Moved);
+        }
+        Ok(Answer::Statuses(vec![self.replica(group)?.status()]))
     }
 
     pub(super) fn replica(&self, group: GroupId) -> Result<Arc<Replica>, GroupError> {
@@ -97,39 +118,58 @@ impl Groups {
     }
 
     pub(super) async fn change(&self, group: GroupId, change: Change) -> Outcome {
-        let turn = &mut self.turn().await?;
-        match change {
+        let mut turn = self.turn().await?;
+        let done = |()| Answer::Done;
+        let outcome = match change {
             Change::Reserve { machine, hosts } => return self.reserve(group, &machine, &hosts),
-            Change::Found { machine, first, token } => {
-                self.found(turn, group, machine, first, token).await?
+            Change::Bootstrap { machine, first, token } => {
+                self.bootstrap(&mut turn, group, machine, first, token).await.map(done)
             }
-            Change::Join { machine } => {
-                if self.admit(group, &machine)?.is_none() {
-                    let incarnation = Incarnation(self.parts.lane(group).random());
-                    self.add(turn, group, machine, incarnation, None).await?;
-                }
-                let incarnation = self.replica(group)?.stored.identity.incarnation;
-                return Ok(Answer::Joined(self.parts.member(incarnation)));
-            }
-            Change::Delete { incarnation, at } => self.delete(turn, group, incarnation, at).await?,
-            Change::Destroy => {
-                if let Ok(replica) = self.replica(group) {
-                    replica.stop().await;
-                }
-                if !matches!(self.slot(group), Some(Slot::Destroyed)) {
-                    self.record(turn, group, Record::Destroyed).await?;
-                }
-                self.remove_files(group).await?;
-            }
+            Change::Join { machine, origin } => self.join(&mut turn, group, machine, origin).await,
+            Change::Delete { run, at } => self.delete(&mut turn, group, run, at).await.map(done),
+            Change::Destroy => self.destroy(&mut turn, group).await.map(done),
+        };
+        if let Some(catalog) = &*turn {
+            catalog.fill_reserve().await;
         }
-        Ok(Answer::Done)
+        drop(turn);
+        self.tried(group).await;
+        outcome
+    }
+
+    async fn join(
+        &self,
+        turn: &mut Turn<'_>,
+        group: GroupId,
+        machine: String,
+        origin: u64,
+    ) -> Outcome {
+        if self.admit(group, &machine)?.is_none() {
+            let incarnation = Incarnation(self.parts.lane(group).random());
+            self.add(turn, group, machine, origin, incarnation, None).await?;
+        }
+        let replica = self.replica(group)?;
+        match replica.stored.origin == origin {
+            true => Ok(Answer::Joined(self.parts.member(replica.stored.identity.incarnation))),
+            false => Err(GroupError::same_id(group)),
+        }
+    }
+
+    async fn destroy(&self, turn: &mut Turn<'_>, group: GroupId) -> Result<(), GroupError> {
+        self.stop(group).await?;
+        if !matches!(self.slot(group), Some(Slot::Destroyed)) {
+            self.record(turn, group, Record::Destroyed).await?;
+        }
+        self.remove_files(group).await
     }
 
     async fn turn(&self) -> Result<Turn<'_>, GroupError> {
         let turn = self.changes.lock().await;
         let stopped =
             || self.unavailable("it is shut down, or cannot write its catalog; restart it");
-        Some(turn).filter(|turn| turn.is_some()).ok_or_else(stopped)
+        Some(turn)
+            .filter(|turn| turn.as_ref().is_some_and(|catalog| !catalog.has_failed))
+            .ok_or_else(stopped)
     }
 
     /// Returns the replica of the group, or checks that this host can take one.
@@ -155,13 +195,13 @@ impl Groups {
         }
     }
 
-    /// Answers with [`Answer::Done`] if the group has changed its hosts, so that it must not be founded.
+    /// Answers with [`Answer::Moved`] if the group has changed its hosts, so that it must not be founded.
     fn reserve(&self, group: GroupId, machine: &str, hosts: &[NodeId]) -> Outcome {
         if let Some(Slot::Moved) = self.slot(group) {
-            return Ok(Answer::Done);
+            return Ok(Answer::Moved);
         }
         let first = match self.admit(group, machine)?.map(|replica| replica.stored.first.clone()) {
-            Some(None) => return Ok(Answer::Done),
+            Some(None) => return Ok(Answer::Moved),
             Some(Some(first)) if ids(&first) != hosts => {
                 let problem =
                     format!("group {group} was created on other hosts; move it with `place`");
@@ -184,7 +224,7 @@ impl Groups {
         Incarnation(hash(own.into_iter().chain(hosts.iter().map(|host| host.0))))
     }
 
-    async fn found(
+    async fn bootstrap(
         &self,
         turn: &mut Turn<'_>,
         group: GroupId,
@@ -196,13 +236,15 @@ impl Groups {
             return Ok(());
         }
         if self.slot(group).is_some() || lock(&self.tokens).get(&group) != Some(&token) {
-            return Err(self
-                .unavailable("it has restarted, or another operation on the group came between"));
+            return Err(self.unavailable(
+                "it has restarted, or another operation on the group has interfered",
+            ));
         }
         let incarnation = self.founder(group, &ids(&first));
         // If the configuration names another incarnation, this host has lost its disk since.
         if first.is_voter_as(self.parts.identity.node, incarnation) {
-            self.add(turn, group, machine, incarnation, Some(first)).await?;
+            let origin = hash(first.voters().iter().filter_map(|voter| Some(voter.incarnation?.0)));
+            self.add(turn, group, machine, origin, incarnation, Some(first)).await?;
         }
         Ok(())
     }
@@ -212,6 +254,7 @@ impl Groups {
         turn: &mut Turn<'_>,
         group: GroupId,
         machine: String,
+        origin: u64,
         incarnation: Incarnation,
         first: Option<Configuration>,
     ) -> Result<(), GroupError> {
@@ -221,7 +264,7 @@ impl Groups {
         let created =
             FileStorage::create_as(&env, Some(incarnation), first.clone().unwrap_or_default());
         let identity = created.await.map_err(|error| self.failed(&error))?.identity();
-        self.record(turn, group, Record::Replica(Stored { machine, identity, first })).await
+        self.record(turn, group, Record::Replica(Stored { machine, origin, identity, first })).await
     }
 
     pub(super) async fn restore(
@@ -254,49 +297,50 @@ impl Groups {
                 .await
         };
         let identity = recovered.await.map_err(|error| refused(&error))?.identity;
-        let stored = Stored { machine: machine.to_owned(), identity, first: None };
+        let stored = Stored {
+            machine: machine.to_owned(),
+            origin: identity.incarnation.0,
+            identity,
+            first: None,
+        };
         self.record(turn, group, Record::Replica(stored)).await
     }
 
     /// Another operation may have added the replica again since the entry `at`. But a leader makes it a
-    /// voter only after it has stored a later entry.
+    /// voter only after it has stored a later entry. The status shows this, unless the replica has restarted.
     async fn delete(
         &self,
         turn: &mut Turn<'_>,
         group: GroupId,
-        incarnation: Incarnation,
+        run: u64,
         at: EntryId,
     ) -> Result<(), GroupError> {
-        let replica =
-            self.replica(group).ok().filter(|it| it.stored.identity.incarnation == incarnation);
-        let Some(replica) = replica else { return Ok(()) };
-        if replica.status().last <= at {
-            replica.stop().await;
+        let Ok(replica) = self.replica(group) else { return Ok(()) };
+        if replica.run == run && replica.status().last <= at {
+            self.stop(group).await?;
             if replica.status().last <= at {
                 self.record(turn, group, Record::Moved).await?;
                 return self.remove_files(group).await;
             }
             self.follow(group, Record::Replica(replica.stored.clone()));
         }
-        Err(self.unavailable("another operation has added its replica again"))
+        Err(self.unavailable("it has restarted, or another operation has added its replica again"))
     }
 
-    /// Stores the record, and waits for the start of its replica.
+    /// Stores the record, and begins to start its replica.
     async fn record(
         &self,
         turn: &mut Turn<'_>,
         group: GroupId,
         record: Record,
     ) -> Result<(), GroupError> {
-        // After an error, only a restart shows whether the record is stored. So no change may follow.
-        let mut catalog = turn.take().ok_or_else(|| self.failed(&StorageError::Stopped))?;
-        catalog.append(group, &record).await.map_err(|error| self.failed(&error))?;
-        **turn = Some(catalog);
+        let catalog = turn.as_mut().ok_or_else(|| self.failed(&StorageError::Stopped))?;
+        let written =
+            within(&**self.parts.lane(group), WAIT_MAX, catalog.append(group, &record)).await;
+        let stuck = || self.unavailable("its disk is full or stuck; repair that, and restart it");
+        written.ok_or_else(stuck)?.map_err(|error| self.failed(&error))?;
         lock(&self.tokens).remove(&group);
         self.follow(group, record);
-        if let Ok(replica) = self.replica(group) {
-            let _ = replica.tried.clone().await;
-        }
         Ok(())
     }
 

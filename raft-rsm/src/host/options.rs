@@ -5,6 +5,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures::channel::oneshot;
+use futures::future::join_all;
 use raft_core::NodeId;
 
 use super::catalog::{CATALOG, Catalog};
@@ -128,7 +130,7 @@ impl HostOptions {
         self
     }
 
-    /// Starts the host, and returns when it has tried to start each of its replicas. It keeps trying
+    /// Starts the host, and waits for up to 30 seconds while it starts its replicas. It keeps trying
     /// those that have failed, and [`Host::groups`] shows their problems.
     ///
     /// # Errors
@@ -174,8 +176,20 @@ impl HostOptions {
         groups.resume(records).await;
         let routes = &groups.parts.routes;
         routes.transport.start(Arc::clone(routes) as _, Arc::new(Server::new(Arc::clone(&groups))));
-        groups.tried().await;
-        Ok(Host(groups))
+        // If the caller drops this future, it gets no handle with which it could stop the host.
+        let (host, (started, is_started)) = (Host(Arc::clone(&groups)), oneshot::channel());
+        let watched = host.clone();
+        runtime.spawn(
+            "start",
+            Box::pin(async move {
+                if is_started.await.is_err() {
+                    watched.shutdown().await;
+                }
+            }),
+        );
+        join_all(host.groups().iter().map(|it| groups.tried(it.id))).await;
+        let _ = started.send(());
+        Ok(host)
     }
 }
 

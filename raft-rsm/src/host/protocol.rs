@@ -11,7 +11,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{GroupError, GroupId, GroupStatus};
-use crate::Incarnation;
 
 /// Takes the place of the protocol version in the messages of single nodes.
 const MARK: u8 = b'H';
@@ -38,7 +37,7 @@ pub(super) enum Change {
         hosts: Vec<NodeId>,
     },
     /// Starts the reserved replica, if the `first` configuration names it.
-    Found {
+    Bootstrap {
         machine: String,
         first: Configuration,
         token: u64,
@@ -46,10 +45,11 @@ pub(super) enum Change {
     /// Starts an empty replica, unless the host has one.
     Join {
         machine: String,
+        origin: u64,
     },
     /// Deletes a replica that is no member at the committed entry `at`, unless it has later entries.
     Delete {
-        incarnation: Incarnation,
+        run: u64,
         at: EntryId,
     },
     Destroy,
@@ -58,6 +58,8 @@ pub(super) enum Change {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
     Done,
+    /// The group exists, and has changed its hosts.
+    Moved,
     Statuses(Vec<GroupStatus>),
     Reserved(Reservation),
     Joined(Member),

@@ -73,6 +73,7 @@ pub(super) fn small_files(options: FileStorageOptions) -> FileStorageOptions {
 pub(super) struct Replica {
     group: GroupId,
     pub(super) stored: Stored,
+    pub(super) run: u64,
     state: Mutex<State>,
     /// Completes when the first attempt to start has ended.
     pub(super) tried: Shared<oneshot::Receiver<()>>,
@@ -109,6 +110,7 @@ impl Replica {
         let replica = Arc::new(Replica {
             group,
             stored,
+            run: parts.lane(group).random(),
             state,
             tried: tried.shared(),
             ended: ended.shared(),
@@ -159,15 +161,14 @@ impl Replica {
             });
         let problem =
             state.problem.clone().or(waits_for.map(|text| format!("it waits for {text}")));
-        let (machine, incarnation) =
-            (self.stored.machine.clone(), self.stored.identity.incarnation);
         GroupStatus {
             id: self.group,
-            machine,
+            machine: self.stored.machine.clone(),
             leader,
             configuration,
             problem,
-            incarnation,
+            origin: self.stored.origin,
+            run: self.run,
             term,
             last,
             commit,
@@ -225,12 +226,14 @@ async fn launch<M: StateMachine>(
 ) -> Result<Raft<M>, String> {
     let (group, identity) = (replica.group, replica.stored.identity);
     let (env, connector) = (parts.env(group, Some(identity.cluster)), parts.hosts.of_group(group));
-    let runtime = Arc::clone(&env.runtime);
-    let made = blocking(&*runtime, "open database", move || make(group)).await;
-    let mut machine = Some(made.map_err(|_| "the function that creates its machine has panicked")?);
+    let (runtime, options) = (Arc::clone(&env.runtime), Arc::clone(&parts.options));
+    let made =
+        blocking(&*runtime, "open database", move || (Some(make(group)), options(group))).await;
+    let (mut machine, options) =
+        made.map_err(|_| "the function for its machine or its options has panicked")?;
     let started = async {
         let storage = Arc::new(reopen(&mut machine, env, &*connector).await?);
-        let (machine, options) = (machine.ok_or(StorageError::Stopped)?, (parts.options)(group));
+        let machine = machine.ok_or(StorageError::Stopped)?;
         let transport = parts.routes.of_group(group);
         Ok(Raft::start_with_connector(options, machine, storage, transport, runtime, connector)
             .await?)

@@ -66,9 +66,7 @@ impl Server {
                 Some(service) => return pass(&*service, rest, reply),
                 None => answer(reply, &groups.replica(group).and_then(|it| Err(it.not_running()))),
             },
-            Request::Describe(group) => {
-                answer(reply, &groups.replica(group).map(|it| Answer::Statuses(vec![it.status()])));
-            }
+            Request::Describe(group) => answer(reply, &groups.describe(group)),
             Request::List(from) => {
                 answer(reply, &Ok(Answer::Statuses(groups.list(from, LISTED_MAX))))
             }

@@ -72,7 +72,10 @@ pub(crate) struct Site {
 }
 
 pub(crate) fn connect_options(list: &Cluster) -> ConnectOptions {
-    ConnectOptions::new(list).cluster_id(CLUSTER).deadline(Duration::from_secs(60))
+    ConnectOptions::new(list)
+        .cluster_id(CLUSTER)
+        .deadline(Duration::from_secs(60))
+        .call_timeout(Duration::from_secs(20))
 }
 
 fn ids(hosts: &[u64]) -> Vec<NodeId> {
@@ -208,14 +211,14 @@ fn drain_replaces_a_host_that_is_down() {
         site.add(group, 3);
     }
     site.stop(1);
-    block_on(site.client.drain(NodeId(1))).unwrap();
+    block_on(site.client.drain(&ids(&[1]))).unwrap();
     [ONE, TWO].into_iter().for_each(|group| site.wait_for(group, 4, 3));
-    assert_fails(block_on(site.client.drain(NodeId(2))), "add a host");
+    assert_fails(block_on(site.client.drain(&ids(&[1, 2]))), "add a host");
     site.start(1, |it| it);
     eventually("its old replicas", || {
         block_on(site.client.groups(NodeId(1))).ok().filter(|it| it.len() == 2)
     });
-    block_on(site.client.drain(NodeId(1))).unwrap();
+    block_on(site.client.drain(&ids(&[1]))).unwrap();
     assert_eq!(site.hosts[&1].groups(), []);
 }
 
@@ -232,6 +235,22 @@ fn repeated_creation_does_not_revive_a_lost_replica() {
     assert_eq!(site.hosts[&1].groups(), [], "neither the call nor a packet creates a replica");
     block_on(site.client.place(ONE, &ids(&[1, 2, 3]))).unwrap();
     site.wait_for(ONE, 1, 6);
+}
+
+#[test]
+fn id_of_a_group_is_not_used_twice() {
+    let mut site = Site::new(3);
+    site.create(ONE, &[1]).unwrap();
+    block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
+    site.stop(2);
+    assert_fails(site.create(ONE, &[3]), "as host 1 knows");
+    site.stop(1);
+    site.create(ONE, &[3]).unwrap();
+    site.start(2, |it| it);
+    let client = connect_options(&site.list).connect_hosts();
+    for hosts in [ids(&[2]), ids(&[3]), ids(&[2, 3])] {
+        assert_fails(block_on(client.place(ONE, &hosts)), "two groups have the id 1");
+    }
 }
 
 #[test]
@@ -292,7 +311,7 @@ fn bad_requests_get_definite_errors() {
     site.create(ONE, &[1]).unwrap();
     assert_fails(site.create(TWO, &[1]), "limit of 1 groups");
     assert_fails(site.create(ONE, &[1, 2]), "created on other hosts");
-    assert_fails(site.create(ONE, &[2]), "exists on host 1");
+    assert_fails(site.create(ONE, &[2]), "exists already, as host 1");
     assert_fails(site.create(TWO, &[]), "at least one host");
     assert_fails(site.create(TWO, &[2, 2]), "at most one replica");
     assert_fails(site.create(TWO, &[9]), "host 9 is not in the list");

@@ -1,13 +1,7 @@
-//! Runs hosts with faults, while operators create, move and destroy their groups. `HOST_SEEDS` sets the
-//! seeds, and `HOST_TRACE` prints the faults and the operations.
-//!
-//! - `world.rs`: the simulated hosts, and their faults.
-//! - `checks.rs`: the state machine, and the checks of each group.
+//! Runs hosts with faults, while operators create, move and destroy their groups.
 
 mod checks;
-mod world;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,28 +9,28 @@ use futures::future::{join_all, join3};
 use raft_rsm::host::{GroupError, GroupId, GroupStatus};
 use raft_rsm::{Consistency, NodeId};
 use raft_sim::Random;
+use raft_sim::hosts::{FAULTS_END, World, run_seeds};
 
-use self::checks::Chain;
-use self::world::{FAULTS_END, World};
+use self::checks::{Chain, Checks};
 
 const GROUPS: [GroupId; 4] = [GroupId(0), GroupId(1), GroupId(2), GroupId(u64::MAX)];
 const DESTROYED: GroupId = GROUPS[1];
 
 /// Appends unique commands to all groups, and reads them.
-async fn use_groups(world: &World, number: u64) {
+async fn use_groups(world: &World, checks: &Checks, number: u64) {
     let (hosts, mut random) = (world.client(number), world.random(&format!("user {number}")));
     let clients = GROUPS.map(|id| (id, hosts.group::<Chain>(id)));
     for command in (number << 32..).take_while(|_| world.now() < FAULTS_END) {
         world.pause(&mut random, 100).await;
         let ((id, client), name) = (random.choose(&clients), command.to_le_bytes());
-        let before = world.checks.acknowledged(*id);
+        let before = checks.acknowledged(*id);
         let local =
             world.host(*random.choose(&world.ids)).and_then(|it| it.group::<Chain>(*id).ok());
         let result = match (random.index(5), local) {
             (0, _) => {
                 let consistency = *random.choose(&[Consistency::Linearizable, Consistency::Lease]);
                 if let Ok(state) = client.query_with(&(), consistency).await {
-                    world.checks.read(*id, before, state);
+                    checks.read(*id, before, state);
                     world.count("reads");
                 }
                 continue;
@@ -51,7 +45,7 @@ async fn use_groups(world: &World, number: u64) {
             }
         };
         world.count(if result.is_ok() { "answered commands" } else { "failed commands" });
-        world.checks.proposed(*id, before, command, result);
+        checks.proposed(*id, before, command, result);
     }
 }
 
@@ -82,7 +76,7 @@ async fn operate(world: &World, number: u64) {
             match kind {
                 "create" => Some(create(id).await),
                 "place" => Some(client.place(id, &hosts).await),
-                "drain" => Some(client.drain(hosts[0]).await),
+                "drain" => Some(client.drain(&hosts[..1]).await),
                 _ if id == DESTROYED => Some(client.destroy(id).await),
                 _ => None,
             }
@@ -95,9 +89,9 @@ async fn operate(world: &World, number: u64) {
     }
 }
 
-async fn story(world: Arc<World>) {
+async fn story(world: Arc<World>, checks: Arc<Checks>) {
     let world = &*world;
-    let users = join_all((0..4).map(|number| use_groups(world, number)));
+    let users = join_all((0..4).map(|number| use_groups(world, &checks, number)));
     join3(users, join_all((4..7).map(|number| operate(world, number))), world.faults()).await;
     let (client, mut random) = (world.patient_client(), world.random("the end"));
     client.destroy(DESTROYED).await.unwrap();
@@ -115,9 +109,9 @@ async fn story(world: Arc<World>) {
         placed.unwrap_or_else(|error| panic!("{hosts:?}: {error}: {:?}", world.replicas(id)));
         world.assert_only_on(id, &hosts);
 
-        let (group, before) = (client.group::<Chain>(id), world.checks.acknowledged(id));
+        let (group, before) = (client.group::<Chain>(id), checks.acknowledged(id));
         let state = group.propose_once(b"last", &u64::MAX).await.unwrap();
-        world.checks.proposed(id, before, u64::MAX, Ok(state));
+        checks.proposed(id, before, u64::MAX, Ok(state));
         world.sleep(Duration::from_secs(1)).await;
         for host in hosts {
             assert_eq!(group.query_at(host, &()).await, Ok(state), "group {id} on host {host}");
@@ -127,20 +121,13 @@ async fn story(world: Arc<World>) {
 
 #[test]
 fn groups_survive_faults_and_overlapping_operators() {
-    let seeds = std::env::var("HOST_SEEDS").unwrap_or_else(|_| "0..24".to_owned());
-    let (first, end) = seeds.split_once("..").unwrap();
-    let (mut counts, mut failed) = (BTreeMap::<_, u64>::new(), Vec::new());
-    let seeds = first.parse().unwrap()..end.parse().unwrap();
-    for seed in seeds.clone() {
-        match World::run(seed, story) {
-            Ok(run) => run.into_iter().for_each(|(kind, n)| *counts.entry(kind).or_default() += n),
-            Err(problem) => failed.push(format!("seed {seed}: {problem}")),
-        }
-    }
-    println!("{counts:?}");
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
-    let work = ["create", "place", "drain", "destroy", "reads", "answered commands", "lost disk"];
-    for kind in world::FAULTS.iter().chain(&work).filter(|_| seeds.end - seeds.start >= 24) {
-        assert!(counts.contains_key(kind), "no run had: {kind}");
-    }
+    let work = ["create", "place", "drain", "destroy", "reads", "answered commands"];
+    run_seeds(&work, |seed| {
+        let checks = Arc::<Checks>::default();
+        let shared = Arc::clone(&checks);
+        let chain = move |group| Chain { group, state: (0, 0), checks: Arc::clone(&shared) };
+        World::run(seed, Box::new(move |host| host.machine(chain.clone())), |world| {
+            story(world, checks)
+        })
+    });
 }

@@ -1,11 +1,20 @@
-//! Hosts on the simulator's network and disks, and their faults.
+//! Hosts on the simulator's network and disks, and their faults. `HOST_SEEDS` sets the seeds of a test, and
+//! `HOST_TRACE` prints the faults. This module is for the tests of this workspace.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use crate::Random;
+use crate::disk::{Disk, Operation};
+use crate::event::{Crash, Event, Listener, Site};
+use crate::executor::{Executor, ProcessId, Step, WORLD};
+use crate::network::{Conditions, Network};
+use crate::runtime::{Clock, ProcessRuntime, WorkTime};
 use async_trait::async_trait;
 use futures::FutureExt;
 use futures::future::{Either, select};
@@ -13,18 +22,10 @@ use raft_rsm::host::{GroupId, GroupStatus, Host, HostClient, HostOptions};
 use raft_rsm::raft_core::Lease;
 use raft_rsm::transport::{BindError, Connector};
 use raft_rsm::{ClientOptions, ClusterId, Identity, NodeId, Ports, Runtime, Transport};
-use raft_sim::Random;
-use raft_sim::disk::{Disk, Operation};
-use raft_sim::event::{Crash, Event, Listener, Site};
-use raft_sim::executor::{Executor, ProcessId, Step, WORLD};
-use raft_sim::network::{Conditions, Network};
-use raft_sim::runtime::{Clock, ProcessRuntime, WorkTime};
 
-use super::checks::{Chain, Checks};
+pub const FAULTS_END: Duration = Duration::from_secs(15);
 
-pub(super) const FAULTS_END: Duration = Duration::from_secs(15);
-
-pub(super) const FAULTS: [&str; 11] = [
+const FAULTS: [&str; 11] = [
     "crash",
     "crash of all",
     "crash in a write",
@@ -41,12 +42,14 @@ pub(super) const FAULTS: [&str; 11] = [
 /// A host calls other hosts as the client with this number plus its id.
 const HOST_CLIENT: u64 = 1000;
 
-type Counts = BTreeMap<&'static str, u64>;
+pub type AddMachines = Box<dyn Fn(HostOptions) -> HostOptions + Send + Sync>;
 
-pub(super) struct World {
-    pub(super) ids: Vec<NodeId>,
-    pub(super) checks: Arc<Checks>,
-    pub(super) loses_a_disk: bool,
+pub type Counts = BTreeMap<&'static str, u64>;
+
+pub struct World {
+    pub ids: Vec<NodeId>,
+    pub loses_a_disk: bool,
+    add_machines: AddMachines,
     executor: Executor,
     network: Network,
     random: Random,
@@ -83,8 +86,9 @@ impl Ports for HostPorts {
 
 impl World {
     /// Runs `story` on new hosts. Returns how often each kind of event has happened, or the first panic.
-    pub(super) fn run<F: Future<Output = ()> + Send + 'static>(
+    pub fn run<F: Future<Output = ()> + Send + 'static>(
         seed: u64,
+        add_machines: AddMachines,
         story: impl FnOnce(Arc<World>) -> F,
     ) -> Result<Counts, String> {
         let mut random = Random::new(seed);
@@ -100,7 +104,7 @@ impl World {
             executor: executor.clone(),
             ids,
             random,
-            checks: Arc::default(),
+            add_machines,
             lives: Mutex::default(),
             counts: Mutex::default(),
         });
@@ -115,7 +119,7 @@ impl World {
             match executor.step() {
                 Step::Panicked { message, .. } => break Err(message),
                 _ if is_done.try_recv() == Ok(Some(())) => {
-                    break Ok(world.counts.lock().unwrap().clone());
+                    break Ok(lock(&world.counts).clone());
                 }
                 Step::Ran { .. } | Step::Time if executor.now() < 30 * FAULTS_END => {}
                 Step::Ran { .. } | Step::Time | Step::Idle | Step::Livelock => {
@@ -140,34 +144,33 @@ impl World {
             Arc::new(move |name| disk.work_time(executor.now(), name)),
         );
         let list: Vec<_> = self.ids.iter().map(|id| format!("{id}=host{id}:1")).collect();
-        let checks = Arc::clone(&self.checks);
         let options = HostOptions::new(ClusterId(1), &list.join(",").parse().unwrap(), id, "/")
-            .machine(move |group| Chain { group, state: (0, 0), checks: Arc::clone(&checks) })
             .options(|group, options| {
                 (options.snapshot_log_bytes, options.snapshot_chunk_bytes) = (500, 256);
                 options.core.limits.kept_entries_max = 2;
                 options.core.lease = (group.0 >= 2).then_some(Lease { clock_drift_ppm: 1000 });
             });
+        let options = (self.add_machines)(options);
         let connector = self.network.connector_to(HOST_CLIENT + id.0, &self.ids);
         let ports = HostPorts(self.network.transport(id, process), connector);
         let life = Life { process, host: Arc::default() };
-        self.lives.lock().unwrap().insert(id, life.clone());
+        lock(&self.lives).insert(id, life.clone());
         let serve = async move {
             let started = options.serve_on(fs, &ports, runtime).await;
-            *life.host.lock().unwrap() = started.ok();
+            *lock(&life.host) = started.ok();
         };
         self.executor.spawn(process, "start", serve.boxed());
     }
 
     fn crash(&self, id: NodeId, crash: Crash) {
-        let Some(life) = self.lives.lock().unwrap().remove(&id) else { return };
+        let Some(life) = lock(&self.lives).remove(&id) else { return };
         self.disks[&id].end_life(crash);
         self.network.end_life(id, crash);
         self.executor.kill(life.process);
     }
 
     /// Lets up to three faults overlap at a time, and ends all of them.
-    pub(super) async fn faults(&self) {
+    pub async fn faults(&self) {
         let mut random = self.random("faults");
         // An early loss hits the creation of the groups.
         let until = *random.choose(&[Duration::from_millis(100), FAULTS_END]);
@@ -238,20 +241,20 @@ impl World {
     }
 
     fn life(&self, id: NodeId) -> Option<Life> {
-        self.lives.lock().unwrap().get(&id).cloned()
+        lock(&self.lives).get(&id).cloned()
     }
 
-    pub(super) fn host(&self, id: NodeId) -> Option<Host> {
-        self.life(id)?.host.lock().unwrap().clone()
+    pub fn host(&self, id: NodeId) -> Option<Host> {
+        lock(&self.life(id)?.host).clone()
     }
 
-    pub(super) fn replicas(&self, group: GroupId) -> BTreeMap<NodeId, GroupStatus> {
+    pub fn replicas(&self, group: GroupId) -> BTreeMap<NodeId, GroupStatus> {
         let of = |id| Some((id, self.host(id)?.groups().into_iter().find(|it| it.id == group)?));
         self.ids.iter().copied().filter_map(of).collect()
     }
 
     /// Checks which hosts have a replica of the group, and which have its files.
-    pub(super) fn assert_only_on(&self, group: GroupId, hosts: &[NodeId]) {
+    pub fn assert_only_on(&self, group: GroupId, hosts: &[NodeId]) {
         assert_eq!(
             Vec::from_iter(self.replicas(group).into_keys()),
             hosts,
@@ -267,20 +270,23 @@ impl World {
         );
     }
 
-    pub(super) fn client(&self, number: u64) -> HostClient {
+    pub fn client(&self, number: u64) -> HostClient {
         self.client_with(number, Duration::from_secs(1))
     }
 
-    pub(super) fn patient_client(&self) -> HostClient {
+    pub fn patient_client(&self) -> HostClient {
         self.client_with(HOST_CLIENT, Duration::from_secs(90))
     }
 
     fn client_with(&self, number: u64, deadline: Duration) -> HostClient {
         let mut options = ClientOptions::default();
         (options.deadline, options.call_timeout) = (deadline, Duration::from_millis(300));
-        let runtime =
-            self.runtime(WORLD, &format!("client {number}"), Arc::new(|_| Duration::ZERO));
+        let runtime = self.client_runtime(&format!("client {number}"));
         HostClient::new(self.network.connector_to(number, &self.ids), runtime, options)
+    }
+
+    pub fn client_runtime(&self, name: &str) -> Arc<dyn Runtime> {
+        self.runtime(WORLD, name, Arc::new(|_| Duration::ZERO))
     }
 
     fn runtime(&self, process: ProcessId, name: &str, work_time: WorkTime) -> Arc<dyn Runtime> {
@@ -289,24 +295,24 @@ impl World {
         Arc::new(ProcessRuntime::new(self.executor.clone(), process, clock, random, work_time))
     }
 
-    pub(super) fn random(&self, name: &str) -> Random {
+    pub fn random(&self, name: &str) -> Random {
         self.random.fork(name)
     }
 
-    pub(super) fn now(&self) -> Duration {
+    pub fn now(&self) -> Duration {
         self.executor.now()
     }
 
-    pub(super) async fn sleep(&self, time: Duration) {
+    pub async fn sleep(&self, time: Duration) {
         self.executor.sleep(time).await;
     }
 
-    pub(super) async fn pause(&self, random: &mut Random, millis_max: u64) {
+    pub async fn pause(&self, random: &mut Random, millis_max: u64) {
         self.sleep(random.duration(&(Duration::ZERO..Duration::from_millis(millis_max)))).await;
     }
 
     /// Drops `work` after a random time, as the crash of its caller would.
-    pub(super) async fn briefly<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn briefly<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut random = self.random(&self.executor.steps().to_string());
         let millis_max = *random.choose(&[40, 3000, 3000]);
         match select(pin!(work), pin!(self.pause(&mut random, millis_max))).await {
@@ -315,7 +321,7 @@ impl World {
         }
     }
 
-    pub(super) async fn until(&self, group: GroupId, what: &str, condition: impl Fn() -> bool) {
+    pub async fn until(&self, group: GroupId, what: &str, condition: impl Fn() -> bool) {
         let ends_at = self.now() + Duration::from_secs(15);
         while !condition() {
             assert!(self.now() < ends_at, "group {group} lacks {what}: {:?}", self.replicas(group));
@@ -323,13 +329,38 @@ impl World {
         }
     }
 
-    pub(super) fn count(&self, kind: &'static str) {
-        *self.counts.lock().unwrap().entry(kind).or_default() += 1;
+    pub fn count(&self, kind: &'static str) {
+        *lock(&self.counts).entry(kind).or_default() += 1;
     }
 
-    pub(super) fn trace(&self, line: std::fmt::Arguments<'_>) {
+    pub fn trace(&self, line: std::fmt::Arguments<'_>) {
         if std::env::var_os("HOST_TRACE").is_some() {
             println!("{:?} {line}", self.now());
         }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Runs all seeds. Panics if one fails, or if no run has counted some fault or some kind of `work`.
+pub fn run_seeds(work: &[&'static str], run: impl Fn(u64) -> Result<Counts, String>) {
+    let seeds = std::env::var("HOST_SEEDS").unwrap_or_else(|_| "0..24".to_owned());
+    let (first, end) = seeds.split_once("..").unwrap();
+    let (mut counts, mut failed) = (BTreeMap::<_, u64>::new(), Vec::new());
+    let seeds = first.parse().unwrap()..end.parse().unwrap();
+    for seed in seeds.clone() {
+        match run(seed) {
+            Ok(run) => run.into_iter().for_each(|(kind, n)| *counts.entry(kind).or_default() += n),
+            Err(problem) => failed.push(format!("seed {seed}: {problem}")),
+        }
+    }
+    println!("{counts:?}");
+    assert!(failed.is_empty(), "{}", failed.join("\n"));
+    for kind in
+        FAULTS.iter().chain(&["lost disk"]).chain(work).filter(|_| seeds.end - seeds.start >= 24)
+    {
+        assert!(counts.contains_key(kind), "no run had: {kind}");
     }
 }

@@ -1,0 +1,127 @@
+//! Writes to a temporary store, while a host is added, another is killed, and shards move.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::net::TcpListener;
+use std::pin::pin;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{env, fs, io};
+
+use futures::future::{Either, select, try_join, try_join_all};
+use raft_rsm::host::GroupId;
+use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::{Cluster, ClusterId, ConnectOptions, NodeId, Runtime};
+use shard_example::{Clerk, Store};
+
+use crate::{Result, say, status};
+
+const WRITERS: usize = 8;
+const KEYS_OF_A_WRITER: usize = 50;
+
+/// Dropping a host kills its process.
+struct Host(Child);
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+pub(crate) async fn run(cluster: ClusterId) -> Result<()> {
+    let (dir, mut ports, mut list) = (tempfile::tempdir()?, BTreeMap::new(), Vec::new());
+    for id in 1..=4_u64 {
+        let port = TcpListener::bind("127.0.0.1:0")?;
+        list.push(format!("{id}={}", port.local_addr()?));
+        ports.insert(id, port);
+    }
+    let list: Cluster = list.join(",").parse()?;
+    let mut start = |id: u64| -> io::Result<Host> {
+        let data = dir.path().join(id.to_string());
+        fs::create_dir(&data)?;
+        ports.remove(&id);
+        let mut host = Command::new(env::current_exe()?);
+        host.args(
+            format!("host --hosts {list} --cluster-id {cluster} --id {id} --data").split(' '),
+        );
+        host.arg(data).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Host)
+    };
+    let options = ConnectOptions::new(&list).cluster_id(cluster).deadline(Duration::from_secs(30));
+    let hosts = options.connect_hosts();
+    let (store, runtime) = (Store::new(hosts.clone()), Arc::new(ThreadRuntime::new()));
+    let clerk = || Clerk::new(store.clone(), Arc::clone(&runtime) as _);
+
+    say("starting hosts 1, 2 and 3, with the controller and groups 1 and 2")?;
+    let (first, mut others, on) = (start(1)?, vec![start(2)?, start(3)?], [1, 2, 3].map(NodeId));
+    store.init(&on).await?;
+    try_join(store.join(GroupId(1), &on), store.join(GroupId(2), &on)).await?;
+
+    let (writes, is_over) = (Cell::new(0), Cell::new(false));
+    let more_writes = async || {
+        let goal = writes.get() + WRITERS * KEYS_OF_A_WRITER;
+        while writes.get() < goal {
+            runtime.sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let operator = async {
+        say(format_args!("{WRITERS} clerks append to their keys"))?;
+        more_writes().await;
+        say("adding host 4, and group 3 on hosts 2, 3 and 4")?;
+        others.push(start(4)?);
+        let on = [2, 3, 4].map(NodeId);
+        let moves_begin =
+            async { while !store.distribution().await.is_ok_and(|(_, is_moving)| is_moving) {} };
+        let (joins, moves_begin) = (pin!(store.join(GroupId(3), &on)), pin!(moves_begin));
+        let earlier = select(joins, moves_begin).await;
+        drop(first);
+        match earlier {
+            Either::Left((joined, _)) => {
+                say("killed host 1 after the moves").map(|()| joined)??
+            }
+            Either::Right(((), joins)) => {
+                say("killed host 1 while shards move")?;
+                joins.await?;
+            }
+        }
+        say("moving the replicas of host 1 to host 4")?;
+        hosts.drain(&[NodeId(1)]).await?;
+        more_writes().await;
+        is_over.set(true);
+        Ok(())
+    };
+    let writers =
+        try_join_all((0..WRITERS).map(|number| write(clerk(), number, &writes, &is_over)));
+    let (written, ()) = try_join(writers, operator).await?;
+
+    status(&list, hosts, false).await?;
+    let (mut reader, written) = (clerk(), Vec::from_iter(written.into_iter().flatten()));
+    for (key, expected) in &written {
+        let found = reader.get(key).await?;
+        if found.as_ref() != Some(expected) {
+            return Err(format!("{key} has the value {found:?} instead of {expected:?}").into());
+        }
+    }
+    Ok(say(format_args!(
+        "after {} appends, all {} keys are as written",
+        writes.get(),
+        written.len()
+    ))?)
+}
+
+/// Returns the values that the keys of this writer must have.
+async fn write(
+    mut clerk: Clerk,
+    writer: usize,
+    writes: &Cell<usize>,
+    is_over: &Cell<bool>,
+) -> Result<BTreeMap<String, String>> {
+    let mut values = BTreeMap::<_, String>::new();
+    for number in (0..).take_while(|_| !is_over.get()) {
+        let (key, text) = (format!("{writer}/{}", number % KEYS_OF_A_WRITER), format!("{number},"));
+        clerk.append(&key, &text).await?;
+        values.entry(key).or_default().push_str(&text);
+        writes.set(writes.get() + 1);
+    }
+    Ok(values)
+}

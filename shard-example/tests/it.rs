@@ -1,0 +1,154 @@
+//! Runs the store as processes, and in the simulator.
+#![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::future::{join_all, join3};
+use raft_rsm::NodeId;
+use raft_rsm::host::GroupId;
+use raft_sim::hosts::{FAULTS_END, World, run_seeds};
+use shard_example::{Clerk, Store, add_machines};
+use test_support::{Process, Ran, free_members};
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_shard-example");
+const KEYS: usize = 8;
+
+#[test]
+fn demo_ends_with_each_key_as_written() {
+    let text = Ran::of(Command::new(PROGRAM).arg("demo")).ok().text().to_owned();
+    assert!(text.contains("group 3: 21 shards") && text.contains("keys are as written"), "{text}");
+}
+
+#[test]
+fn commands_move_a_shard_of_several_chunks() {
+    let (dir, hosts) = (tempfile::tempdir().unwrap(), free_members(1));
+    let command = |line: &str| {
+        let mut command = Command::new(PROGRAM);
+        command.args(line.split(' ')).env("SHARD_HOSTS", &hosts).current_dir(dir.path());
+        command
+    };
+    let run = |line: &str| Ran::of(&mut command(line)).ok().text().to_owned();
+    let fails = |line: &str, code, words| {
+        let output = command(line).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(code) && error.contains(words), "{words}: {error}");
+    };
+    let _host = Process::start(&mut command("host --id 1 --data ."));
+    fails("get a", 2, "`init` creates");
+    run("init --on 1");
+    fails("get a", 2, "add one with `join`");
+    run("join 1 --on 1");
+    fails("get a", 1, "");
+    fails("leave 1", 2, "the last one");
+    fails("leave 0", 2, "has not joined");
+
+    let in_one_shard = |key: &String| crc32fast::hash(key.as_bytes()).is_multiple_of(64);
+    let keys: Vec<_> = (0..).map(|it: u32| it.to_string()).filter(in_one_shard).take(5).collect();
+    let long = "x".repeat(40_000);
+    keys.iter().for_each(|key| drop(run(&format!("put {key} {key}{long}"))));
+    fails(&format!("append {} {long}", keys[0]), 2, "at most 65536 bytes");
+    run("join 2 --on 1");
+    assert!(run("status --json").contains(r#"{"group":2,"shards":32}"#));
+    run("leave 1");
+    keys.iter().for_each(|key| assert!(run(&format!("get {key}")) == format!("{key}{long}\n")));
+}
+
+/// An answer, which says that the value of `key` had `bytes` bytes, and ended with `end`.
+struct Seen {
+    key: usize,
+    bytes: usize,
+    end: String,
+}
+
+/// Values only grow. So the history is linearizable if all answers fit the final values, and no answer shows a
+/// shorter value than one that had arrived before its call.
+async fn use_keys(world: &World, number: u64, seen: &Mutex<Vec<Seen>>) {
+    let mut random = world.random(&format!("user {number}"));
+    let mut clerk = Clerk::new(
+        Store::new(world.client(number)),
+        world.client_runtime(&format!("clerk {number}")),
+    );
+    for count in (0..).take_while(|_: &u32| world.now() < FAULTS_END) {
+        world.pause(&mut random, 60).await;
+        let (key, text) = (random.index(KEYS), format!("{number}.{count},"));
+        let lengths =
+            |seen: &[Seen]| seen.iter().filter(|it| it.key == key).map(|it| it.bytes).max();
+        let (mut least, name) = (lengths(&seen.lock().unwrap()).unwrap_or(0), key.to_string());
+        let answer = if random.chance(0.7) {
+            least += text.len();
+            clerk.append(&name, &text).await.map(|bytes| (bytes, text))
+        } else {
+            clerk.get(&name).await.map(Option::unwrap_or_default).map(|value| (value.len(), value))
+        };
+        if let Ok((bytes, end)) = answer {
+            assert!(bytes >= least, "key {key} had {least} bytes, and then {bytes}");
+            seen.lock().unwrap().push(Seen { key, bytes, end });
+            world.count("answers");
+        }
+    }
+}
+
+fn hosts_of(world: &World, name: impl std::fmt::Display) -> Vec<NodeId> {
+    let mut hosts = world.ids.clone();
+    world.random(&format!("hosts {name}")).shuffle(&mut hosts);
+    hosts[..3].to_vec()
+}
+
+/// Two operators work at the same time, and some of their calls are dropped halfway.
+async fn operate(world: &World, number: u64) {
+    let (hosts, mut random) = (world.client(number), world.random(&format!("operator {number}")));
+    let store = Store::new(hosts.clone());
+    while store.init(&hosts_of(world, 0)).await.is_err() {}
+    while world.now() < FAULTS_END {
+        // An id cannot return after it has left, so the ids grow.
+        let group = GroupId(world.now().as_secs() / 2 + random.within(1..4));
+        let kind = *random.choose(&["join", "join", "leave", "place"]);
+        let (earlier, other_hosts) = (GroupId(group.0 - 1), hosts_of(world, random.next()));
+        let operation = async {
+            match kind {
+                "join" => store.join(group, &hosts_of(world, group)).await.is_ok(),
+                "leave" => store.leave(earlier).await.is_ok(),
+                _ => hosts.place(earlier, &other_hosts).await.is_ok(),
+            }
+        };
+        if world.briefly(operation).await == Some(true) {
+            world.count(kind);
+        }
+        world.pause(&mut random, 600).await;
+    }
+}
+
+async fn story(world: Arc<World>) {
+    let (world, seen) = (&*world, Mutex::default());
+    let users = join_all((0..4).map(|number| use_keys(world, number, &seen)));
+    join3(users, join_all((4..6).map(|number| operate(world, number))), world.faults()).await;
+    world.sleep(Duration::from_secs(1)).await;
+    let store = Store::new(world.patient_client());
+    store.join(GroupId(100), &hosts_of(world, 100)).await.unwrap();
+    let (counts, is_moving) = store.distribution().await.unwrap();
+    let share = 64 / counts.len();
+    assert!(!is_moving && counts.values().all(|it| (share..=share + 1).contains(it)), "{counts:?}");
+
+    let mut clerk = Clerk::new(store, world.client_runtime("the last clerk"));
+    for key in 0..KEYS {
+        let value = clerk.get(&key.to_string()).await.unwrap().unwrap_or_default();
+        let mut appended = BTreeSet::new();
+        assert!(value.split(',').all(|it| appended.insert(it)), "an append is doubled: {value}");
+        for Seen { bytes, end, .. } in seen.lock().unwrap().iter().filter(|it| it.key == key) {
+            assert!(
+                value.get(..*bytes).is_some_and(|it| it.ends_with(end)),
+                "{end} is lost: {value}"
+            );
+        }
+    }
+}
+
+#[test]
+fn simulated_store_is_linearizable_while_shards_move() {
+    run_seeds(&["answers", "join", "leave", "place"], |seed| {
+        World::run(seed, Box::new(add_machines), story)
+    });
+}
