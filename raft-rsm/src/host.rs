@@ -15,6 +15,7 @@
 // | `catalog.rs` | stores which groups this host has, or had |
 // | `protocol.rs` | the requests to a host |
 // | `client.rs` | combines these requests into the operations on a group |
+// | `probe.rs` | lets the simulator watch the replicas |
 
 mod catalog;
 mod client;
@@ -23,6 +24,7 @@ mod groups;
 mod lanes;
 mod options;
 mod pool;
+mod probe;
 mod protocol;
 mod replica;
 mod routes;
@@ -38,6 +40,8 @@ use serde::{Deserialize, Serialize};
 pub use self::client::HostClient;
 use self::groups::Groups;
 pub use self::options::HostOptions;
+#[doc(hidden)]
+pub use self::probe::Probe;
 pub use crate::identity::GroupId;
 use crate::{ClientOptions, Quoted, Raft, StateMachine};
 

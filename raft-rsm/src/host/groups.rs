@@ -285,9 +285,10 @@ impl Groups {
         let members =
             format!("{host}={}", self.parts.address).parse().map_err(|it| refused(&it))?;
         let env = self.parts.env(group, None);
+        let source = self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());
         let copy = move |env: &Env| {
             let restore = Restore::begin_within(&*env.fs, &env.options.dir)?;
-            restore.copy_between(Arc::new(ReadOnly), &backup, Arc::clone(&env.fs))
+            restore.copy_between(source, &backup, Arc::clone(&env.fs))
         };
         let recovered = async {
             env.blocking("backup", copy).await?;

@@ -16,7 +16,7 @@ use super::lanes::Lane;
 use super::replica::{Factory, GroupOptions, Parts, factory, small_files};
 use super::routes::Routes;
 use super::server::Server;
-use super::{GroupId, Host, NO_NAME, hash};
+use super::{GroupId, Host, NO_NAME, Probe, hash};
 use crate::cluster::sockets::{RuntimeKind, Sockets, retry_while_held};
 use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::{Env, FileStorageOptions, StorageError};
@@ -41,6 +41,7 @@ pub struct HostOptions {
     machines: Vec<(Option<&'static str>, Factory)>,
     options: GroupOptions,
     groups_max: usize,
+    probe: Option<Arc<dyn Probe>>,
 }
 
 impl HostOptions {
@@ -65,7 +66,16 @@ impl HostOptions {
             Options { priority, divergence_check_entries: 64, ..Options::new(id) }
         });
         let (dir, machines) = (dir.into(), Vec::new());
-        HostOptions { cluster, id, dir, sockets, machines, options, groups_max: GROUPS_MAX }
+        HostOptions {
+            cluster,
+            id,
+            dir,
+            sockets,
+            machines,
+            options,
+            groups_max: GROUPS_MAX,
+            probe: None,
+        }
     }
 
     /// Lets the host run groups of the machine `M`. `make` returns the initial state, at each start of a
@@ -148,6 +158,12 @@ impl HostOptions {
         self.serve_on(Arc::new(StdFileSystem), &sockets, sockets.runtime()).await
     }
 
+    /// Lets a simulator watch the replicas.
+    #[doc(hidden)]
+    pub fn probe(self, probe: Arc<dyn Probe>) -> HostOptions {
+        HostOptions { probe: Some(probe), ..self }
+    }
+
     /// Like [`HostOptions::serve`], on the parts of a simulator.
     #[doc(hidden)]
     pub async fn serve_on(
@@ -156,7 +172,7 @@ impl HostOptions {
         ports: &dyn Ports,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Host, ServeError> {
-        let HostOptions { cluster, id, dir, sockets, machines, options, groups_max } = self;
+        let HostOptions { cluster, id, dir, sockets, machines, options, groups_max, probe } = self;
         let Some(address) = sockets.cluster.address(id).map(str::to_owned) else {
             return Err(ServeError::NotAMember { id, cluster: sockets.cluster });
         };
@@ -171,7 +187,8 @@ impl HostOptions {
         let routes = Routes::new(ports.listen(identity).await?, &sockets.cluster);
         let (hosts, lanes) =
             (Hosts::new(ports.connector(Some(cluster))), Lane::start_all(&runtime));
-        let parts = Parts { identity, address, dir, fs, lanes, routes, hosts, machines, options };
+        let parts =
+            Parts { identity, address, dir, fs, lanes, routes, hosts, machines, options, probe };
         let groups = Arc::new(Groups::new(parts, catalog, groups_max));
         groups.resume(records).await;
         let routes = &groups.parts.routes;

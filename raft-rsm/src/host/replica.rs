@@ -15,7 +15,7 @@ use super::catalog::{GROUPS, Stored};
 use super::connector::Hosts;
 use super::lanes::LANES;
 use super::routes::Routes;
-use super::{GroupError, GroupId, GroupStatus, hash};
+use super::{GroupError, GroupId, GroupStatus, Probe, hash};
 use crate::cluster::begin::reopen;
 use crate::runtime::{blocking, within};
 use crate::storage::fs::FileSystem;
@@ -40,6 +40,7 @@ pub(super) struct Parts {
     pub(super) hosts: Arc<Hosts>,
     pub(super) machines: BTreeMap<&'static str, Factory>,
     pub(super) options: GroupOptions,
+    pub(super) probe: Option<Arc<dyn Probe>>,
 }
 
 pub(super) type GroupOptions = Arc<dyn Fn(GroupId) -> Options + Send + Sync>;
@@ -206,6 +207,10 @@ async fn run<M: StateMachine>(
             return;
         }
     };
+    if let Some(probe) = &parts.probe {
+        let raft = raft.clone();
+        probe.started(replica.group, Box::new(move || raft.status()));
+    }
     {
         let mut state = lock(&replica.state);
         (state.raft, state.problem, state.tried) = (Some(Box::new(raft.clone()) as _), None, None);
@@ -214,6 +219,7 @@ async fn run<M: StateMachine>(
         raft.shutdown().await;
     }
     let reason = raft.stopped().await;
+    parts.probe.iter().for_each(|probe| probe.stopped(replica.group, &reason));
     lock(&replica.state).problem = Some(reason.to_string());
     // A driver that has panicked has not shut down its transport.
     parts.routes.remove(replica.group);
@@ -233,6 +239,10 @@ async fn launch<M: StateMachine>(
         made.map_err(|_| "the function for its machine or its options has panicked")?;
     let started = async {
         let storage = Arc::new(reopen(&mut machine, env, &*connector).await?);
+        let storage = match &parts.probe {
+            Some(probe) => probe.storage(group, identity.incarnation, storage),
+            None => storage,
+        };
         let machine = machine.ok_or(StorageError::Stopped)?;
         let transport = parts.routes.of_group(group);
         Ok(Raft::start_with_connector(options, machine, storage, transport, runtime, connector)

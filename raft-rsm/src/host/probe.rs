@@ -1,0 +1,28 @@
+//! Lets the simulator watch the replicas of a host.
+
+use std::sync::Arc;
+
+use super::GroupId;
+use crate::storage::fs::FileSystem;
+use crate::{Incarnation, Status, StopReason, Storage};
+
+/// The host calls a probe at each start and stop of a replica. It holds no lock meanwhile.
+#[doc(hidden)]
+pub trait Probe: Send + Sync + 'static {
+    /// Returns the storage that the replica uses in place of `storage`, which is open.
+    fn storage(
+        &self,
+        group: GroupId,
+        incarnation: Incarnation,
+        storage: Arc<dyn Storage>,
+    ) -> Arc<dyn Storage>;
+
+    /// The replica is about to take its first step. `status` never wakes it.
+    fn started(&self, group: GroupId, status: Box<dyn Fn() -> Status + Send + Sync>);
+
+    /// The replica has stopped.
+    fn stopped(&self, group: GroupId, reason: &StopReason);
+
+    /// Returns the file system from which [`super::Host::restore`] reads.
+    fn backups(&self) -> Arc<dyn FileSystem>;
+}
