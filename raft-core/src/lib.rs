@@ -105,6 +105,7 @@
 //! | the log is compacted or replaced by a snapshot | `snapshot.rs` |
 //! | the node knows what is durable | `disk.rs` |
 //! | a node that has lost acknowledged entries is excluded and readmitted | `loss.rs` |
+//! | an idle group on hosts stops its heartbeats | `sleep.rs` |
 //!
 //! In all comments, section numbers (§) are those of the extended Raft paper, and "diss." is
 //! Ongaro's dissertation.
@@ -139,6 +140,8 @@ mod reads;
 mod receive;
 mod restart;
 mod send_window;
+#[doc(hidden)]
+pub mod sleep;
 mod snapshot;
 mod status;
 mod term_runs;

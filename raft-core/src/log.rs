@@ -188,6 +188,12 @@ impl Log {
         }
     }
 
+    /// Frees the unused memory of the lists.
+    pub(crate) fn shrink(&mut self) {
+        self.runs.shrink_to_fit();
+        self.open.shrink_to_fit();
+    }
+
     #[inline(never)]
     fn evict_runs(&mut self, durable: LogIndex, bytes_max: usize) {
         while self.tail_bytes() > bytes_max

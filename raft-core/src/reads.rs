@@ -72,7 +72,6 @@ impl LeaderReads {
         self.len += 1;
     }
 
-    #[cfg(feature = "model")]
     pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }

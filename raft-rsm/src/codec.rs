@@ -8,10 +8,12 @@
 //! | [`image`] | the header of a snapshot image |
 //! | [`packet`] | the packets that nodes send each other |
 //! | [`packet_codec`] | the bytes of these packets |
+//! | [`beat`] | the beats, promises and notices between hosts |
 //! | [`encode`] | serializes a value of any type to the end of a buffer |
 //! | [`protocol`] | requests of clients, and the answers of nodes |
 //! | [`wire`] | the public functions for packets and requests, for custom transports and tools |
 
+pub(crate) mod beat;
 pub(crate) mod configuration_codec;
 pub(crate) mod encode;
 pub(crate) mod entry_codec;

@@ -10,6 +10,7 @@
 // | `server.rs` | takes the requests of clients |
 // | `routes.rs`, `connector.rs` | the transport and the connector of one group, on those of the host |
 // | `lanes.rs`, `pool.rs` | the runtime of the replicas, on a few tasks and threads |
+// | `beats.rs` | sends the beats to the other hosts, and wakes sleeping replicas |
 // | `groups.rs` | adds and removes the replicas of this host |
 // | `replica.rs` | starts and stops one replica |
 // | `catalog.rs` | stores which groups this host has, or had |
@@ -17,6 +18,7 @@
 // | `client.rs` | combines these requests into the operations on a group |
 // | `probe.rs` | lets the simulator watch the replicas |
 
+mod beats;
 mod catalog;
 mod client;
 mod connector;
@@ -119,6 +121,8 @@ pub struct GroupStatus {
     pub leader: Option<NodeId>,
     /// The members that the replica knows. A new replica knows none.
     pub configuration: Configuration,
+    /// Whether the replica sleeps: it sends no heartbeats, and expects none. Asking does not wake it.
+    pub asleep: bool,
     /// Why the replica does not run, or what it waits for.
     pub problem: Option<String>,
     /// See `catalog::Stored`.

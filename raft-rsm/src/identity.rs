@@ -17,10 +17,15 @@ const ADDRESS_BYTES_MAX: usize = 253 + 1 + 5;
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
-/// Identifies one Raft group among those on a set of hosts. The user chooses it.
+/// Identifies one Raft group among those on a set of hosts. The user chooses it. `u64::MAX` is reserved.
 // Users must be able to write `GroupId(7)`, so the type is exhaustive like the other ids.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupId(pub u64);
+
+impl GroupId {
+    /// Reserved for the messages between the hosts themselves.
+    pub(crate) const HOST: GroupId = GroupId(u64::MAX);
+}
 
 impl fmt::Display for GroupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -39,3 +39,5 @@ mod server;
 pub(crate) mod sessions;
 mod snapshot_transfer;
 mod tasks;
+
+pub(crate) use self::snapshot_transfer::sending::Pace;

@@ -1,9 +1,11 @@
 //! Small tools by which tasks and threads share data.
 
+mod permits;
 mod watch;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub(crate) use self::permits::{Permit, Permits};
 pub(crate) use self::watch::{Watch, Watcher};
 
 /// Locks a mutex, even if a thread has panicked while it held the lock. Each user must keep its

@@ -11,9 +11,12 @@
 //! | `net` | their implementation: connections, handshakes, frames and queues |
 //! | `tls` | mutual TLS: reads certificates, and checks the certificate of the other side |
 //! | [`memory`] | a network in memory, for tests |
+//! | `contacts`, `host_link` | the beats between hosts, and the link between a host and one of its replicas |
 //! | `request` | sends one request to a node of any release |
 
 pub(crate) mod budget;
+pub(crate) mod contacts;
+pub(crate) mod host_link;
 mod listen;
 pub mod memory;
 pub(crate) mod net;
@@ -31,6 +34,7 @@ use bytes::Bytes;
 use raft_core::{Member, NodeId};
 
 pub use self::budget::{ConnectionBudget, Counted};
+pub(crate) use self::host_link::HostLink;
 pub use self::listen::listen;
 pub use self::net::counters::TransportCounters;
 #[doc(hidden)]
@@ -99,6 +103,12 @@ pub trait Transport: Send + Sync + 'static {
     /// Like [`Transport::send`], between hosts. The receiver calls [`Inbox::deliver_in_group`].
     #[doc(hidden)]
     fn send_in_group(&self, _group: GroupId, _packet: Packet) {}
+
+    /// Returns the link to the host, if this is the transport of a replica on a host.
+    #[doc(hidden)]
+    fn host_link(&self) -> Option<Arc<HostLink>> {
+        None
+    }
 
     /// Returns the longest packet that the transport carries, in bytes of its binary form. `None`
     /// means no limit.

@@ -75,7 +75,7 @@ impl Groups {
     pub(super) async fn shutdown(&self) {
         let mut turn = self.changes.lock().await;
         join_all(self.list(GroupId(0), usize::MAX).iter().map(|it| self.stop(it.id))).await;
-        self.parts.routes.transport.shutdown().await;
+        self.parts.routes.stop().await;
         *turn = None;
     }
 
@@ -179,6 +179,9 @@ impl Groups {
             Ok(replica) if replica.stored.machine == machine => Ok(Some(replica)),
             Ok(replica) => Err(GroupError::other_machine(group, &replica.stored.machine, machine)),
             Err(destroyed @ GroupError::Destroyed(_)) => Err(destroyed),
+            Err(_) if group == GroupId::HOST => {
+                Err(GroupError::Refused(format!("the id {group} is reserved; choose another one")))
+            }
             Err(_) if !self.parts.machines.contains_key(machine) => {
                 Err(GroupError::Refused(format!(
                     "host {host} does not have the machine {}; add it with `HostOptions::machine`",

@@ -184,15 +184,16 @@ impl HostOptions {
         let (catalog, records) = retry_while_held(&*runtime, is_locked, open).await?;
 
         let identity = catalog.identity();
-        let routes = Routes::new(ports.listen(identity).await?, &sockets.cluster);
+        let routes =
+            Routes::new(id, ports.listen(identity).await?, &sockets.cluster, Arc::clone(&runtime));
         let (hosts, lanes) =
             (Hosts::new(ports.connector(Some(cluster))), Lane::start_all(&runtime));
         let parts =
             Parts { identity, address, dir, fs, lanes, routes, hosts, machines, options, probe };
         let groups = Arc::new(Groups::new(parts, catalog, groups_max));
         groups.resume(records).await;
-        let routes = &groups.parts.routes;
-        routes.transport.start(Arc::clone(routes) as _, Arc::new(Server::new(Arc::clone(&groups))));
+        groups.parts.routes.start(Arc::new(Server::new(Arc::clone(&groups))));
+        super::beats::start(&groups.parts, &runtime);
         // If the caller drops this future, it gets no handle with which it could stop the host.
         let (host, (started, is_started)) = (Host(Arc::clone(&groups)), oneshot::channel());
         let watched = host.clone();

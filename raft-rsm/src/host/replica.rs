@@ -92,11 +92,16 @@ struct State {
 
 trait AnyRaft: Any + Send {
     fn status(&self) -> Status;
+    fn is_asleep(&self) -> bool;
 }
 
 impl<M: StateMachine> AnyRaft for Raft<M> {
     fn status(&self) -> Status {
         Raft::status(self)
+    }
+
+    fn is_asleep(&self) -> bool {
+        Raft::is_asleep(self)
     }
 }
 
@@ -167,6 +172,7 @@ impl Replica {
             machine: self.stored.machine.clone(),
             leader,
             configuration,
+            asleep: state.raft.as_ref().is_some_and(|raft| raft.is_asleep()),
             problem,
             origin: self.stored.origin,
             run: self.run,

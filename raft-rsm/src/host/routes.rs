@@ -7,12 +7,16 @@ use async_trait::async_trait;
 use raft_core::{Member, NodeId};
 
 use super::GroupId;
-use crate::sync::lock;
-use crate::transport::{Inbox, Packet, Service, TransportCounters};
-use crate::{Cluster, TlsStatus, Transport};
+use crate::sync::{Watch, Watcher, lock};
+use crate::transport::contacts::Contacts;
+use crate::transport::host_link::HostParts;
+use crate::transport::{HostLink, Inbox, Packet, Service, TransportCounters};
+use crate::{Cluster, Runtime, TlsStatus, Transport};
 
 pub(super) struct Routes {
     pub(super) transport: Arc<dyn Transport>,
+    pub(super) host: Arc<HostParts>,
+    is_stopped: Arc<Watch<bool>>,
     /// The listed hosts, and all others that a configuration has named since the start. They have no
     /// incarnations, because each replica has its own.
     peers: Mutex<Vec<Member>>,
@@ -22,19 +26,48 @@ pub(super) struct Routes {
 struct Receiver {
     inbox: Arc<dyn Inbox>,
     service: Arc<dyn Service>,
+    link: Arc<HostLink>,
 }
 
 impl Routes {
-    pub(super) fn new(transport: Arc<dyn Transport>, hosts: &Cluster) -> Arc<Routes> {
+    pub(super) fn new(
+        own: NodeId,
+        transport: Arc<dyn Transport>,
+        hosts: &Cluster,
+        runtime: Arc<dyn Runtime>,
+    ) -> Arc<Routes> {
         Arc::new(Routes {
+            host: HostParts::new(Contacts::new(own, Arc::clone(&transport), runtime)),
             transport,
+            is_stopped: Arc::default(),
             peers: Mutex::new(hosts.to_members()),
             receivers: Mutex::default(),
         })
     }
 
+    pub(super) fn start(self: &Arc<Self>, service: Arc<dyn Service>) {
+        self.transport.start(Arc::clone(self) as _, service);
+        lock(&self.peers).iter().for_each(|peer| self.host.contacts.add(peer.id));
+    }
+
+    /// Ends the beats, and closes the port.
+    pub(super) async fn stop(&self) {
+        self.is_stopped.set(true);
+        self.transport.shutdown().await;
+    }
+
+    pub(super) fn stopped(&self) -> impl Future<Output = ()> + use<> {
+        let watcher = Watcher::new(&self.is_stopped);
+        async move { _ = watcher.until(|is_stopped| *is_stopped).await }
+    }
+
     pub(super) fn of_group(self: &Arc<Self>, group: GroupId) -> Arc<dyn Transport> {
-        Arc::new(GroupTransport { routes: Arc::clone(self), group })
+        let link = HostLink::new(group, Arc::clone(&self.host));
+        Arc::new(GroupTransport { routes: Arc::clone(self), group, link })
+    }
+
+    pub(super) fn links(&self) -> Vec<Arc<HostLink>> {
+        lock(&self.receivers).values().map(|it| Arc::clone(&it.link)).collect()
     }
 
     pub(super) fn service(&self, group: GroupId) -> Option<Arc<dyn Service>> {
@@ -52,6 +85,12 @@ impl Inbox for Routes {
     fn deliver(&self, _: Packet) {}
 
     fn deliver_in_group(&self, group: GroupId, packet: Packet) {
+        if group == GroupId::HOST {
+            return self.host.contacts.receive(&packet, |group, signal| {
+                let link = lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.link));
+                link.inspect(|link| link.deliver(signal));
+            });
+        }
         let inbox = lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.inbox));
         if let Some(inbox) = inbox {
             inbox.deliver(packet);
@@ -63,20 +102,21 @@ impl Inbox for Routes {
     }
 
     fn disconnected(&self, peer: NodeId) {
-        let all: Vec<_> = lock(&self.receivers).values().map(|it| Arc::clone(&it.inbox)).collect();
-        all.iter().for_each(|inbox| inbox.disconnected(peer));
+        self.host.contacts.disconnected(peer);
     }
 }
 
 struct GroupTransport {
     routes: Arc<Routes>,
     group: GroupId,
+    link: Arc<HostLink>,
 }
 
 #[async_trait]
 impl Transport for GroupTransport {
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
-        lock(&self.routes.receivers).insert(self.group, Receiver { inbox, service });
+        let link = Arc::clone(&self.link);
+        lock(&self.routes.receivers).insert(self.group, Receiver { inbox, service, link });
     }
 
     fn set_peers(&self, members: &[Member]) {
@@ -85,12 +125,17 @@ impl Transport for GroupTransport {
             if peers.iter().all(|peer| peer.id != *id) {
                 peers.push(Member::new(*id, address));
                 self.routes.transport.set_peers(&peers);
+                self.routes.host.contacts.add(*id);
             }
         }
     }
 
     fn send(&self, packet: Packet) {
         self.routes.transport.send_in_group(self.group, packet);
+    }
+
+    fn host_link(&self) -> Option<Arc<HostLink>> {
+        Some(Arc::clone(&self.link))
     }
 
     fn packet_bytes_max(&self) -> Option<usize> {

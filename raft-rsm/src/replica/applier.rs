@@ -172,7 +172,7 @@ impl Applier {
         }
     }
 
-    /// Does the work. In the driver's task, stops early when the time `until` has passed.
+    /// Does the work. Stops early when the time `until` has passed.
     fn carry_out(&mut self, work: impl IntoIterator<Item = Work>) -> Result<(), StopReason> {
         for work in work {
             match work {
@@ -205,7 +205,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Counts an entry or a query. Returns whether the applier must leave the driver's task.
+    /// Counts an entry or a query. Returns whether the applier must leave its task or thread.
     fn count_item(&mut self) -> bool {
         self.items += 1;
         self.until.is_some_and(|until| {

@@ -28,6 +28,7 @@
 //! | `peer_message.rs` | the messages between drivers that are not part of Raft |
 //! | `log_clock.rs` | the log time, with which a leader stamps its entries |
 //! | `meter.rs` | counts requests and measures latencies |
+//! | `on_host.rs` | sleep and budgets, if the replica runs on a host |
 //! | `io.rs` | storage, transport, tasks and the timer |
 
 mod apply_schedule;
@@ -44,6 +45,7 @@ mod inputs;
 mod io;
 mod log_clock;
 mod meter;
+mod on_host;
 mod peer_message;
 mod proposals;
 mod requests;
@@ -67,6 +69,7 @@ use self::duty_schedule::DutySchedule;
 use self::fetches::Fetches;
 pub(crate) use self::io::{Io, Parts};
 use self::meter::Meter;
+use self::on_host::OnHost;
 use self::proposals::Proposals;
 use self::state::State;
 use crate::error::StopReason;
@@ -124,6 +127,7 @@ pub(crate) struct Driver {
     duties: Duties,
     duty_schedule: DutySchedule,
     meter: Meter,
+    on_host: Option<Box<OnHost>>,
     /// The role and the term that the handles see.
     published_role: Option<(Role, Term)>,
     /// The fencing number that the handles see. The copy saves a lock in each round.
@@ -171,6 +175,7 @@ impl Driver {
         applier.run(None);
         Box::new(Driver {
             meter: Meter::new(Arc::clone(&io.handle().metrics)),
+            on_host: io.parts.transport.host_link().map(|link| OnHost::new(link, &mut state)),
             state,
             io,
             proposals: Proposals::default(),
@@ -254,6 +259,9 @@ impl Driver {
             self.duties.run(&mut self.state, &mut self.callers, completed, chunks, commit_waits);
         }
         self.start_effects(cx)?;
+        if let Some(on_host) = &mut self.on_host {
+            on_host.end_round(&mut self.state);
+        }
         if self.state.now >= self.shrink_at {
             self.shrink();
         }
@@ -270,6 +278,9 @@ impl Driver {
         self.callers.shrink();
         self.applying.shrink();
         self.meter.shrink();
+        if let Some(on_host) = &mut self.on_host {
+            on_host.shrink(&mut self.state);
+        }
     }
 
     fn poll_inputs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -278,6 +289,7 @@ impl Driver {
         // The applier is polled last. If the machine panics, the intake only reports a lost task.
         // With this order, the driver also has the applier's report, which names the cause.
         let polls = [
+            self.on_host.as_mut().map_or(Poll::Pending, |on_host| on_host.poll(cx)),
             self.io.handle().intake.poll_take(cx, &mut self.batch, pending),
             self.io.poll(cx, &mut self.batch.completions),
             self.applying.queue.poll_reports(cx, &mut self.reports),
@@ -295,12 +307,17 @@ impl Driver {
     /// Returns when the next round must begin, even without an input.
     fn next_deadline(&self) -> Duration {
         let deadlines = [
-            self.state.node.next_tick(),
+            match &self.on_host {
+                None => self.state.node.next_tick().min(self.duties.next_deadline()),
+                Some(on_host) => {
+                    let shrink_at = if on_host.has_worked { self.shrink_at } else { Duration::MAX };
+                    on_host.next_deadline(&self.state, &self.duties).min(shrink_at)
+                }
+            },
             self.proposals.next_deadline(&self.state),
             self.callers.next_deadline(),
             self.applying.next_deadline(&self.state, &self.callers),
             self.notices.next_deadline(),
-            self.duties.next_deadline(),
         ];
         deadlines.into_iter().fold(Duration::MAX, Duration::min)
     }
@@ -326,6 +343,7 @@ impl Driver {
         self.callers.stop();
         self.proposals.stop();
         self.duties.stop();
+        self.on_host.iter_mut().for_each(|on_host| on_host.stop());
         self.io.stop();
     }
 }

@@ -45,6 +45,13 @@ pub struct Raft<M: StateMachine> {
     gate: Arc<MachineGate<M>>,
 }
 
+impl<M: StateMachine> Raft<M> {
+    pub(crate) fn is_asleep(&self) -> bool {
+        let link = self.handle.transport().and_then(|transport| transport.host_link());
+        link.is_some_and(|link| link.published().is_asleep)
+    }
+}
+
 impl<M: StateMachine> Clone for Raft<M> {
     fn clone(&self) -> Raft<M> {
         Raft { handle: Arc::clone(&self.handle), gate: Arc::clone(&self.gate) }

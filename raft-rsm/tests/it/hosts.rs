@@ -365,3 +365,27 @@ fn host_refuses_a_directory_that_is_not_its_own() {
     fs::remove_dir_all(own.join("catalog")).unwrap();
     assert_fails(start(CLUSTER, 1, &own), "but no catalog");
 }
+
+#[test]
+fn groups_sleep_and_a_returning_host_catches_up_by_itself() {
+    let (mut site, groups) = (Site::new(3), (0..12).map(GroupId));
+    groups.clone().for_each(|group| site.create(group, &[1, 2, 3]).unwrap());
+    groups.clone().for_each(|group| assert_eq!(site.add(group, 1), 1));
+    let all_sleep = |site: &Site| {
+        let statuses: Vec<_> = site.hosts.values().flat_map(Host::groups).collect();
+        let has_leader = |leader: NodeId| site.hosts.contains_key(&leader.0);
+        statuses.iter().all(|it| it.asleep && it.leader.is_some_and(has_leader)).then_some(())
+    };
+    eventually("sleep", || all_sleep(&site));
+    site.stop(1);
+    eventually("sleep without host 1", || all_sleep(&site));
+    groups.clone().for_each(|group| assert_eq!(site.add(group, 1), 2));
+    site.start(1, |it| it);
+    for group in groups {
+        let replica = site.hosts[&1].group::<Sum>(group).unwrap();
+        let last = site.hosts[&2].group::<Sum>(group).unwrap().status().commit;
+        eventually("the catch-up", || (replica.status().applied >= last).then_some(()));
+    }
+    eventually("sleep with host 1", || all_sleep(&site));
+    assert_fails(site.create(GroupId(u64::MAX), &[1]), "is reserved");
+}

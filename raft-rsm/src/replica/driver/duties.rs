@@ -94,6 +94,9 @@ pub(super) struct Duties {
     pub(super) divergence: Comparison,
     /// The earliest deadline of the last run. `None` if the duties must run again at once.
     deadline: Option<Duration>,
+    /// The same without the periodic checks and questions.
+    deadline_asleep: Duration,
+    versions_at: Duration,
 }
 
 impl Duties {
@@ -128,6 +131,8 @@ impl Duties {
             routes: Routes::default(),
             divergence: Comparison::new(state.node.id()),
             deadline: None,
+            deadline_asleep: NEVER,
+            versions_at: NEVER,
         }
     }
 
@@ -142,10 +147,10 @@ impl Duties {
         chunks: Option<&Chunks>,
         commit_waits: bool,
     ) {
+        let check_at = self.storage_check.run(state);
+        let peers_at = self.peers.as_mut().map_or(NEVER, |peers| peers.run(state));
+        self.versions_at = self.versions.run(state);
         let deadlines = [
-            self.storage_check.run(state),
-            self.peers.as_mut().map_or(NEVER, |peers| peers.run(state)),
-            self.versions.run(state),
             self.disk_space.run(state),
             self.membership.run(state, callers, &self.versions),
             self.tick_entries.run(state),
@@ -157,7 +162,14 @@ impl Duties {
             self.snapshots.run(state, callers, &self.disk_space, &self.transfers),
             self.catch_ups.run(state, &self.transfers, &self.snapshots, chunks),
         ];
-        self.deadline = deadlines.into_iter().min();
+        let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
+        self.deadline = Some(firm_at.min(check_at).min(peers_at).min(self.versions_at));
+        // These duties set no timer, and rely on that of the storage check.
+        let needs_rounds =
+            state.applied < state.queued || self.snapshots.has_plans || self.disk_space.is_full();
+        self.deadline_asleep = firm_at
+            .min(if needs_rounds { check_at } else { NEVER })
+            .min(self.peers.as_ref().map_or(NEVER, |peers| peers.next_deadline_asleep()));
         // Under steady load, the disk catches up with the applier only if the applier waits.
         let waits_for_disk =
             commit_waits || self.snapshots.waits_for_disk() || self.leadership.shuts_down();
@@ -170,6 +182,7 @@ impl Duties {
     pub(super) fn follow_configuration(&mut self, state: &mut State) {
         let next = self.routes.run(state, &self.membership);
         self.deadline = self.deadline.map(|deadline| deadline.min(next));
+        self.deadline_asleep = self.deadline_asleep.min(next);
     }
 
     /// Requests another round, because the effects have changed something that the duties read.
@@ -183,6 +196,23 @@ impl Duties {
 
     pub(super) fn next_deadline(&self) -> Duration {
         self.deadline.unwrap_or(NEVER)
+    }
+
+    /// Like [`Duties::next_deadline`], for a replica that sleeps. `reaches` tells whether the host of a
+    /// member is in contact.
+    pub(super) fn next_deadline_asleep(
+        &self,
+        state: &State,
+        reaches: impl Fn(NodeId) -> bool,
+    ) -> Duration {
+        let asks = self.versions_at != NEVER && !self.versions.is_blocked(state, reaches);
+        self.deadline_asleep.min(if asks { self.versions_at } else { NEVER })
+    }
+
+    /// Records that a peer that needed to send no message was alive at the time `at`.
+    pub(super) fn heard_beat(&mut self, peer: NodeId, at: Duration) {
+        self.disk_space.heard_beat(peer, at);
+        self.tick_entries.heard_beat(peer, at);
     }
 
     /// Checks whether a leader may add this proposal to its log. Other nodes leave the refusal to the

@@ -14,6 +14,10 @@ use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
 impl Driver {
     pub(super) fn take_inputs(&mut self) -> Result<(), StopReason> {
+        if let Some(on_host) = &mut self.on_host {
+            self.state.now = self.io.now();
+            on_host.begin_round(&mut self.state, &mut self.duties, &mut self.batch);
+        }
         self.take_time_and_write_result()?;
         self.state.update_clock();
         let mut reports = mem::take(&mut self.reports);
@@ -36,6 +40,9 @@ impl Driver {
             self.duties.tick_entries.disconnected(peer);
             self.duties.priorities.disconnected(peer);
             self.state.node.step(Input::Disconnected(peer));
+        }
+        if let Some(on_host) = &mut self.on_host {
+            on_host.take_signals(&mut self.state, &mut self.duties);
         }
         self.state.update_clock();
         Ok(())
@@ -206,6 +213,7 @@ impl Driver {
         if is_of_follower && state.leads() && term == state.node.term() && state.is_member(from) {
             state.clock.heard(term, state.now);
             duties.tick_entries.heard(from, state);
+            self.on_host.iter_mut().for_each(|on_host| on_host.answered(from, state.now));
         }
         let is_of_leader =
             matches!(envelope.message, Message::AppendEntries { .. } | Message::Heartbeat { .. });

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::channel::oneshot;
-use futures::future::{BoxFuture, MaybeDone, select};
+use futures::future::{BoxFuture, MaybeDone, OptionFuture, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use raft_core::{Fetch, Fetched, NodeId, Write, WriteId};
@@ -24,9 +24,12 @@ use crate::replica::snapshot_transfer::sending::{Answers, Pace, Sending};
 use crate::replica::tasks::Tasks;
 use crate::status::Status;
 use crate::storage::StorageError;
+use crate::transport::host_link::HostParts;
 use crate::transport::request::status_of;
 use crate::transport::{Connector, Packet, SnapshotChunk};
 use crate::{Runtime, Storage, Transport};
+
+const APPLY_SLICE: Duration = Duration::from_millis(10);
 
 /// The objects through which a driver performs I/O.
 pub(crate) struct Parts {
@@ -57,6 +60,7 @@ pub(crate) struct Io {
     /// The queue to the task that receives snapshots. The first chunk starts this task.
     chunks: Option<Arc<Chunks>>,
     pace: Arc<Pace>,
+    host: Option<Arc<HostParts>>,
     /// This field is the last one, so the storage is released before the node publishes that it has
     /// stopped. A caller that sees the reason may open the storage again.
     stop: StopGuard,
@@ -64,6 +68,8 @@ pub(crate) struct Io {
 
 impl Io {
     pub(crate) fn new(parts: Parts, stop: StopGuard, options: &Options) -> Io {
+        let own_pace = || Arc::new(Pace::new(options.snapshot_bytes_per_second_max));
+        let host = parts.transport.host_link().map(|link| Arc::clone(&link.host));
         Io {
             tasks: Tasks::new(Arc::clone(&stop.handle.intake), Arc::clone(&parts.runtime)),
             parts,
@@ -72,7 +78,10 @@ impl Io {
             calls: FuturesUnordered::new(),
             timer: None,
             chunks: None,
-            pace: Arc::new(Pace::new(options.snapshot_bytes_per_second_max)),
+            pace: host
+                .as_ref()
+                .map_or_else(own_pace, |it| Arc::clone(it.pace.get_or_init(own_pace))),
+            host,
             stop,
         }
     }
@@ -204,11 +213,15 @@ impl Io {
             transport: Arc::clone(&self.parts.transport),
             runtime: Arc::clone(&self.parts.runtime),
         };
-        let ended = move |result| Completion::SnapshotSent { to, transfer, result };
-        match frozen {
-            Some(frozen) => self.spawn("snapshot sender", sending.stream(frozen).map(ended)),
-            None => self.spawn("snapshot sender", sending.run().map(ended)),
-        }
+        let turn = OptionFuture::from(self.host.as_ref().map(|host| host.sending.acquire()));
+        self.spawn("snapshot sender", async move {
+            let _permit = turn.await;
+            let result = match frozen {
+                Some(frozen) => sending.stream(frozen).boxed().await,
+                None => sending.run().boxed().await,
+            };
+            Completion::SnapshotSent { to, transfer, result }
+        });
     }
 
     pub(super) fn receive_chunk(&mut self, chunk: SnapshotChunk, home: Home, options: &Options) {
@@ -242,7 +255,10 @@ impl Io {
                 Err(panic) => return self.tasks.spawn_blocking("panic", || resume_unwind(panic)),
             };
         }
-        self.tasks.spawn_blocking("apply", || drop(applier.run(None)));
+        match self.host {
+            Some(_) => apply_in_slices(applier, &self.tasks),
+            None => self.tasks.spawn_blocking("apply", || drop(applier.run(None))),
+        }
     }
 
     fn spawn(&self, name: &str, task: impl Future<Output = Completion> + Send + 'static) {
@@ -284,4 +300,14 @@ impl Io {
         select(Box::pin(ended), timeout).await;
         self.stop.reason = reason;
     }
+}
+
+/// Gives the thread to the next replica of the host after each [`APPLY_SLICE`].
+fn apply_in_slices(applier: Box<Applier>, tasks: &Tasks) {
+    let own = tasks.clone();
+    tasks.spawn_blocking("apply", move || {
+        if let Some(unfinished) = applier.run(Some(own.runtime.now().saturating_add(APPLY_SLICE))) {
+            apply_in_slices(unfinished, &own);
+        }
+    });
 }

@@ -83,6 +83,11 @@ impl LogClock {
         self.estimate.heard(term, now);
     }
 
+    /// Records that the leader of `term` has led from its last message until the time `at`.
+    pub(crate) fn led_until(&mut self, term: Term, at: Duration) {
+        self.estimate.led_until(term, at);
+    }
+
     /// Records the last entry of the log. Call this before the reports of the applier are taken.
     pub(crate) fn log_ends_at(&mut self, last: EntryId, now: Duration) {
         self.estimate.log_ends_at(last, now);

@@ -45,6 +45,8 @@ pub(super) struct State {
     pub(super) clock: LogClock,
     /// Whether the cluster can be told from another one with the same id: see `duties/peers.rs`.
     pub(super) is_founded: bool,
+    /// Whether the node may offer to take over the leadership. A host allows only some replicas at a time.
+    pub(super) may_offer: bool,
     pub(super) refused: Refused,
     /// The actions that the effects phase of this round starts.
     pub(super) actions: Vec<Action>,
@@ -99,6 +101,7 @@ impl State {
             active_version: versions::UNKNOWN,
             own_version,
             is_founded: true,
+            may_offer: true,
             refused: Refused::default(),
             actions: Vec::new(),
         }

@@ -10,6 +10,7 @@ use super::batch::WriteBatch;
 use super::endpoint::Endpoint;
 use super::frame::{Frame, FrameKind, GOODBYE};
 use super::reader::{FrameReader, ReadError};
+use crate::codec::beat::HostMessage;
 use crate::codec::packet_codec::decode_packet;
 use crate::identity::GroupId;
 use crate::transport::Packet;
@@ -46,6 +47,8 @@ pub(super) async fn receive_packets(
     let mut answered_at = runtime.now();
     // The last heartbeat, and the time of its latest delivery.
     let mut heartbeat: Option<(Option<GroupId>, Packet, Duration)> = None;
+    // The same for the beats of a host.
+    let mut beat = None;
     // The bytes that were read after the last frame, and whether that frame had a part of a snapshot.
     let (mut incomplete_bytes, mut was_chunk) = (0, false);
     loop {
@@ -61,6 +64,11 @@ pub(super) async fn receive_packets(
                 if needs_heartbeat_response(&packet) {
                     heartbeat = Some((group, packet.clone(), runtime.now()));
                 }
+                if group == Some(GroupId::HOST)
+                    && let Some((_, HostMessage::Beat { .. })) = HostMessage::decode(&packet)
+                {
+                    beat = Some((group, packet.clone(), runtime.now()));
+                }
                 was_chunk = matches!(&packet, Packet::SnapshotChunk(it) if !it.data.is_empty());
                 incomplete_bytes = 0;
                 deliver(group, packet);
@@ -72,12 +80,13 @@ pub(super) async fn receive_packets(
             Some(Frame { kind, .. }) => return Err(ReadError::unexpected(kind)),
             None => {
                 let now = runtime.now();
-                if (std::mem::take(&mut was_chunk) || incomplete_bytes >= LONG_FRAME_BYTES)
-                    && let Some((group, packet, delivered_at)) = &mut heartbeat
-                    && now.saturating_sub(*delivered_at) >= REPEAT_AFTER
-                {
-                    *delivered_at = now;
-                    deliver(*group, packet.clone());
+                let is_bulk =
+                    std::mem::take(&mut was_chunk) || incomplete_bytes >= LONG_FRAME_BYTES;
+                for (group, packet, delivered_at) in heartbeat.iter_mut().chain(&mut beat) {
+                    if is_bulk && now.saturating_sub(*delivered_at) >= REPEAT_AFTER {
+                        *delivered_at = now;
+                        deliver(*group, packet.clone());
+                    }
                 }
                 if now.saturating_sub(answered_at) >= keep_alive_overdue {
                     send_keep_alive(endpoint, reader).await?;

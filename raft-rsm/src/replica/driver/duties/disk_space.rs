@@ -69,7 +69,7 @@ impl DiskSpace {
         self.run(state);
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.is_full
     }
 
@@ -108,6 +108,11 @@ impl DiskSpace {
     /// Records that a member has responded to a heartbeat.
     pub(crate) fn heard(&mut self, member: NodeId, now: Duration) {
         self.heard_at.insert(member, now);
+    }
+
+    /// Records that a member that sleeps was alive at the time `at`.
+    pub(super) fn heard_beat(&mut self, member: NodeId, at: Duration) {
+        self.heard_at.entry(member).and_modify(|heard_at| *heard_at = at.max(*heard_at));
     }
 
     pub(crate) fn heard_of_disk(&mut self, peer: NodeId, is_full: bool, state: &State) {

@@ -134,6 +134,11 @@ impl Peers {
         self.check.next_deadline().min(self.calls.next_deadline())
     }
 
+    /// Like the result of [`Peers::run`], without the calls that are only repeated.
+    pub(super) fn next_deadline_asleep(&self) -> Duration {
+        self.check.next_deadline()
+    }
+
     /// Advances the check of the start. The driver also calls this between the statuses and the
     /// packets of a round, so that vote requests are judged by the latest statuses.
     pub(crate) fn limit_votes(&mut self, state: &mut State) {

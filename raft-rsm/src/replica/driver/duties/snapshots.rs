@@ -60,6 +60,8 @@ pub(crate) struct Snapshots {
     /// Whether a snapshot or a save has become due while the state was ahead of the disk, and the disk
     /// has not caught up since.
     waits_for_disk: bool,
+    /// Whether a snapshot or a stub may become due through time alone.
+    pub(super) has_plans: bool,
 }
 
 impl Snapshots {
@@ -82,6 +84,7 @@ impl Snapshots {
             try_at: Duration::ZERO,
             restoring: None,
             waits_for_disk: false,
+            has_plans: false,
         }
     }
 
@@ -146,6 +149,8 @@ impl Snapshots {
             Some(database) => (database.wants_whole(&node), LogIndex::ZERO),
             None => (node.has_grown, log.snapshot),
         };
+        self.has_plans =
+            wants_whole || self.database.as_ref().is_some_and(|it| it.will_want_stub(&node));
         let mut is_due = wants_whole && now >= self.paused_until;
         let is_requested = callers.wait_for_next_snapshot();
         let may_fit = disk.free_bytes() >= self.image_bytes.max(self.unfit_bytes);

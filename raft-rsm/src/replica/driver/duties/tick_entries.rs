@@ -31,6 +31,11 @@ impl TickEntries {
         }
     }
 
+    /// Records that a follower that sleeps was alive at the time `at`.
+    pub(super) fn heard_beat(&mut self, follower: NodeId, at: Duration) {
+        self.heard_at.entry(follower).and_modify(|heard_at| *heard_at = at.max(*heard_at));
+    }
+
     pub(crate) fn disconnected(&mut self, peer: NodeId) {
         self.heard_at.remove(&peer);
     }

@@ -45,6 +45,17 @@ impl Versions {
         self.told.insert(member, (version, true));
     }
 
+    pub(crate) fn forget(&mut self, member: NodeId) {
+        self.told.remove(&member);
+    }
+
+    /// Whether no question can raise the version before a member returns or restarts.
+    pub(super) fn is_blocked(&self, state: &State, reaches: impl Fn(NodeId) -> bool) -> bool {
+        let is_old =
+            |id| matches!(self.told.get(&id), Some((it, true)) if *it <= state.active_version);
+        state.other_members().into_iter().any(|id| !reaches(id) || is_old(id))
+    }
+
     /// Proposes the next version if all members have it. Asks them again each second until then.
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         if state.own_version <= state.active_version

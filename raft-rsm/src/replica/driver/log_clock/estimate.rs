@@ -61,6 +61,14 @@ impl Estimate {
         self.contact = Some(Contact { term, at: now });
     }
 
+    /// Like [`Estimate::heard`], but the whole silence counts, because the group has slept.
+    pub(super) fn led_until(&mut self, term: Term, at: Duration) {
+        if self.contact.is_some_and(|contact| contact.term == term && contact.at < at) {
+            self.count(self.silence(at));
+            self.contact = Some(Contact { term, at });
+        }
+    }
+
     /// Records the last entry of the log. Call this before [`Estimate::applied`].
     pub(super) fn log_ends_at(&mut self, last: EntryId, now: Duration) {
         if last != self.last {

@@ -35,13 +35,13 @@ impl Offers {
             && node.forgetful().next().is_none();
         match node.leader().filter(|leader| is_healthy && *leader != node.id()) {
             None => self.next_at = end_of_silence(state),
-            Some(leader) if state.now >= self.next_at => {
+            Some(leader) if state.may_offer && state.now >= self.next_at => {
                 self.next_at = state.after(state.election_timeout() / OFFERS_PER_TIMEOUT);
                 state.send(leader, PeerMessage::Offer { priority });
             }
             Some(_) => {}
         }
-        self.next_at
+        if state.may_offer { self.next_at } else { NEVER }
     }
 }
 

@@ -110,6 +110,10 @@ impl Database {
             || (!keeps_log && node.now >= self.promised_until && (node.has_grown || is_unused))
     }
 
+    pub(super) fn will_want_stub(&self, node: &Situation) -> bool {
+        self.wants_stub(&Situation { now: Duration::MAX, ..*node })
+    }
+
     /// Whether the machine must save its state, although the node begins no snapshot and no stub.
     pub(super) fn wants_save(&self) -> bool {
         self.unsaved_bytes > self.unsaved_bytes_max

@@ -1,0 +1,342 @@
+//! Lets an idle group stop its heartbeats. `raft-rsm` uses this on hosts. It is not part of the public
+//! interface.
+//!
+//! A leader and each follower exchange *promises*: "I will send you a *notice* when I see another term
+//! or leader, or when I stop". A promise holds for one session of the [`Contact`] between their hosts.
+//! Within a session no notice is lost, so the beats of the other host can replace the messages of the
+//! other replica.
+//!
+//! | replica | needs no timer if |
+//! |---|---|
+//! | follower | it has the promise of its leader |
+//! | leader | it has no work, a quorum has promised and knows that the whole log is committed, and all other members are out of contact |
+//! | without a leader | no quorum is in contact |
+//!
+//! Sleep only moves timers. It extends no lease and confirms no read, so it cannot affect safety.
+
+mod contact;
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+pub use self::contact::{Contact, Epoch, Session, Stamp};
+use crate::leader::Leader;
+use crate::loss::Trust;
+use crate::node::RoleState;
+use crate::progress::Progress;
+use crate::quorum::Tally;
+use crate::{LogIndex, Member, Node, NodeId, Term};
+
+/// For this many election timeouts, beats replace the responses to a leader that is awake. So an
+/// overloaded host causes no elections, but a leader still notices a replica that never responds.
+const GRACE_TIMEOUTS: u32 = 8;
+
+/// A message between two replicas about their sleep.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Signal {
+    /// The sender leads this term, or follows the receiver in it.
+    Promise(Term),
+    /// The sender withdraws its promise.
+    Notice,
+}
+
+/// Something that the driver of a [`Sleeper`] must do or know.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// Send the signal. A promise must be dropped if the session has changed.
+    Send {
+        /// The receiver.
+        to: NodeId,
+        /// The number of the session.
+        session: u64,
+        /// The content.
+        signal: Signal,
+    },
+    /// The peer has kept its promise until this time.
+    Heard(NodeId, Duration),
+    /// Give the node [`crate::Input::Disconnected`] after its tick.
+    Disconnected(NodeId),
+}
+
+/// The promises of one replica. In each round, its driver calls [`Sleeper::begin_round`] before the tick,
+/// [`Sleeper::receive`] after the messages, and [`Sleeper::end_round`] after the drain.
+#[derive(Clone, Debug, Default)]
+pub struct Sleeper {
+    /// The term and the leader for which the promises hold.
+    view: (Term, Option<NodeId>),
+    /// The other members, and the leader.
+    peers: Vec<Peer>,
+    /// When a leader repeats the promises that have no answer.
+    repeat_at: Duration,
+    /// The last entry of a leader, and its latest heartbeat round when it first saw that this entry was
+    /// committed and stored by all. The response to a later round shows that a follower knows this.
+    settled: Option<(LogIndex, u64)>,
+    is_asleep: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Peer {
+    id: NodeId,
+    session: Session,
+    /// Whether this replica has the peer's promise.
+    has_promised: bool,
+    /// Whether the peer may have this replica's promise.
+    expects_notice: bool,
+    /// When the peer last sent a message, or needed to send none.
+    answered_at: Duration,
+}
+
+impl Peer {
+    fn send(&mut self, signal: Signal, emit: &mut impl FnMut(Event)) {
+        self.expects_notice = signal != Signal::Notice;
+        emit(Event::Send { to: self.id, session: self.session.number, signal });
+    }
+
+    fn withdraw(&mut self, emit: &mut impl FnMut(Event)) {
+        self.has_promised = false;
+        if self.expects_notice {
+            self.send(Signal::Notice, emit);
+        }
+    }
+
+    /// Moves the node's timers as if the peer had sent a message at the time `at`.
+    fn hear(&self, node: &mut Node, mut at: Duration, emit: &mut impl FnMut(Event)) {
+        let timeout = node.options.election_timeout;
+        if let Some(progress) = node.leader_state().and_then(|it| it.progress_mut(self.id)) {
+            let grace = timeout.saturating_mul(GRACE_TIMEOUTS);
+            at = at.min(self.answered_at.saturating_add(grace));
+            progress.heard_at = progress.heard_at.max(at);
+        } else if node.leader == Some(self.id) {
+            node.leader_heard_until = node.leader_heard_until.max(at.saturating_add(timeout));
+            let deadline = at.saturating_add(node.election_timeout);
+            node.election_deadline = node.election_deadline.max(deadline);
+        }
+        emit(Event::Heard(self.id, at));
+    }
+}
+
+impl Sleeper {
+    /// Returns whether the node needed no timer for elections and heartbeats after its last round.
+    #[must_use]
+    pub fn is_asleep(&self) -> bool {
+        self.is_asleep
+    }
+
+    /// Replaces [`Node::next_tick`].
+    #[must_use]
+    pub fn next_tick(&self, node: &Node) -> Duration {
+        if self.is_asleep { node.reads.next_deadline() } else { node.next_tick() }
+    }
+
+    /// Returns the peers. The replica needs a round after each change of its contact with one of them.
+    pub fn peers(&self) -> impl Iterator<Item = NodeId> {
+        self.peers.iter().map(|peer| peer.id)
+    }
+
+    /// Returns whether this replica has the promise of `peer`.
+    #[must_use]
+    pub fn has_promise_of(&self, peer: NodeId) -> bool {
+        self.peer(peer).is_some_and(|peer| peer.has_promised)
+    }
+
+    /// Returns whether the host of `peer` was in contact in the last round.
+    #[must_use]
+    pub fn reaches(&self, peer: NodeId) -> bool {
+        self.peer(peer).is_some_and(|peer| peer.session.is_open)
+    }
+
+    fn peer(&self, id: NodeId) -> Option<&Peer> {
+        self.peers.iter().find(|peer| peer.id == id)
+    }
+
+    /// Counts the beats as messages of the peers that have promised, and ends the promises of sessions that
+    /// have ended. `session_of` returns the latest session with a host.
+    pub fn begin_round(
+        &mut self,
+        node: &mut Node,
+        now: Duration,
+        session_of: impl Fn(NodeId) -> Session,
+        mut emit: impl FnMut(Event),
+    ) {
+        let mut has_changed = false;
+        for peer in &mut self.peers {
+            let (before, session) = (peer.session, session_of(peer.id));
+            peer.session = session;
+            if self.is_asleep {
+                peer.answered_at = now;
+            }
+            let is_same = session.number == before.number;
+            // The same process is back. Its replica has probably not changed, and gets time to say so.
+            let is_back = !is_same && session.is_open && session.run == before.run;
+            if peer.has_promised && (is_same || is_back) {
+                peer.hear(node, session.heard_at.min(now), &mut emit);
+            }
+            if !is_same || session.is_open != before.is_open {
+                has_changed = true;
+                peer.withdraw(&mut emit);
+                if before.is_open && !(is_back && node.leader == Some(peer.id)) {
+                    emit(Event::Disconnected(peer.id));
+                }
+            }
+        }
+        // A leader that wakes for a request sends entries, and needs no heartbeat beside them.
+        let due = now.saturating_add(node.options.heartbeat_interval);
+        if let Some(leader) = node.leader_state().filter(|_| self.is_asleep && !has_changed) {
+            leader.heartbeat_due = due;
+        }
+    }
+
+    /// Records a response of `from` to this leader.
+    pub fn answered(&mut self, from: NodeId, now: Duration) {
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from) {
+            peer.answered_at = now;
+        }
+    }
+
+    /// Takes the latest signal of a peer, which has arrived in the session with the number `session`.
+    pub fn receive(
+        &mut self,
+        node: &Node,
+        (from, session, signal): (NodeId, u64, Signal),
+        session_of: impl Fn(NodeId) -> Session,
+        mut emit: impl FnMut(Event),
+    ) {
+        self.follow(node, session_of, &mut emit);
+        let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from) else { return };
+        let leads = node.leader == Some(node.id());
+        // A follower may promise only in answer, so a leader that does not expect this has withdrawn.
+        let is_expected = if leads { peer.expects_notice } else { node.leader == Some(from) };
+        peer.has_promised = is_expected
+            && signal == Signal::Promise(node.term)
+            && (peer.session.number, peer.session.is_open) == (session, true);
+        // The peer may have restarted, and forgotten the commit index.
+        self.settled = None;
+        if peer.has_promised && !leads {
+            peer.send(signal, &mut emit);
+        }
+    }
+
+    /// Sends promises and notices, and decides whether the node sleeps.
+    pub fn end_round(
+        &mut self,
+        node: &Node,
+        session_of: impl Fn(NodeId) -> Session,
+        mut emit: impl FnMut(Event),
+    ) {
+        self.follow(node, session_of, &mut emit);
+        self.is_asleep = match (&node.role, node.leader) {
+            (RoleState::Leader(leader), _) => {
+                self.promise(node, &mut emit);
+                self.is_idle(node, leader)
+            }
+            (_, Some(leader)) => self.has_promise_of(leader),
+            (_, None) => !self.is_quorum(node, |peer| peer.session.is_open),
+        };
+    }
+
+    /// Withdraws all promises, because the replica stops.
+    pub fn stop(&mut self, mut emit: impl FnMut(Event)) {
+        self.peers.iter_mut().for_each(|peer| peer.withdraw(&mut emit));
+        self.is_asleep = false;
+    }
+
+    /// Follows the node's term, leader and members.
+    fn follow(
+        &mut self,
+        node: &Node,
+        session_of: impl Fn(NodeId) -> Session,
+        emit: &mut impl FnMut(Event),
+    ) {
+        let view = (node.term, node.leader);
+        if core::mem::replace(&mut self.view, view) != view {
+            self.peers.iter_mut().for_each(|peer| peer.withdraw(emit));
+            (self.repeat_at, self.settled) = (Duration::ZERO, None);
+        }
+        let members = || node.configuration().every_incarnation().map(|member| member.id);
+        let wanted = || members().chain(node.leader).filter(|id| *id != node.id());
+        let is_gone = |peer: &mut Peer| wanted().all(|id| id != peer.id);
+        self.peers.extract_if(.., is_gone).for_each(|mut peer| peer.withdraw(emit));
+        for id in wanted() {
+            if self.peer(id).is_none() {
+                let (session, answered_at) = (session_of(id), node.now());
+                self.peers.reserve_exact(1);
+                self.peers.push(Peer {
+                    id,
+                    session,
+                    has_promised: false,
+                    expects_notice: false,
+                    answered_at,
+                });
+            }
+        }
+    }
+
+    fn promise(&mut self, node: &Node, emit: &mut impl FnMut(Event)) {
+        if node.now() < self.repeat_at {
+            return;
+        }
+        for peer in self.peers.iter_mut().filter(|it| it.session.is_open && !it.has_promised) {
+            self.repeat_at = node.now().saturating_add(node.options.heartbeat_interval);
+            peer.send(Signal::Promise(node.term), emit);
+        }
+    }
+
+    fn is_idle(&mut self, node: &Node, leader: &Leader) -> bool {
+        let last = node.log.last().index;
+        let has_work = node.commit < last
+            || node.disk.durable() < last
+            || node.disk.busy_since().is_some()
+            || node.changes_members()
+            || leader.transfer.is_some()
+            || !leader.reads.is_empty();
+        let is_in_contact = |it: &&Progress| it.leaving.is_some() || self.reaches(it.id);
+        let has_all = |it: &Progress| {
+            self.has_promise_of(it.id) && it.matched == last && it.trust == Trust::Intact
+        };
+        if has_work
+            || !leader.peers.iter().filter(is_in_contact).all(has_all)
+            || !self.is_quorum(node, |peer| peer.has_promised)
+        {
+            // A read changes nothing that the followers must learn.
+            self.settled.take_if(|_| !has_work);
+            return false;
+        }
+        let round =
+            self.settled.filter(|(index, _)| *index == last).map_or(leader.round, |it| it.1);
+        let is_known =
+            leader.peers.iter().filter(is_in_contact).all(|it| it.answered > Some(round));
+        self.settled = Some((last, round));
+        is_known
+    }
+
+    /// Whether this node and the peers that `counts` accepts are a quorum.
+    fn is_quorum(&self, node: &Node, counts: impl Fn(&Peer) -> bool) -> bool {
+        let vote = |it: &Member| Some(it.id == node.id() || self.peer(it.id).is_some_and(&counts));
+        node.configuration().tally(vote) == Tally::Won
+    }
+
+    /// Frees the node's copies of durable entries.
+    pub fn evict(node: &mut Node) {
+        node.log.evict(node.disk.durable(), 0);
+        node.log.shrink();
+    }
+
+    /// Lets a node that has seen no term yet begin its first election at the time `at`.
+    pub fn begin_first_election(node: &mut Node, at: Duration) {
+        if node.term == Term(0) && matches!(node.role, RoleState::Follower) {
+            node.election_deadline = node.election_deadline.min(at);
+        }
+    }
+
+    /// Like `Node::canonicalize`, which must be called first.
+    #[cfg(feature = "model")]
+    pub fn canonicalize(&mut self, node: &Node) -> impl core::hash::Hash + use<> {
+        self.repeat_at = self.repeat_at.min(node.now());
+        self.peers.iter_mut().for_each(|peer| peer.answered_at = node.now());
+        let peers = self.peers.iter().map(|it| {
+            let Session { number, run, is_open, heard_at: _ } = it.session;
+            (it.id, number, run, is_open, it.has_promised, it.expects_notice)
+        });
+        (self.view, peers.collect::<Vec<_>>(), self.settled, self.is_asleep)
+    }
+}

@@ -1,0 +1,82 @@
+//! The beats, promises and notices between hosts. `docs/formats.md` has the format.
+//!
+//! [`Packet`] cannot get a new variant, so they travel as the numbers of a [`SnapshotResponse`] of the
+//! group [`GroupId::HOST`].
+
+use raft_core::sleep::{Epoch, Signal, Stamp};
+use raft_core::{NodeId, Term};
+
+use super::packet::{Packet, SnapshotResponse, SnapshotStatus};
+use crate::identity::GroupId;
+
+const BEAT: u64 = 1;
+const PROMISE: u64 = 2;
+const NOTICE: u64 = 3;
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum HostMessage {
+    /// `hears` tells whether the sender works, and gets the receiver's beats.
+    Beat { hears: bool },
+    /// `priority` is the [`crate::Options::priority`] of the sending replica.
+    Signal { group: GroupId, signal: Signal, priority: u32 },
+}
+
+impl HostMessage {
+    pub(crate) fn encode(self, stamp: Stamp, from: NodeId, to: NodeId) -> Packet {
+        let mut held = Vec::with_capacity(7);
+        held.extend([stamp.from.run, stamp.from.number, stamp.to.run, stamp.to.number]);
+        let (transfer, reception) = match self {
+            HostMessage::Beat { hears } => (BEAT, hears.into()),
+            HostMessage::Signal { group, signal: Signal::Promise(term), priority } => {
+                held.extend([term.0, priority.into()]);
+                (PROMISE, group.0)
+            }
+            HostMessage::Signal { group, signal: Signal::Notice, .. } => (NOTICE, group.0),
+        };
+        let status = SnapshotStatus::Continue { reception, offset: stamp.notices, held };
+        Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status })
+    }
+
+    /// Returns `None` for a message of a later release.
+    pub(crate) fn decode(packet: &Packet) -> Option<(Stamp, HostMessage)> {
+        let Packet::SnapshotResponse(SnapshotResponse { transfer, status, .. }) = packet else {
+            return None;
+        };
+        let SnapshotStatus::Continue { reception, offset, held } = status else { return None };
+        let ([run, number, to_run, to_number], rest) = held.split_first_chunk()?;
+        let from = Epoch { run: *run, number: *number };
+        let stamp =
+            Stamp { from, to: Epoch { run: *to_run, number: *to_number }, notices: *offset };
+        let (signal, priority) = match (*transfer, rest) {
+            (BEAT, _) => return Some((stamp, HostMessage::Beat { hears: *reception != 0 })),
+            (PROMISE, [term, priority, ..]) => {
+                (Signal::Promise(Term(*term)), u32::try_from(*priority).ok()?)
+            }
+            (NOTICE, _) => (Signal::Notice, 0),
+            _ => return None,
+        };
+        Some((stamp, HostMessage::Signal { group: GroupId(*reception), signal, priority }))
+    }
+}
+
+#[test]
+fn host_messages_have_their_documented_form() {
+    let (from, to, group) = (NodeId(1), NodeId(2), GroupId(9));
+    let epoch = |run, number| Epoch { run, number };
+    let stamp = Stamp { from: epoch(11, 12), to: epoch(13, 14), notices: 15 };
+    let promise = HostMessage::Signal { group, signal: Signal::Promise(Term(3)), priority: 4 };
+    for (message, transfer, reception, rest) in [
+        (HostMessage::Beat { hears: true }, 1, 1, &[][..]),
+        (promise, 2, 9, &[3, 4]),
+        (HostMessage::Signal { group, signal: Signal::Notice, priority: 0 }, 3, 9, &[]),
+    ] {
+        let packet = |held| {
+            let status = SnapshotStatus::Continue { reception, offset: 15, held };
+            Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status })
+        };
+        let whole = packet([&[11, 12, 13, 14], rest].concat());
+        assert_eq!(message.encode(stamp, from, to), whole);
+        assert_eq!(HostMessage::decode(&whole), Some((stamp, message)));
+        assert_eq!(HostMessage::decode(&packet(vec![11, 12, 13])), None);
+    }
+}

@@ -1,0 +1,150 @@
+//! The contacts of a host with the other hosts: it sends and checks their beats, promises and notices.
+//! `raft_core::sleep` has the rules.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raft_core::NodeId;
+use raft_core::sleep::{Contact, Session, Signal};
+
+use super::host_link::{Delivered, HostSet};
+use super::{Packet, Transport};
+use crate::Runtime;
+use crate::codec::beat::HostMessage;
+use crate::identity::GroupId;
+use crate::sync::{Watch, lock};
+
+/// A host ignores the beats of further unknown hosts. Its groups with these hosts do not sleep.
+const UNKNOWN_HOSTS_MAX: usize = 4096;
+
+pub(crate) struct Contacts {
+    own: NodeId,
+    run: u64,
+    transport: Arc<dyn Transport>,
+    runtime: Arc<dyn Runtime>,
+    /// Messages are stamped and sent under this lock, so that they leave in the order of their stamps.
+    by_host: Mutex<BTreeMap<NodeId, Contact>>,
+    /// Whether this host cannot keep its promises. Its beats then end the sessions.
+    is_stuck: AtomicBool,
+    /// Grows whenever a session begins or ends.
+    changes: AtomicU64,
+    /// The hosts whose sessions have begun or ended. The task that wakes the replicas empties the set.
+    pub(crate) changed: Arc<Watch<HostSet>>,
+}
+
+impl Contacts {
+    pub(crate) fn new(
+        own: NodeId,
+        transport: Arc<dyn Transport>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Contacts {
+        let (run, (by_host, is_stuck, changes, changed)) = (runtime.random(), Default::default());
+        Contacts { own, run, transport, runtime, by_host, is_stuck, changes, changed }
+    }
+
+    /// Begins to send beats to `host`.
+    pub(crate) fn add(&self, host: NodeId) {
+        if host != self.own {
+            let mut by_host = lock(&self.by_host);
+            self.beat(host, by_host.entry(host).or_insert_with(|| Contact::new(self.run)));
+        }
+    }
+
+    pub(crate) fn session(&self, host: NodeId) -> Session {
+        lock(&self.by_host).get(&host).map(Contact::session).unwrap_or_default()
+    }
+
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes.load(Ordering::SeqCst)
+    }
+
+    /// Ends the sessions with the hosts that were silent for `timeout`, and sends a beat to each host.
+    pub(crate) fn beat_all(&self, timeout: Duration, is_stuck: bool) {
+        if !self.is_stuck.swap(is_stuck, Ordering::Relaxed) && is_stuck {
+            tracing::error!(host = %self.own, "a state machine or the disk hangs; the other hosts take over");
+        }
+        let now = self.runtime.now();
+        for (host, contact) in lock(&self.by_host).iter_mut() {
+            self.watch(*host, contact, |contact| contact.tick(now, timeout));
+            self.beat(*host, contact);
+        }
+    }
+
+    pub(crate) fn disconnected(&self, host: NodeId) {
+        if let Some(contact) = lock(&self.by_host).get_mut(&host) {
+            self.watch(host, contact, Contact::close);
+        }
+    }
+
+    /// Sends the signal of a replica. Drops a promise unless the session `session` is open.
+    pub(crate) fn send(
+        &self,
+        (to, session, signal): (NodeId, u64, Signal),
+        group: GroupId,
+        priority: u32,
+    ) {
+        let mut by_host = lock(&self.by_host);
+        let is_open = |it: &&mut Contact| it.session().is_open;
+        let Some(contact) = by_host.get_mut(&to).filter(is_open) else { return };
+        let stamp = match signal {
+            Signal::Notice => contact.stamp_notice(),
+            Signal::Promise(_) if contact.session().number == session => contact.stamp(),
+            Signal::Promise(_) => return,
+        };
+        let packet = HostMessage::Signal { group, signal, priority }.encode(stamp, self.own, to);
+        self.transport.send_in_group(GroupId::HOST, packet);
+    }
+
+    /// Takes a packet of [`GroupId::HOST`]. Passes a valid signal to `deliver`, in the order of the stamps.
+    pub(crate) fn receive(&self, packet: &Packet, deliver: impl FnOnce(GroupId, Delivered)) {
+        let Some((stamp, message)) = HostMessage::decode(packet) else { return };
+        let (from, now, mut by_host) = (packet.from(), self.runtime.now(), lock(&self.by_host));
+        if from == self.own || (by_host.len() >= UNKNOWN_HOSTS_MAX && !by_host.contains_key(&from))
+        {
+            return;
+        }
+        let contact = by_host.entry(from).or_insert_with(|| Contact::new(self.run));
+        let before = (contact.stamp(), contact.hears());
+        self.watch(from, contact, |contact| match message {
+            HostMessage::Beat { hears } => contact.receive_beat(stamp, hears, now),
+            HostMessage::Signal { group, signal, priority } => {
+                let is_valid = match signal {
+                    Signal::Promise(_) => contact.receive_promise(stamp),
+                    Signal::Notice => contact.receive_notice(stamp),
+                };
+                if is_valid {
+                    let session = contact.session().number;
+                    deliver(group, Delivered { from, session, signal, priority });
+                }
+            }
+        });
+        // An early beat opens the next session within a few round trips.
+        if before != (contact.stamp(), contact.hears()) {
+            self.beat(from, contact);
+        }
+    }
+
+    /// Runs `change`, and reports if it has begun or ended a session.
+    fn watch(&self, host: NodeId, contact: &mut Contact, change: impl FnOnce(&mut Contact)) {
+        let was_open = contact.session().is_open;
+        change(contact);
+        match (was_open, contact.session().is_open) {
+            (false, true) => tracing::info!(me = %self.own, %host, "in contact with a host"),
+            (true, false) => tracing::warn!(me = %self.own, %host, "lost the contact with a host"),
+            (true, true) | (false, false) => return,
+        }
+        self.changes.fetch_add(1, Ordering::SeqCst);
+        self.changed.change(|hosts| {
+            *hosts = hosts.with(HostSet::from_iter([host]));
+            true
+        });
+    }
+
+    fn beat(&self, to: NodeId, contact: &Contact) {
+        let hears = contact.hears() && !self.is_stuck.load(Ordering::Relaxed);
+        let beat = HostMessage::Beat { hears }.encode(contact.stamp(), self.own, to);
+        self.transport.send_in_group(GroupId::HOST, beat);
+    }
+}

@@ -1,0 +1,165 @@
+//! Connects the driver of a replica with its host: they exchange signals, and share the host's budgets.
+
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use raft_core::NodeId;
+use raft_core::sleep::Signal;
+
+use super::contacts::Contacts;
+use crate::identity::GroupId;
+use crate::replica::Pace;
+use crate::sync::{Permit, Permits, lock};
+
+/// The most replicas of a host that offer to take over a leadership at the same time.
+const OFFERING_MAX: usize = 1000;
+/// The most snapshots that a host sends at the same time.
+const SNAPSHOTS_SENDING_MAX: usize = 16;
+/// The most peers whose signals wait for one replica. Only a leader and its members send signals.
+const SIGNALS_MAX: usize = 4 * raft_core::Configuration::MEMBERS_MAX;
+
+/// The parts that all replicas of a host share.
+pub(crate) struct HostParts {
+    pub(crate) contacts: Contacts,
+    pub(crate) offering: Arc<Permits>,
+    pub(crate) sending: Arc<Permits>,
+    /// The first replica's `Options::snapshot_bytes_per_second_max` limits all transfers together.
+    pub(crate) pace: OnceLock<Arc<Pace>>,
+    /// The size of the log entries that the replicas keep in memory.
+    pub(crate) tail_bytes: AtomicUsize,
+    /// The shortest heartbeat interval and election timeout of all replicas since the start.
+    pub(crate) timing: Mutex<Option<(Duration, Duration)>>,
+}
+
+impl HostParts {
+    pub(crate) fn new(contacts: Contacts) -> Arc<HostParts> {
+        let (offering, sending) = (Permits::new(OFFERING_MAX), Permits::new(SNAPSHOTS_SENDING_MAX));
+        let (pace, tail_bytes, timing) = Default::default();
+        Arc::new(HostParts { contacts, offering, sending, pace, tail_bytes, timing })
+    }
+}
+
+/// A set of hosts in one word. It may seem to contain further hosts, which costs only a needless round.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct HostSet(u64);
+
+impl HostSet {
+    pub(crate) fn with(self, other: HostSet) -> HostSet {
+        HostSet(self.0 | other.0)
+    }
+
+    pub(crate) fn meets(self, other: HostSet) -> bool {
+        self.0 & other.0 != 0
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0 == 0
+    }
+}
+
+impl FromIterator<NodeId> for HostSet {
+    fn from_iter<I: IntoIterator<Item = NodeId>>(hosts: I) -> HostSet {
+        HostSet(hosts.into_iter().fold(0, |bits, host| bits | 1 << (host.0 % 64)))
+    }
+}
+
+/// A signal that has arrived in the session with the number `session`.
+#[derive(Copy, Clone, Debug)]
+pub(crate) struct Delivered {
+    pub(crate) from: NodeId,
+    pub(crate) session: u64,
+    pub(crate) signal: Signal,
+    pub(crate) priority: u32,
+}
+
+/// The link of one replica. Users cannot name this type.
+pub struct HostLink {
+    pub(crate) group: GroupId,
+    pub(crate) host: Arc<HostParts>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    inputs: HostInputs,
+    has_inputs: bool,
+    is_closed: bool,
+    waker: Option<Waker>,
+    published: Published,
+}
+
+#[derive(Default)]
+pub(crate) struct HostInputs {
+    /// The latest signal of each peer.
+    pub(crate) signals: Vec<Delivered>,
+    /// The host wakes a further replica when this one drops the permit.
+    pub(crate) waking: Option<Permit>,
+}
+
+/// Tells the host whether and when to wake the replica after a change of a contact.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Published {
+    pub(crate) is_asleep: bool,
+    pub(crate) peers: HostSet,
+    pub(crate) priority: u32,
+    /// Until this time, on the runtime's clock, a caller may wait for the replica.
+    pub(crate) awaited_until: Duration,
+}
+
+impl HostLink {
+    pub(crate) fn new(group: GroupId, host: Arc<HostParts>) -> Arc<HostLink> {
+        Arc::new(HostLink { group, host, state: Mutex::default() })
+    }
+
+    pub(crate) fn deliver(&self, signal: Delivered) {
+        self.change(|HostInputs { signals, .. }| {
+            signals.retain(|earlier| earlier.from != signal.from);
+            if signals.len() < SIGNALS_MAX {
+                signals.push(signal);
+            }
+        });
+    }
+
+    /// Begins a round of the driver.
+    pub(crate) fn wake(&self, permit: Option<Permit>) {
+        self.change(|inputs| inputs.waking = inputs.waking.take().or(permit));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut HostInputs)) {
+        let mut state = lock(&self.state);
+        if state.is_closed {
+            return;
+        }
+        change(&mut state.inputs);
+        state.has_inputs = true;
+        let waker = state.waker.take();
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
+    }
+
+    pub(crate) fn poll_take(&self, cx: &mut Context<'_>) -> Poll<HostInputs> {
+        let mut state = lock(&self.state);
+        if std::mem::take(&mut state.has_inputs) {
+            return Poll::Ready(std::mem::take(&mut state.inputs));
+        }
+        if state.waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
+            state.waker = Some(cx.waker().clone());
+        }
+        Poll::Pending
+    }
+
+    pub(crate) fn publish(&self, published: Published) {
+        lock(&self.state).published = published;
+    }
+
+    /// Drops all inputs, now and later, because the driver has stopped.
+    pub(crate) fn close(&self) {
+        *lock(&self.state) = State { is_closed: true, ..State::default() };
+    }
+
+    pub(crate) fn published(&self) -> Published {
+        lock(&self.state).published
+    }
+}
