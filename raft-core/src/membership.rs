@@ -438,6 +438,14 @@ impl Node {
         sender.is_meant || !self.configuration().has_unnamed_voter(sender.id)
     }
 
+    /// Whether this node leads, and takes the incarnation of node `id` from its next response.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_incarnation_of(&self, id: NodeId) -> bool {
+        let RoleState::Leader(leader) = &self.role else { return false };
+        leader.progress(id).is_some_and(|peer| peer.incarnation.is_none())
+    }
+
     /// Returns the only incarnation of node `id` whose responses this leader accepts, if there is
     /// one yet.
     fn heard_incarnation(&self, id: NodeId) -> Option<Incarnation> {

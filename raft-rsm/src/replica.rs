@@ -39,5 +39,3 @@ mod server;
 pub(crate) mod sessions;
 mod snapshot_transfer;
 mod tasks;
-
-pub(crate) use self::snapshot_transfer::sending::Pace;

@@ -1,10 +1,12 @@
 //! Small tools by which tasks and threads share data.
 
+mod pace;
 mod permits;
 mod watch;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+pub(crate) use self::pace::Pace;
 pub(crate) use self::permits::{Permit, Permits};
 pub(crate) use self::watch::{Watch, Watcher};
 

@@ -10,8 +10,7 @@ use raft_core::sleep::Signal;
 
 use super::contacts::Contacts;
 use crate::identity::GroupId;
-use crate::replica::Pace;
-use crate::sync::{Permit, Permits, lock};
+use crate::sync::{Pace, Permit, Permits, lock};
 
 /// The most replicas of a host that offer to take over a leadership at the same time.
 const OFFERING_MAX: usize = 1000;

@@ -5,7 +5,6 @@
 //! sent again. The sender keeps only one chunk of a stored snapshot in memory: it reads a lost chunk from
 //! disk again. The transport's queue holds at most the chunks in flight.
 
-mod pace;
 mod stream;
 mod window;
 
@@ -21,7 +20,6 @@ use futures::channel::oneshot;
 use futures::future::{Either, select};
 use raft_core::{EntryId, NodeId, SnapshotMeta};
 
-pub(crate) use self::pace::Pace;
 use self::stream::Stream;
 use self::window::{Lost, Window};
 use crate::codec::image::STUB_BYTES;
@@ -29,7 +27,7 @@ use crate::error::{StopReason, with_causes};
 use crate::replica::applier::Frozen;
 use crate::runtime::{blocking, within};
 use crate::storage::SnapshotReader;
-use crate::sync::{Watch, Watcher, lock};
+use crate::sync::{Pace, Watch, Watcher, lock};
 use crate::transport::{Packet, SnapshotChunk, SnapshotStatus};
 use crate::{Runtime, Storage, Transport};
 

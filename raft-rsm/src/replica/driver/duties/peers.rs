@@ -18,7 +18,7 @@ mod start_check;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_core::{NodeId, Restored};
+use raft_core::{Envelope, Message, NodeId, Restored};
 
 use self::call_schedule::CallSchedule;
 use self::history::{Admission, History, Relation};
@@ -113,6 +113,14 @@ impl Peers {
     pub(crate) fn admits(&mut self, packet: &Packet, state: &mut State) -> bool {
         if self.check.is_waiting() {
             self.check.heard(packet.from(), state.now);
+            return false;
+        }
+        // A late acknowledgement can be meant for the leader of another cluster with the same id,
+        // whose terms and indexes are equal. So only the answer to a heartbeat, whose round is
+        // random, may tell the incarnation of a member.
+        if let Packet::Raft(Envelope { from, message: Message::AppendResponse(_), .. }) = packet
+            && state.node.awaits_incarnation_of(*from)
+        {
             return false;
         }
         self.observe(state);
@@ -212,10 +220,10 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use raft_core::{Envelope, Incarnation, Message, Term};
+    use raft_core::{AppendOutcome, Incarnation, LogIndex, Member, Term};
 
     use super::*;
-    use crate::replica::driver::fixtures::follower;
+    use crate::replica::driver::fixtures::{follower, leader};
 
     fn packet_of_node_2() -> Packet {
         let (from, to, incarnation, term) = (NodeId(2), NodeId(1), Incarnation(0), Term(1));
@@ -242,6 +250,25 @@ mod tests {
     fn node_takes_part_once_its_calls_have_failed() {
         let (mut peers, mut state) = unanswered(false);
         assert!(peers.admits(&packet_of_node_2(), &mut state) && state.actions.is_empty());
+    }
+
+    #[test]
+    fn leader_names_no_member_because_of_an_acknowledgement() {
+        let mut state = leader();
+        let mut peers = Peers::new(Vec::new(), true, &mut state);
+        [2, 3].into_iter().for_each(|peer| peers.take_status(NodeId(peer), None, &mut state));
+        peers.limit_votes(&mut state);
+        let target = state.node.configuration().with_learner(Member::new(NodeId(4), "new:1"));
+        state.node.change_membership(&target).unwrap();
+        let mut admits = |from, message| {
+            let (to, incarnation, term) = (NodeId(1), Incarnation(0), state.node.term());
+            let envelope = Envelope { from, incarnation, is_meant: true, to, term, message };
+            peers.admits(&Packet::Raft(envelope), &mut state)
+        };
+        let accepted = Message::AppendResponse(AppendOutcome::Accepted { matched: LogIndex(2) });
+        assert!(admits(NodeId(2), accepted.clone()));
+        assert!(!admits(NodeId(4), accepted));
+        assert!(admits(NodeId(4), Message::HeartbeatResponse { round: 1, received: LogIndex(0) }));
     }
 
     #[test]

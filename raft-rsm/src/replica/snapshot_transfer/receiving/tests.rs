@@ -11,11 +11,11 @@ use futures::future::BoxFuture;
 use futures::task::noop_waker;
 use raft_core::{Configuration, EntryId, LogIndex, Member, Term};
 
-use super::super::sending::{Answers, Pace, Sending, TransferResult};
+use super::super::sending::{Answers, Sending, TransferResult};
 use super::*;
 use crate::options::Options;
 use crate::storage::MemoryStorage;
-use crate::sync::lock;
+use crate::sync::{Pace, lock};
 use crate::transport::{Inbox, Service};
 
 const MS: Duration = Duration::from_millis(1);

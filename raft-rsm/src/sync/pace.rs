@@ -21,7 +21,7 @@ impl Pace {
 
     /// Returns when a chunk of `bytes` bytes may be sent. A pause between transfers does not allow
     /// a higher rate afterwards.
-    pub(super) fn turn(&self, bytes: usize, now: Duration) -> Duration {
+    pub(crate) fn turn(&self, bytes: usize, now: Duration) -> Duration {
         let Some(bytes_per_second) = self.bytes_per_second_max else { return now };
         let mut free_at = lock(&self.free_at);
         let turn = now.max(*free_at);
