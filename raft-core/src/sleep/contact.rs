@@ -58,7 +58,8 @@ impl Contact {
         Contact { own: Epoch { run, number: 0 }, ..Contact::default() }
     }
 
-    /// Returns the latest session.
+    /// Returns the latest session. One beat can end a session and open the next one, so a caller that
+    /// looks for changes must compare [`Session::number`] as well as [`Session::is_open`].
     #[must_use]
     pub fn session(&self) -> Session {
         self.session

@@ -10,5 +10,6 @@ mod members;
 mod paper;
 mod properties;
 mod quorums;
+mod sleep;
 mod transcripts;
 mod traps;

@@ -1,0 +1,6 @@
+//! The sleep of idle groups on hosts. `docs/sleep.md` describes the rules.
+
+mod contact;
+mod hosts;
+mod promises;
+mod traps;
