@@ -61,6 +61,7 @@ pub enum Event {
 /// The promises of one replica. In each round, its driver calls [`Sleeper::begin_round`] before the tick,
 /// [`Sleeper::receive`] after the messages, and [`Sleeper::end_round`] after the drain.
 #[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "model", derive(Hash))]
 pub struct Sleeper {
     /// The term and the leader for which the promises hold.
     view: (Term, Option<NodeId>),
@@ -75,6 +76,7 @@ pub struct Sleeper {
 }
 
 #[derive(Clone, Debug)]
+#[cfg_attr(feature = "model", derive(Hash))]
 struct Peer {
     id: NodeId,
     session: Session,
@@ -290,8 +292,11 @@ impl Sleeper {
             || leader.transfer.is_some()
             || !leader.reads.is_empty();
         let is_in_contact = |it: &&Progress| it.leaving.is_some() || self.reaches(it.id);
+        // A peer may stay `Restarted` until the next entry. Its response to a later round, which is
+        // required below, counts only if the peer still has the whole log.
         let has_all = |it: &Progress| {
-            self.has_promise_of(it.id) && it.matched == last && it.trust == Trust::Intact
+            let is_trusted = matches!(it.trust, Trust::Intact | Trust::Restarted);
+            self.has_promise_of(it.id) && it.matched == last && is_trusted
         };
         if has_work
             || !leader.peers.iter().filter(is_in_contact).all(has_all)
@@ -326,17 +331,5 @@ impl Sleeper {
         if node.term == Term(0) && matches!(node.role, RoleState::Follower) {
             node.election_deadline = node.election_deadline.min(at);
         }
-    }
-
-    /// Like `Node::canonicalize`, which must be called first.
-    #[cfg(feature = "model")]
-    pub fn canonicalize(&mut self, node: &Node) -> impl core::hash::Hash + use<> {
-        self.repeat_at = self.repeat_at.min(node.now());
-        self.peers.iter_mut().for_each(|peer| peer.answered_at = node.now());
-        let peers = self.peers.iter().map(|it| {
-            let Session { number, run, is_open, heard_at: _ } = it.session;
-            (it.id, number, run, is_open, it.has_promised, it.expects_notice)
-        });
-        (self.view, peers.collect::<Vec<_>>(), self.settled, self.is_asleep)
     }
 }

@@ -141,6 +141,19 @@ fn follower_that_restarts_between_beats_learns_the_commit() {
     assert_eq!(hosts.node(3).term(), Term(1));
 }
 
+/// The leader asks only once for this acknowledgement. The responses to its heartbeats must suffice.
+#[test]
+fn group_sleeps_if_an_acknowledgement_after_a_restart_is_lost() {
+    let mut hosts = Hosts::asleep(3);
+    hosts.loses = |_, _, packet| matches!(packet, Packet::Raft(it) if matches!(it.message, Message::AppendResponse(_)));
+    hosts.restart(3);
+    hosts.run(TIMEOUT_MS);
+    assert_eq!(hosts.count_sent(|it| matches!(it, Message::AppendResponse(_))), 1);
+    hosts.heal();
+    hosts.run(TIMEOUT_MS);
+    hosts.assert_settled();
+}
+
 #[test]
 fn follower_on_an_old_copy_of_its_disk_is_readmitted() {
     let mut hosts = Hosts::asleep(3);
