@@ -13,6 +13,7 @@
 //! | a follower on an old copy of its disk | `old_copy.rs` |
 //! | faults that test the checker | `fault.rs` |
 //! | the network, and messages that can have no effect any more | `network.rs` |
+//! | a second model, with a clock, for sleeping groups on hosts | [`sleep`] |
 //! | the canonical form of a node | `model.rs` of `raft-core`, behind its feature `model` |
 //!
 //! # What the canonical form leaves out
@@ -95,6 +96,7 @@ mod network;
 mod old_copy;
 mod properties;
 mod server;
+pub mod sleep;
 mod state;
 
 pub use bounds::Bounds;

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use raft_model::{Bounds, Claim, Cluster, Fault};
+use raft_model::{Bounds, Cluster, Fault, sleep};
 use stateright::report::{ReportData, ReportDiscovery, Reporter};
 use stateright::{Checker, HasDiscoveries, Model};
 
@@ -28,7 +28,21 @@ struct Arguments {
     #[arg(long)]
     list: bool,
 
-    /// Inject a fault, to test the checker: vote, entries, configuration, old-terms or snapshot
+    /// Check a sleeping group on three hosts instead, with at most N disturbances in a run
+    #[arg(long, value_name = "N", conflicts_with_all = RAFT_BOUNDS)]
+    sleep: Option<u8>,
+
+    /// With --sleep: the most heartbeat intervals between two disturbances, unless the group has
+    /// come to rest [default: no limit]
+    #[arg(long, value_name = "N", requires = "sleep", conflicts_with_all = RAFT_BOUNDS)]
+    window: Option<u8>,
+
+    /// With --sleep: start before the first election
+    #[arg(long, requires = "sleep", conflicts_with_all = RAFT_BOUNDS)]
+    new_group: bool,
+
+    /// Inject a fault, to test the checker: vote, entries, configuration, old-terms or snapshot.
+    /// With --sleep: notices, end, opening or renewal
     #[arg(long, value_name = "ERROR")]
     plant: Option<String>,
 
@@ -77,12 +91,27 @@ struct Arguments {
     slow_disks: Option<bool>,
 }
 
+/// The options that have no meaning with `--sleep`.
+const RAFT_BOUNDS: [&str; 10] = [
+    "bounds",
+    "term_max",
+    "proposals",
+    "crashes",
+    "heartbeats",
+    "message_entries_max",
+    "pre_vote",
+    "check_quorum",
+    "refusals",
+    "slow_disks",
+];
+
 const EXAMPLES: &str = "\
 Examples:
   --list                                the bounds
   --bounds small                        takes some seconds
   --bounds crash --plant vote           a disk that loses a vote: two leaders in a term
   --bounds small --term-max 3           changed bounds
+  --sleep 1 --plant notices             a host that drops notices: a group without a leader
 
 Exit codes: 0 all states were explored without a violation, 1 a property was violated, 2 the check could not run.";
 
@@ -97,13 +126,14 @@ fn main() -> ExitCode {
         }
         return ExitCode::SUCCESS;
     }
-    match arguments.cluster() {
-        Ok(cluster) => check(cluster, &arguments),
-        Err(problem) => {
-            eprintln!("raft-model: {problem}");
-            ExitCode::from(USAGE)
-        }
-    }
+    let checked = match arguments.sleep {
+        Some(count) => arguments.hosts(count).map(|hosts| check("sleep", hosts, &arguments)),
+        None => arguments.cluster().map(|cluster| check(cluster.bounds.name, cluster, &arguments)),
+    };
+    checked.unwrap_or_else(|problem| {
+        eprintln!("raft-model: {problem}");
+        ExitCode::from(USAGE)
+    })
 }
 
 impl Arguments {
@@ -127,6 +157,24 @@ impl Arguments {
         bounds.refusals = self.refusals.unwrap_or(bounds.refusals);
         Ok(Cluster { bounds, fault })
     }
+
+    fn hosts(&self, disturbances: u8) -> Result<sleep::Hosts, String> {
+        let mut hosts = sleep::Hosts::new(disturbances);
+        hosts.window = self.window.unwrap_or(hosts.window);
+        hosts.is_new = self.new_group;
+        hosts.fault = self.plant.as_deref().map(sleep_fault).transpose()?;
+        Ok(hosts)
+    }
+}
+
+fn sleep_fault(name: &str) -> Result<sleep::Fault, String> {
+    match name {
+        "notices" => Ok(sleep::Fault::DropsNotices),
+        "end" => Ok(sleep::Fault::IgnoresEnd),
+        "opening" => Ok(sleep::Fault::IgnoresOpening),
+        "renewal" => Ok(sleep::Fault::IgnoresRenewal),
+        other => Err(format!("unknown fault {other:?}: expected notices, end, opening or renewal")),
+    }
 }
 
 fn fault(name: &str) -> Result<Fault, String> {
@@ -142,11 +190,18 @@ fn fault(name: &str) -> Result<Fault, String> {
     }
 }
 
-fn check(cluster: Cluster, arguments: &Arguments) -> ExitCode {
-    let name = cluster.bounds.name;
+fn check<M>(name: &str, model: M, arguments: &Arguments) -> ExitCode
+where
+    M: Model<
+            State: Clone + Debug + Hash + PartialEq + Send + Sync,
+            Action: Clone + Debug + PartialEq + Send + Sync,
+        > + Send
+        + Sync
+        + 'static,
+{
     let began = Instant::now();
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let checker = cluster.checker().threads(arguments.threads.unwrap_or(cores));
+    let checker = model.checker().threads(arguments.threads.unwrap_or(cores));
     let checker = checker.finish_when(HasDiscoveries::AnyFailures);
     match arguments.shortest {
         true => report(name, began, checker.spawn_bfs()),
@@ -154,7 +209,10 @@ fn check(cluster: Cluster, arguments: &Arguments) -> ExitCode {
     }
 }
 
-fn report(name: &str, began: Instant, checker: impl Checker<Cluster> + Send + Sync) -> ExitCode {
+fn report<M>(name: &str, began: Instant, checker: impl Checker<M> + Send + Sync) -> ExitCode
+where
+    M: Model<State: Clone + Debug + Hash + PartialEq, Action: Clone + Debug + PartialEq>,
+{
     let checker = checker.join_and_report(&mut Progress { name, began, said: began });
     let violated = checker.discoveries();
     let (states, steps) = (checker.unique_state_count(), checker.state_count());
@@ -169,7 +227,7 @@ fn report(name: &str, began: Instant, checker: impl Checker<Cluster> + Send + Sy
         println!(
             "{name}: explored all {states} states in {steps} steps, to depth {depth}, in {took} s"
         );
-        println!("{name}: none of {} properties was violated", Claim::ALL.len());
+        println!("{name}: none of {} properties was violated", checker.model().properties().len());
         ExitCode::SUCCESS
     } else {
         println!("{name}: found a violation after {states} states, in {took} s");
@@ -187,7 +245,7 @@ struct Progress<'a> {
 /// The time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-impl Reporter<Cluster> for Progress<'_> {
+impl<M: Model> Reporter<M> for Progress<'_> {
     fn report_checking(&mut self, data: ReportData) {
         if !data.done && self.said.elapsed() >= PROGRESS_INTERVAL {
             self.said = Instant::now();
@@ -197,13 +255,10 @@ impl Reporter<Cluster> for Progress<'_> {
         }
     }
 
-    fn report_discoveries(
-        &mut self,
-        _: &Cluster,
-        _: BTreeMap<&'static str, ReportDiscovery<Cluster>>,
-    ) where
-        raft_model::Action: Debug + PartialEq,
-        raft_model::State: Debug + Hash + PartialEq,
+    fn report_discoveries(&mut self, _: &M, _: BTreeMap<&'static str, ReportDiscovery<M>>)
+    where
+        M::Action: Debug + PartialEq,
+        M::State: Debug + Hash + PartialEq,
     {
         // Nothing is printed here, because the program prints violations after the check.
     }

@@ -257,7 +257,7 @@ impl Left {
 }
 
 /// Returns the message with which `from` refuses a message of an old term from `to`.
-fn refusal(state: &State, to: NodeId, from: NodeId) -> Option<Envelope> {
+pub(crate) fn refusal(state: &State, to: NodeId, from: NodeId) -> Option<Envelope> {
     let term = state.server(from)?.node.term();
     let message = Message::VoteResponse { candidate: Incarnation(0), granted: false };
     Some(Envelope { from, incarnation: Incarnation(0), is_meant: true, to, term, message })

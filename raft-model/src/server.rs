@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use raft_core::{
     Configuration, Effects, Entry, EntryId, Envelope, Fetch, Fetched, Input, LogIndex, Node,
-    NodeId, Options, Read, Role, SnapshotMeta, Term, Write, WriteId,
+    NodeId, Options, Read, Restored, Role, SnapshotMeta, Term, Write, WriteId,
 };
 
 use crate::bounds::Bounds;
 use crate::disk::Disk;
 
-/// A node with its disk and its pending write. In a [`crate::State`], a server is always in
+/// A node with its disk and its pending write. In the main model, a server is always in
 /// canonical form.
 #[derive(Clone, Debug)]
 pub(crate) struct Server {
@@ -62,9 +62,18 @@ impl Server {
         if forgets {
             restored.configurations.clear();
         }
-        let mut node = Node::new(options(bounds, id), restored).ok()?;
+        Server::start_at(Duration::ZERO, options(bounds, id), restored, disk)
+    }
+
+    pub(crate) fn start_at(
+        now: Duration,
+        options: Options,
+        restored: Restored,
+        disk: Disk,
+    ) -> Option<Server> {
+        let mut node = Node::new(options, restored).ok()?;
         node.set_early_apply(true);
-        node.step(Input::Tick(Duration::ZERO));
+        node.step(Input::Tick(now));
         Some(Server { node, disk, write: None, terms: Vec::new(), print: 0 })
     }
 
@@ -121,14 +130,19 @@ impl Server {
         if let Some(write) = &mut self.write {
             write.id = WriteId(0);
         }
+        self.record_terms();
+        let mut hasher = DefaultHasher::new();
+        (&self.node, &self.disk, &self.write).hash(&mut hasher);
+        self.print = hasher.finish();
+    }
+
+    /// Updates the result of [`Server::terms`].
+    pub(crate) fn record_terms(&mut self) {
         let (terms, last) = (self.node.terms(), self.node.last().index.0);
         let covered = self.disk.snapshot.iter().map(|entry| entry.id);
         let covered = covered.take_while(|entry| entry.index < terms.start().index);
         let kept = (1..=last).filter_map(|index| terms.term(LogIndex(index)));
         self.terms = covered.map(|entry| entry.term).chain(kept).collect();
-        let mut hasher = DefaultHasher::new();
-        (&self.node, &self.disk, &self.write).hash(&mut hasher);
-        self.print = hasher.finish();
     }
 
     /// Returns the terms of the node's log, including entries that are not durable yet.

@@ -64,6 +64,11 @@ impl State {
             server.canonicalize(bounds);
             servers.push(Arc::new(server));
         }
+        Some(State::of(servers, bounds))
+    }
+
+    /// Returns a state of these servers, without messages and without a history.
+    pub(crate) fn of(servers: Vec<Arc<Server>>, bounds: &Bounds) -> State {
         let left = Left {
             proposals: bounds.proposals,
             crashes: bounds.crashes,
@@ -74,7 +79,7 @@ impl State {
             reads: bounds.reads,
         };
         let (network, past, broken) = (Network::default(), Past::default(), Broken::default());
-        Some(State { servers, network, past, left, broken, copy: None })
+        State { servers, network, past, left, broken, copy: None }
     }
 
     pub(crate) fn server(&self, id: NodeId) -> Option<&Arc<Server>> {

@@ -1,10 +1,10 @@
 //! Explores the smallest bounds completely, and checks that each injected fault is found.
 
 use std::collections::{BTreeSet, HashSet};
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, RandomState};
 
 use raft_core::{AppendOutcome, LogIndex, Message, NodeId};
-use raft_model::{Action, Bounds, Claim, Cluster, Fault};
+use raft_model::{Action, Bounds, Claim, Cluster, Fault, sleep};
 use stateright::{Checker, HasDiscoveries, Model};
 
 const THREADS: usize = 2;
@@ -160,4 +160,110 @@ fn checker_finds_snapshot_ahead_of_the_log() {
 fn bounds_have_unique_names() {
     let names: BTreeSet<&str> = Bounds::ALL.iter().map(|bounds| bounds.name).collect();
     assert_eq!(names.len(), Bounds::ALL.len());
+}
+
+const HAS_LEADER: &str = "a connected majority has a leader";
+
+/// Explores all runs of the sleep model, and returns the number of states.
+fn exhaust_sleep(hosts: sleep::Hosts) -> usize {
+    let checker = hosts.checker().finish_when(HasDiscoveries::AnyFailures).spawn_dfs().join();
+    if let Some((claim, path)) = checker.discoveries().into_iter().next() {
+        panic!("violated: {claim}, by {:#?}", path.into_actions());
+    }
+    checker.unique_state_count()
+}
+
+/// Returns whether the checker finds that `fault` violates `claim` after one disturbance.
+fn finds_in_sleep(fault: sleep::Fault, claim: &'static str) -> bool {
+    let mut hosts = sleep::Hosts::new(1);
+    hosts.fault = Some(fault);
+    let wanted = HasDiscoveries::AllOf(BTreeSet::from([claim]));
+    hosts.checker().finish_when(wanted).spawn_dfs().join().discoveries().contains_key(claim)
+}
+
+/// Follows one run of the sleep model, in which `choose` selects each action or ends the run. Returns
+/// the first violated property, with the actions that lead to it.
+fn walk(
+    hosts: &sleep::Hosts,
+    mut choose: impl FnMut(&[sleep::Action]) -> Option<sleep::Action>,
+) -> Option<(&'static str, Vec<sleep::Action>)> {
+    let (mut state, properties) = (hosts.init_states().remove(0), hosts.properties());
+    let mut story = Vec::new();
+    loop {
+        if let Some(violated) = properties.iter().find(|it| !(it.condition)(hosts, &state)) {
+            return Some((violated.name, story));
+        }
+        let mut actions = Vec::new();
+        hosts.actions(&state, &mut actions);
+        let action = choose(&actions)?;
+        story.push(action.clone());
+        state = hosts.next_state(&state, action).unwrap_or_else(|| panic!("{story:#?}"));
+    }
+}
+
+fn undisturbed(actions: &[sleep::Action]) -> Option<sleep::Action> {
+    actions.iter().find(|it| matches!(it, sleep::Action::Deliver(_) | sleep::Action::Wait)).cloned()
+}
+
+#[test]
+fn sleeping_group_recovers_from_each_disturbance() {
+    assert!(exhaust_sleep(sleep::Hosts::new(1)) > 5_000);
+}
+
+#[test]
+fn new_group_sleeps_after_each_disturbance() {
+    let mut hosts = sleep::Hosts::new(1);
+    hosts.is_new = true;
+    assert!(exhaust_sleep(hosts) > 20_000);
+}
+
+/// Two to eight disturbances are too many to explore here. The choices are the same each time, and
+/// `SLEEP_RUNS` sets the number of runs.
+#[test]
+fn sleeping_group_recovers_from_random_disturbances() {
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    let runs = std::env::var("SLEEP_RUNS").map_or(1000_u32, |it| it.parse().unwrap());
+    for run in 0..runs {
+        let (hosts, mut draws) = (sleep::Hosts::new(2 + (run % 7) as u8), 0_u64);
+        let mut below = |limit: usize| {
+            draws += 1;
+            usize::try_from(hasher.hash_one((run, draws)) % limit as u64).unwrap()
+        };
+        let steps_between = [3, 10, 30][run as usize % 3];
+        let found = walk(&hosts, |actions| {
+            let usual = undisturbed(actions).filter(|_| below(steps_between) > 0);
+            usual.or_else(|| actions.get(below(actions.len().max(1))).cloned())
+        });
+        assert!(found.is_none(), "run {run}: {found:#?}");
+    }
+}
+
+#[test]
+fn checker_finds_dropped_notice() {
+    assert!(finds_in_sleep(sleep::Fault::DropsNotices, HAS_LEADER));
+}
+
+#[test]
+fn checker_finds_missing_wake_at_the_end_of_a_session() {
+    assert!(finds_in_sleep(sleep::Fault::IgnoresEnd, HAS_LEADER));
+}
+
+#[test]
+fn checker_finds_missing_wake_at_the_start_of_a_session() {
+    assert!(finds_in_sleep(sleep::Fault::IgnoresOpening, "the replicas catch up"));
+}
+
+/// The leader stops, and its notices are lost with its connections. The followers' hosts learn this
+/// from a beat that opens the next session at once.
+#[test]
+fn checker_finds_missing_wake_between_two_open_sessions() {
+    for (fault, violated) in [(None, None), (Some(sleep::Fault::IgnoresRenewal), Some(HAS_LEADER))]
+    {
+        let (mut hosts, leader) = (sleep::Hosts::new(2), NodeId(3));
+        hosts.fault = fault;
+        let mut story =
+            [sleep::Action::Stop(leader), sleep::Action::Disconnect(leader)].into_iter();
+        let found = walk(&hosts, |actions| story.next().or_else(|| undisturbed(actions)));
+        assert_eq!(found.map(|(claim, _)| claim), violated);
+    }
 }
