@@ -18,6 +18,6 @@ pub(crate) mod begin;
 pub(crate) mod connect;
 pub(crate) mod copy;
 pub(crate) mod join;
-mod restart;
+pub(crate) mod restart;
 pub(crate) mod serve;
 pub(crate) mod sockets;

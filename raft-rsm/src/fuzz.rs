@@ -5,11 +5,13 @@
 
 mod files;
 mod node;
+mod shared_log;
 
 use bytes::Bytes;
 
 pub use self::files::{log, snapshot};
 pub use self::node::node;
+pub use self::shared_log::shared_log;
 use crate::codec::payload::Payload;
 use crate::codec::protocol;
 use crate::transport::net::frame::{self, FrameDecoder, FrameKind};
@@ -62,6 +64,11 @@ mod tests {
     #[test]
     fn log_seeds_find_no_fault() {
         replay("log", |input| super::log(tempfile::tempdir().unwrap().path(), input));
+    }
+
+    #[test]
+    fn shared_log_seeds_find_no_fault() {
+        replay("shared_log", |input| super::shared_log(tempfile::tempdir().unwrap().path(), input));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Runs many Raft groups in one process. The [guide](crate::guide::hosts) has an example and the limits.
 //!
-//! A [`Host`] runs replicas of many groups, with one port, shared connections and a bounded number of
-//! threads. A [`HostClient`] creates, moves and destroys groups. Each replica is an ordinary [`Raft`],
+//! A [`Host`] runs replicas of many groups, with one port, shared connections, one log and a bounded number
+//! of threads. A [`HostClient`] creates, moves and destroys groups. Each replica is an ordinary [`Raft`],
 //! and each group has an ordinary [`Client`](crate::Client).
 
 // | file | job |
@@ -13,13 +13,13 @@
 // | `beats.rs` | sends the beats to the other hosts, and wakes sleeping replicas |
 // | `groups.rs` | adds and removes the replicas of this host |
 // | `replica.rs` | starts and stops one replica |
-// | `catalog.rs` | stores which groups this host has, or had |
+// | `record.rs` | what the host stores about each group that it has, or had |
+// | `status.rs` | the totals of the host |
 // | `protocol.rs` | the requests to a host |
 // | `client.rs` | combines these requests into the operations on a group |
 // | `probe.rs` | lets the simulator watch the replicas |
 
 mod beats;
-mod catalog;
 mod client;
 mod connector;
 mod groups;
@@ -28,9 +28,11 @@ mod options;
 mod pool;
 mod probe;
 mod protocol;
+mod record;
 mod replica;
 mod routes;
 mod server;
+mod status;
 
 use std::fmt;
 use std::path::Path;
@@ -44,6 +46,7 @@ use self::groups::Groups;
 pub use self::options::HostOptions;
 #[doc(hidden)]
 pub use self::probe::Probe;
+pub use self::status::HostStatus;
 pub use crate::identity::GroupId;
 use crate::{ClientOptions, Quoted, Raft, StateMachine};
 
@@ -68,10 +71,16 @@ impl Host {
         self.0.list(GroupId(0), usize::MAX)
     }
 
+    /// Returns the totals of this host. It wakes no replica.
+    #[must_use]
+    pub fn status(&self) -> HostStatus {
+        HostStatus::of(&self.0)
+    }
+
     /// Creates a group from the directory `backup`, which is a backup of a group or of a cluster of
     /// single nodes. This host becomes the only voter: add others with [`HostClient::place`].
     ///
-    /// Use a new id, and call this method once, on one host. Other changes of groups wait meanwhile.
+    /// Use a new id, and call this method once, on one host.
     ///
     /// # Errors
     /// A host that answers knows the id, this host lacks the machine or room, or the backup is not whole.
@@ -125,7 +134,7 @@ pub struct GroupStatus {
     pub asleep: bool,
     /// Why the replica does not run, or what it waits for.
     pub problem: Option<String>,
-    /// See `catalog::Stored`.
+    /// See `record::Stored`.
     origin: u64,
     /// A random number that changes each time the host starts this replica.
     run: u64,

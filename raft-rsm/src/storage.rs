@@ -23,6 +23,7 @@
 //! | `env.rs` | the options, the file system and the runtime of a [`FileStorage`] |
 //! | `fs.rs` | the interface to the file system |
 //! | `log_state.rs` | the effect of a [`Write`] on the state of a log, for all storages |
+//! | `shared.rs` | the log that all groups of a host share |
 //! | `memory.rs` | [`MemoryStorage`] |
 //! | `redb.rs` | `RedbStorage`, with the feature `redb` |
 
@@ -44,6 +45,7 @@ mod redb;
 pub(crate) mod repair;
 mod reserve;
 mod scan;
+pub(crate) mod shared;
 pub(crate) mod snapshots;
 mod state_folder;
 mod wal;
@@ -56,8 +58,8 @@ use async_trait::async_trait;
 use raft_core::{Entry, EntryId, LogIndex, Restored, SnapshotMeta, Write};
 
 pub use backup::restore::Restore;
+pub(crate) use data_dir::IDENTITY;
 pub use data_dir::is_unused;
-pub(crate) use data_dir::{IDENTITY, is_clutter, remove_data_dir};
 pub use disaster_recovery::{Recovered, Recovery};
 pub(crate) use empty_dir::EmptyDir;
 pub(crate) use env::Env;
@@ -149,6 +151,12 @@ pub trait Storage: Send + Sync + 'static {
     /// to a client that asks for a [backup](crate::Client::back_up). It also gives a folder in it to a
     /// [`crate::Database`]. With the default, `None`, it does neither. A storage that wraps a [`FileStorage`] should forward the call.
     fn data_dir(&self) -> Option<(Arc<dyn fs::FileSystem>, PathBuf)> {
+        None
+    }
+
+    /// Returns the part of a host's shared log, if this storage is one.
+    #[doc(hidden)]
+    fn on_host(&self) -> Option<shared::GroupStorage> {
         None
     }
 

@@ -161,7 +161,7 @@ impl Begin {
 }
 
 /// Opens the data directory of a replica that ran before, and begins to repair its log or its database.
-pub(crate) async fn reopen<M: StateMachine>(
+async fn reopen<M: StateMachine>(
     machine: &mut Option<M>,
     mut env: Env,
     connector: &dyn Connector,

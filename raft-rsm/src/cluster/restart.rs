@@ -40,28 +40,53 @@ pub(super) async fn open(
     // only if it is known to have lost an entry. So at least entry 1 counts as lost.
     damage.last = damage.last.max(EntryId::new(Term(1), LogIndex(1)));
     let (own, last) = (damage.identity(), damage.last);
-    connector.learn(&damage.members);
-    let mut others = connector.nodes();
-    others.retain(|node| *node != own.node);
-    if others.is_empty() {
-        return Err(damage.error.with_advice(
-            "no other node is known that could replace the data; list the other members, or restore \
-             a backup, or recover a new cluster from this directory and accept the loss",
-        ));
-    }
+    let others = match other_nodes(own, &damage.members, connector) {
+        Ok(others) => others,
+        Err(advice) => return Err(damage.error.with_advice(advice)),
+    };
     let check_room = |env: &Env| damage.check_room(env).map(|()| damage);
     let damage = env.blocking("open storage", check_room).await?;
-    tracing::warn!(node = %own.node, damage = %damage.error, "looking for a voter that can replace damaged data");
-    let Some(source) = find_source(&others, own, last, connector, &*env.runtime).await else {
-        return Err(damage.error.with_advice(&format!(
+    if let Err(advice) =
+        await_source(&others, (own, last, &damage.error), connector, &*env.runtime).await
+    {
+        return Err(damage.error.with_advice(&advice));
+    }
+    env.blocking("open storage", |env| damage.repair(env)).await.map_err(StorageError::at_start)
+}
+
+/// Returns the nodes that may have the lost data, or advice for the operator if there are none.
+pub(crate) fn other_nodes(
+    own: Identity,
+    members: &[(NodeId, String)],
+    connector: &dyn Connector,
+) -> Result<Vec<NodeId>, &'static str> {
+    connector.learn(members);
+    let mut others = connector.nodes();
+    others.retain(|node| *node != own.node);
+    Some(others).filter(|others| !others.is_empty()).ok_or(
+        "no other node is known that could replace the data; list the other members, or restore \
+         a backup, or recover a new cluster from this directory and accept the loss",
+    )
+}
+
+/// Waits for a voter that can replace a log that ended with `last`. The error is advice for the operator.
+pub(crate) async fn await_source(
+    others: &[NodeId],
+    (own, last, damage): (Identity, EntryId, &StorageError),
+    connector: &dyn Connector,
+    runtime: &dyn Runtime,
+) -> Result<(), String> {
+    tracing::warn!(node = %own.node, %damage, "looking for a voter that can replace damaged data");
+    let Some(source) = find_source(others, own, last, connector, runtime).await else {
+        return Err(format!(
             "no voter that answers has entry {} of term {} and knows this node as a member; start \
              the other nodes, and then this one; if all of them run and elect no leader, recover the \
              cluster from an intact node",
             last.index, last.term
-        )));
+        ));
     };
     tracing::warn!(node = %own.node, %source, %last, "removing damaged data, which another voter has");
-    env.blocking("open storage", |env| damage.repair(env)).await.map_err(StorageError::at_start)
+    Ok(())
 }
 
 /// Returns the first of the nodes `others` that can replace a log that ended with `last`.

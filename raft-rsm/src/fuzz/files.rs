@@ -19,7 +19,8 @@ use crate::storage::{Env, FileStorageOptions, SnapshotReader, snapshots};
 use crate::{Runtime, Storage, block_on};
 
 const IDENTITY: &[u8] = include_bytes!("../../tests/it/storage_released/0.1.0/identity");
-static RUNTIME: LazyLock<Arc<dyn Runtime>> = LazyLock::new(|| Arc::new(ThreadRuntime::new()));
+pub(super) static RUNTIME: LazyLock<Arc<dyn Runtime>> =
+    LazyLock::new(|| Arc::new(ThreadRuntime::new()));
 
 /// Opens or repairs a log in the empty directory `dir`. The input is a series of log files. A log
 /// that opens must return all its entries, and must be the same after a write and a restart.
@@ -137,10 +138,10 @@ fn seal_snapshot(file: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-fn length(bytes: &[u8], at: usize) -> Option<usize> {
+pub(super) fn length(bytes: &[u8], at: usize) -> Option<usize> {
     u32::from_le_bytes(*bytes.get(at..)?.first_chunk()?).try_into().ok()
 }
 
-fn checksum(parts: &[&[u8]]) -> [u8; 4] {
+pub(super) fn checksum(parts: &[&[u8]]) -> [u8; 4] {
     crc32fast::hash(&parts.concat()).to_le_bytes()
 }

@@ -18,7 +18,7 @@ use raft_core::{Configuration, EntryId, NodeId};
 use super::connector::Hosts;
 use super::groups::ids;
 use super::protocol::{self, Answer, Change, LISTED_MAX, Outcome, Request};
-use super::{GroupError, GroupId, GroupStatus, name_of};
+use super::{GroupError, GroupId, GroupStatus, HostStatus, name_of};
 use crate::transport::Connector;
 use crate::{Client, ClientOptions, ConnectOptions, MembershipChange, Runtime, StateMachine};
 
@@ -85,6 +85,15 @@ impl HostClient {
         Ok(all)
     }
 
+    /// Returns the result of [`super::Host::status`] on this host.
+    ///
+    /// # Errors
+    /// The host does not answer.
+    pub async fn status(&self, host: NodeId) -> Result<HostStatus, GroupError> {
+        let answer = self.ask(host, Request::Status, self.options.call_timeout).await?;
+        if let Answer::Host(status) = answer { Ok(*status) } else { Err(no_host(host)) }
+    }
+
     /// Creates a group of the machine `M`, with a voter on each of these hosts. All of them must run. The
     /// caller chooses the id, and must never use it for another group.
     ///
@@ -112,7 +121,7 @@ impl HostClient {
             match self.change(*host, id, reserve).await? {
                 Answer::Reserved(reservation) => reserved.push(reservation),
                 Answer::Moved => return Ok(()),
-                Answer::Done | Answer::Statuses(_) | Answer::Joined(_) => {
+                Answer::Done | Answer::Statuses(_) | Answer::Joined(_) | Answer::Host(_) => {
                     return Err(no_host(*host));
                 }
             }
@@ -366,7 +375,9 @@ impl HostClient {
         match self.ask(host, request, self.options.call_timeout).await? {
             Answer::Statuses(statuses) => Ok(statuses),
             Answer::Moved => Ok(Vec::new()),
-            Answer::Done | Answer::Reserved(_) | Answer::Joined(_) => Err(no_host(host)),
+            Answer::Done | Answer::Reserved(_) | Answer::Joined(_) | Answer::Host(_) => {
+                Err(no_host(host))
+            }
         }
     }
 

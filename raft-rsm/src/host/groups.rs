@@ -1,35 +1,44 @@
-//! Adds and removes the replicas of a host. One change runs at a time.
+//! Adds and removes the replicas of a host. One change of a group runs at a time.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::{FutureExt, StreamExt, stream};
 use raft_core::{Configuration, EntryId, NodeId};
 
-use super::catalog::{Catalog, GROUPS, Record, Stored};
 use super::protocol::{Answer, Change, Outcome, Reservation};
+use super::record::{Record, Stored};
 use super::replica::{Parts, Replica};
 use super::{GroupError, GroupId, GroupStatus, hash};
-use crate::runtime::within;
+use crate::runtime::{blocking, within};
 use crate::storage::fs::ReadOnly;
-use crate::storage::{Env, FileStorage, Recovery, Restore, StorageError, remove_data_dir};
-use crate::sync::lock;
-use crate::{ClusterId, Incarnation, Quoted, with_causes};
+use crate::storage::shared::{EXPORT, GroupStorage, SharedLog};
+use crate::storage::{Recovery, Restore, StorageError};
+use crate::sync::{OnDrop, lock};
+use crate::{ClusterId, Identity, Incarnation, Quoted, with_causes};
 
 /// Beyond this number, a host forgets a reservation, whose creation must then be repeated.
 const RESERVATIONS_MAX: usize = 4096;
 
-/// The longest wait for the start or the stop of a replica, and for a write of the catalog.
+/// The longest wait for the start or the stop of replicas.
 const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The most changes that run at the same time. The id of a group selects one of this many locks.
+const TURNS: usize = 256;
+
+/// The most replicas that hand over their leadership at the same time in a shutdown.
+const STOPPING_MAX: usize = 1000;
 
 pub(super) struct Groups {
     pub(super) parts: Arc<Parts>,
     groups_max: usize,
     slots: Mutex<BTreeMap<GroupId, Slot>>,
-    /// `None` after a shutdown.
-    changes: futures::lock::Mutex<Option<Catalog>>,
+    turns: [futures::lock::Mutex<()>; TURNS],
+    /// It changes only while `slots` is locked, so no replica starts afterwards.
+    is_stopping: AtomicBool,
     /// The token of the latest reservation of each group.
     tokens: Mutex<BTreeMap<GroupId, u64>>,
 }
@@ -41,27 +50,42 @@ enum Slot {
     Destroyed,
 }
 
-/// The right to change the replicas.
-type Turn<'g> = futures::lock::MutexGuard<'g, Option<Catalog>>;
-
 impl Groups {
-    pub(super) fn new(parts: Parts, catalog: Catalog, groups_max: usize) -> Groups {
-        let (parts, changes) = (Arc::new(parts), Some(catalog).into());
-        Groups { parts, groups_max, slots: Mutex::default(), changes, tokens: Mutex::default() }
+    pub(super) fn new(parts: Parts, groups_max: usize) -> Groups {
+        let (slots, is_stopping, tokens) = Default::default();
+        let turns = std::array::from_fn(|_| ().into());
+        Groups { parts: Arc::new(parts), groups_max, slots, turns, is_stopping, tokens }
+    }
+
+    pub(super) fn records(
+        log: &SharedLog,
+        dir: &Path,
+    ) -> Result<Vec<(GroupId, Record)>, StorageError> {
+        let unknown = "it has an unknown record; start the version that wrote it";
+        let decode = |(group, label): (_, Box<[u8]>)| {
+            Ok((group, Record::decode(&label).ok_or_else(|| StorageError::refused(dir, unknown))?))
+        };
+        log.labels().into_iter().map(decode).collect()
     }
 
     /// Begins to start the stored replicas, and completes the deletions that a crash has interrupted.
-    pub(super) async fn resume(&self, records: BTreeMap<GroupId, Record>) {
-        let dir = self.parts.dir.join(GROUPS);
-        let list = move |env: &Env| Ok(env.fs.list(&dir).unwrap_or_default());
-        let names = self.parts.env(GroupId(0), None).blocking("open storage", list).await;
-        for group in names.iter().flatten().filter_map(|name| name.parse().ok()).map(GroupId) {
-            if let Some(Record::Moved | Record::Destroyed) = records.get(&group)
-                && let Err(error) = self.remove_files(group).await
-            {
-                tracing::warn!(%group, %error, "cannot remove the files of a deleted replica");
+    pub(super) async fn resume(&self, records: Vec<(GroupId, Record)>) {
+        let (fs, dir) = (Arc::clone(&self.parts.fs), self.parts.log.groups_dir());
+        let deleted = records.iter().filter(|(_, record)| !matches!(record, Record::Replica(_)));
+        let deleted: Vec<GroupId> = deleted.map(|(group, _)| *group).collect();
+        let clean = move || {
+            let is_deleted = |name: &str| {
+                name.parse().is_ok_and(|id| deleted.binary_search(&GroupId(id)).is_ok())
+            };
+            for name in fs.list(&dir).unwrap_or_default() {
+                if (name.starts_with(EXPORT) || is_deleted(&name))
+                    && let Err(error) = fs.remove_all(&dir.join(&name))
+                {
+                    tracing::warn!(path = %dir.join(name).display(), %error, "cannot remove unused files");
+                }
             }
-        }
+        };
+        let _ = blocking(&**self.parts.lane(GroupId(0)), "open storage", clean).await;
         records.into_iter().for_each(|(group, record)| self.follow(group, record));
     }
 
@@ -72,11 +96,37 @@ impl Groups {
         }
     }
 
+    /// Like [`Groups::tried`], for all replicas.
+    pub(super) async fn all_tried(&self) {
+        let all = stream::iter(self.replicas(GroupId(0), usize::MAX));
+        let tried = all.for_each(|replica| replica.tried.clone().map(drop));
+        within(&**self.parts.lane(GroupId(0)), WAIT_MAX, tried).await;
+    }
+
     pub(super) async fn shutdown(&self) {
-        let mut turn = self.changes.lock().await;
-        join_all(self.list(GroupId(0), usize::MAX).iter().map(|it| self.stop(it.id))).await;
+        self.stop_replicas().await;
         self.parts.routes.stop().await;
-        *turn = None;
+        let closed = async {
+            self.parts.log.close().await;
+            for turn in &self.turns {
+                turn.lock().await;
+            }
+        };
+        within(&**self.parts.lane(GroupId(0)), WAIT_MAX, closed).await;
+    }
+
+    pub(super) async fn stop_replicas(&self) {
+        {
+            let _slots = lock(&self.slots);
+            self.is_stopping.store(true, Ordering::Relaxed);
+        }
+        let (replicas, lane) = (self.replicas(GroupId(0), usize::MAX), self.parts.lane(GroupId(0)));
+        let all = || stream::iter(replicas.clone());
+        let gently = all().for_each_concurrent(STOPPING_MAX, |it| it.stop()).boxed();
+        if within(&**lane, WAIT_MAX, gently).await.is_none() {
+            let at_once = all().for_each_concurrent(None, |it| it.stop()).boxed();
+            within(&**lane, WAIT_MAX, at_once).await;
+        }
     }
 
     async fn stop(&self, group: GroupId) -> Result<(), GroupError> {
@@ -105,7 +155,7 @@ impl Groups {
         self.replicas(from, count).iter().map(|replica| replica.status()).collect()
     }
 
-    fn replicas(&self, from: GroupId, count: usize) -> Vec<Arc<Replica>> {
+    pub(super) fn replicas(&self, from: GroupId, count: usize) -> Vec<Arc<Replica>> {
         let replica = |(_, slot): (_, &Slot)| match slot {
             Slot::Replica(replica) => Some(Arc::clone(replica)),
             Slot::Moved | Slot::Destroyed => None,
@@ -118,35 +168,26 @@ impl Groups {
     }
 
     pub(super) async fn change(&self, group: GroupId, change: Change) -> Outcome {
-        let mut turn = self.turn().await?;
+        let turn = self.turn(group).await?;
         let done = |()| Answer::Done;
         let outcome = match change {
             Change::Reserve { machine, hosts } => return self.reserve(group, &machine, &hosts),
             Change::Bootstrap { machine, first, token } => {
-                self.bootstrap(&mut turn, group, machine, first, token).await.map(done)
+                self.bootstrap(group, machine, first, token).await.map(done)
             }
-            Change::Join { machine, origin } => self.join(&mut turn, group, machine, origin).await,
-            Change::Delete { run, at } => self.delete(&mut turn, group, run, at).await.map(done),
-            Change::Destroy => self.destroy(&mut turn, group).await.map(done),
+            Change::Join { machine, origin } => self.join(group, machine, origin).await,
+            Change::Delete { run, at } => self.delete(group, run, at).await.map(done),
+            Change::Destroy => self.destroy(group).await.map(done),
         };
-        if let Some(catalog) = &*turn {
-            catalog.fill_reserve().await;
-        }
         drop(turn);
         self.tried(group).await;
         outcome
     }
 
-    async fn join(
-        &self,
-        turn: &mut Turn<'_>,
-        group: GroupId,
-        machine: String,
-        origin: u64,
-    ) -> Outcome {
+    async fn join(&self, group: GroupId, machine: String, origin: u64) -> Outcome {
         if self.admit(group, &machine)?.is_none() {
             let incarnation = Incarnation(self.parts.lane(group).random());
-            self.add(turn, group, machine, origin, incarnation, None).await?;
+            self.add(group, machine, origin, incarnation, None).await?;
         }
         let replica = self.replica(group)?;
         match replica.stored.origin == origin {
@@ -155,26 +196,23 @@ impl Groups {
         }
     }
 
-    async fn destroy(&self, turn: &mut Turn<'_>, group: GroupId) -> Result<(), GroupError> {
+    async fn destroy(&self, group: GroupId) -> Result<(), GroupError> {
         self.stop(group).await?;
-        if !matches!(self.slot(group), Some(Slot::Destroyed)) {
-            self.record(turn, group, Record::Destroyed).await?;
-        }
-        self.remove_files(group).await
+        self.remove(group, Record::Destroyed).await
     }
 
-    async fn turn(&self) -> Result<Turn<'_>, GroupError> {
-        let turn = self.changes.lock().await;
-        let stopped =
-            || self.unavailable("it is shut down, or cannot write its catalog; restart it");
-        Some(turn)
-            .filter(|turn| turn.as_ref().is_some_and(|catalog| !catalog.has_failed))
-            .ok_or_else(stopped)
+    /// Returns the right to change the group.
+    async fn turn(&self, group: GroupId) -> Result<impl Sized, GroupError> {
+        let turn = self.turns[usize::from(hash([group.0]).to_le_bytes()[1]) % TURNS].lock().await;
+        match self.is_stopping.load(Ordering::Relaxed) {
+            true => Err(self.unavailable("it is shut down, or its log has failed; restart it")),
+            false => Ok(turn),
+        }
     }
 
     /// Returns the replica of the group, or checks that this host can take one.
     fn admit(&self, group: GroupId, machine: &str) -> Result<Option<Arc<Replica>>, GroupError> {
-        let (host, max) = (self.parts.identity.node, self.groups_max);
+        let host = self.parts.identity.node;
         match self.replica(group) {
             Ok(replica) if replica.stored.machine == machine => Ok(Some(replica)),
             Ok(replica) => Err(GroupError::other_machine(group, &replica.stored.machine, machine)),
@@ -188,11 +226,8 @@ impl Groups {
                     Quoted(machine)
                 )))
             }
-            Err(_) if self.replicas(GroupId(0), max).len() >= max => {
-                Err(GroupError::Refused(format!(
-                    "host {host} has reached its limit of {max} groups; choose another host, or raise \
-                 `HostOptions::groups_max` and the limit on open files"
-                )))
+            Err(_) if self.count().load(Ordering::Relaxed) >= self.groups_max => {
+                Err(self.at_limit())
             }
             Err(_) => Ok(None),
         }
@@ -229,7 +264,6 @@ impl Groups {
 
     async fn bootstrap(
         &self,
-        turn: &mut Turn<'_>,
         group: GroupId,
         machine: String,
         first: Configuration,
@@ -247,27 +281,49 @@ impl Groups {
         // If the configuration names another incarnation, this host has lost its disk since.
         if first.is_voter_as(self.parts.identity.node, incarnation) {
             let origin = hash(first.voters().iter().filter_map(|voter| Some(voter.incarnation?.0)));
-            self.add(turn, group, machine, origin, incarnation, Some(first)).await?;
+            self.add(group, machine, origin, incarnation, Some(first)).await?;
         }
         Ok(())
     }
 
     async fn add(
         &self,
-        turn: &mut Turn<'_>,
         group: GroupId,
         machine: String,
         origin: u64,
         incarnation: Incarnation,
         first: Option<Configuration>,
     ) -> Result<(), GroupError> {
-        self.remove_files(group).await?;
-        // With a cluster id of its own, the replica refuses the files of any other replica.
-        let env = self.parts.env(group, Some(ClusterId(self.parts.lane(group).random())));
-        let created =
-            FileStorage::create_as(&env, Some(incarnation), first.clone().unwrap_or_default());
-        let identity = created.await.map_err(|error| self.failed(&error))?.identity();
-        self.record(turn, group, Record::Replica(Stored { machine, origin, identity, first })).await
+        let (_place, storage) = (self.take_place()?, self.without_files(group).await?);
+        // With a cluster id of its own, the replica refuses the database of any other replica.
+        let cluster = ClusterId(self.parts.lane(group).random());
+        let identity = Identity { cluster, node: self.parts.identity.node, incarnation };
+        let members = first.clone().unwrap_or_default();
+        let record = Record::Replica(Stored { machine, origin, identity, first });
+        let created = async { storage.create(&record.encode(), identity, members)?.await }.await;
+        created.map_err(|error| self.failed(&error))?;
+        drop(storage);
+        self.follow(group, record);
+        Ok(())
+    }
+
+    /// Counts a replica that is being added, so that concurrent changes keep the limit.
+    fn take_place(&self) -> Result<impl Sized, GroupError> {
+        let before = self.count().fetch_add(1, Ordering::Relaxed);
+        let place = OnDrop(|| _ = self.count().fetch_sub(1, Ordering::Relaxed));
+        if before < self.groups_max { Ok(place) } else { Err(self.at_limit()) }
+    }
+
+    fn count(&self) -> &AtomicUsize {
+        &self.parts.routes.host.replicas
+    }
+
+    fn at_limit(&self) -> GroupError {
+        let (host, max) = (self.parts.identity.node, self.groups_max);
+        GroupError::Refused(format!(
+            "host {host} has reached its limit of {max} groups; choose another host, or raise \
+             `HostOptions::groups_max`"
+        ))
     }
 
     pub(super) async fn restore(
@@ -276,91 +332,94 @@ impl Groups {
         machine: &str,
         backup: PathBuf,
     ) -> Result<(), GroupError> {
-        let (turn, host) = (&mut self.turn().await?, self.parts.identity.node);
+        let (_turn, host) = (self.turn(group).await?, self.parts.identity.node);
         self.admit(group, machine)?;
         if self.slot(group).is_some() {
             return Err(GroupError::Refused(format!(
                 "group {group} exists already; choose a new id"
             )));
         }
-        self.remove_files(group).await?;
+        let (_place, storage) = (self.take_place()?, self.without_files(group).await?);
         let refused = |error: &dyn std::error::Error| GroupError::Refused(with_causes(error));
         let members =
             format!("{host}={}", self.parts.address).parse().map_err(|it| refused(&it))?;
-        let env = self.parts.env(group, None);
+        let (fs, lane, dir) =
+            (&self.parts.fs, self.parts.lane(group), self.parts.log.dir_of(group));
         let source = self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());
-        let copy = move |env: &Env| {
-            let restore = Restore::begin_within(&*env.fs, &env.options.dir)?;
-            restore.copy_between(source, &backup, Arc::clone(&env.fs))
+        let restored = async {
+            let (target, to) = (Arc::clone(fs), dir.clone());
+            let copy =
+                move || Restore::begin_within(&*target, &to)?.copy_between(source, &backup, target);
+            self.blocking(group, "backup", copy).await?;
+            let recovery = Recovery::open(dir, Arc::clone(fs), Arc::clone(lane)).await?;
+            let identity = recovery.begin_cluster_as(host, &members).await?.identity;
+            let (machine, origin) = (machine.to_owned(), identity.incarnation.0);
+            let record = Record::Replica(Stored { machine, origin, identity, first: None });
+            self.blocking(group, "backup", move || {
+                storage.import(&record.encode()).map(|()| record)
+            })
+            .await
         };
-        let recovered = async {
-            env.blocking("backup", copy).await?;
-            Recovery::open(env.options.dir, env.fs, env.runtime)
-                .await?
-                .begin_cluster_as(host, &members)
-                .await
-        };
-        let identity = recovered.await.map_err(|error| refused(&error))?.identity;
-        let stored = Stored {
-            machine: machine.to_owned(),
-            origin: identity.incarnation.0,
-            identity,
-            first: None,
-        };
-        self.record(turn, group, Record::Replica(stored)).await
+        self.follow(group, restored.await.map_err(|error| refused(&error))?);
+        Ok(())
     }
 
     /// Another operation may have added the replica again since the entry `at`. But a leader makes it a
     /// voter only after it has stored a later entry. The status shows this, unless the replica has restarted.
-    async fn delete(
-        &self,
-        turn: &mut Turn<'_>,
-        group: GroupId,
-        run: u64,
-        at: EntryId,
-    ) -> Result<(), GroupError> {
+    async fn delete(&self, group: GroupId, run: u64, at: EntryId) -> Result<(), GroupError> {
         let Ok(replica) = self.replica(group) else { return Ok(()) };
         if replica.run == run && replica.status().last <= at {
             self.stop(group).await?;
             if replica.status().last <= at {
-                self.record(turn, group, Record::Moved).await?;
-                return self.remove_files(group).await;
+                return self.remove(group, Record::Moved).await;
             }
             self.follow(group, Record::Replica(replica.stored.clone()));
         }
         Err(self.unavailable("it has restarted, or another operation has added its replica again"))
     }
 
-    /// Stores the record, and begins to start its replica.
-    async fn record(
-        &self,
-        turn: &mut Turn<'_>,
-        group: GroupId,
-        record: Record,
-    ) -> Result<(), GroupError> {
-        let catalog = turn.as_mut().ok_or_else(|| self.failed(&StorageError::Stopped))?;
-        let written =
-            within(&**self.parts.lane(group), WAIT_MAX, catalog.append(group, &record)).await;
-        let stuck = || self.unavailable("its disk is full or stuck; repair that, and restart it");
-        written.ok_or_else(stuck)?.map_err(|error| self.failed(&error))?;
-        lock(&self.tokens).remove(&group);
-        self.follow(group, record);
-        Ok(())
+    /// Replaces the data of a stopped replica by `record`.
+    async fn remove(&self, group: GroupId, record: Record) -> Result<(), GroupError> {
+        if !matches!(self.slot(group), Some(Slot::Destroyed)) {
+            let deleted = self.parts.log.delete(group, &record.encode()).await;
+            deleted.map_err(|error| self.failed(&error))?;
+            self.follow(group, record);
+        }
+        self.without_files(group).await.map(drop)
     }
 
+    /// Takes a durable record into account, and begins to start its replica.
     fn follow(&self, group: GroupId, record: Record) {
+        lock(&self.tokens).remove(&group);
+        let mut slots = lock(&self.slots);
         let slot = match record {
-            Record::Replica(stored) => Slot::Replica(Replica::start(&self.parts, group, stored)),
+            Record::Replica(_) if self.is_stopping.load(Ordering::Relaxed) => return,
+            Record::Replica(stored) => {
+                self.count().fetch_add(1, Ordering::Relaxed);
+                Slot::Replica(Replica::start(&self.parts, group, stored))
+            }
             Record::Moved => Slot::Moved,
             Record::Destroyed => Slot::Destroyed,
         };
-        lock(&self.slots).insert(group, slot);
+        if let Some(Slot::Replica(_)) = slots.insert(group, slot) {
+            self.count().fetch_sub(1, Ordering::Relaxed);
+        }
     }
 
-    async fn remove_files(&self, group: GroupId) -> Result<(), GroupError> {
-        let remove = |env: &Env| remove_data_dir(&*env.fs, &env.options.dir);
-        let removed = self.parts.env(group, None).blocking("remove segments", remove).await;
-        removed.map_err(|error| self.failed(&error))
+    /// Removes the folder of a group that has no replica, and returns its storage.
+    async fn without_files(&self, group: GroupId) -> Result<GroupStorage, GroupError> {
+        let log = Arc::clone(&self.parts.log);
+        let remove = move || log.storage(group).and_then(|it| it.remove_files().map(|()| it));
+        self.blocking(group, "remove segments", remove).await.map_err(|error| self.failed(&error))
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        name: &str,
+        work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<T, StorageError> {
+        blocking(&**self.parts.lane(group), name, work).await.map_err(|_| StorageError::Stopped)?
     }
 
     fn failed(&self, error: &StorageError) -> GroupError {

@@ -6,29 +6,27 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::channel::oneshot;
-use futures::future::join_all;
 use raft_core::NodeId;
 
-use super::catalog::{CATALOG, Catalog};
 use super::connector::Hosts;
 use super::groups::Groups;
 use super::lanes::Lane;
-use super::replica::{Factory, GroupOptions, Parts, factory, small_files};
+use super::replica::{Factory, GroupOptions, Parts, factory};
 use super::routes::Routes;
 use super::server::Server;
 use super::{GroupId, Host, NO_NAME, Probe, hash};
 use crate::cluster::sockets::{RuntimeKind, Sockets, retry_while_held};
 use crate::storage::fs::{FileSystem, StdFileSystem};
+use crate::storage::shared::SharedLog;
 use crate::storage::{Env, FileStorageOptions, StorageError};
+use crate::sync::Permits;
 use crate::transport::TcpLimits;
-use crate::transport::budget::open_files_max;
 use crate::{Cluster, ClusterId, Options, Ports, Runtime, ServeError, StartError, StateMachine};
 
-const GROUPS_MAX: usize = 1000;
+const GROUPS_MAX: usize = 250_000;
 
-/// A host takes at most one group for this many open files that the process may have. A replica keeps
-/// about four files open, and more with a database or a snapshot. The connections need the rest.
-const OPEN_FILES_PER_GROUP: usize = 16;
+/// The most replicas that read their data at the same time.
+const STARTING_MAX: usize = 64;
 
 /// Starts a [`Host`]. The same call serves for the first start and for all later ones.
 #[derive(Clone)]
@@ -36,7 +34,7 @@ const OPEN_FILES_PER_GROUP: usize = 16;
 pub struct HostOptions {
     cluster: ClusterId,
     id: NodeId,
-    dir: PathBuf,
+    storage: FileStorageOptions,
     sockets: Sockets,
     machines: Vec<(Option<&'static str>, Factory)>,
     options: GroupOptions,
@@ -65,11 +63,11 @@ impl HostOptions {
             let priority = u32::try_from(hash([group.0, id.0]) >> 32).unwrap_or_default();
             Options { priority, divergence_check_entries: 64, ..Options::new(id) }
         });
-        let (dir, machines) = (dir.into(), Vec::new());
+        let (storage, machines) = (FileStorageOptions::new(dir, cluster, id), Vec::new());
         HostOptions {
             cluster,
             id,
-            dir,
+            storage,
             sockets,
             machines,
             options,
@@ -106,8 +104,8 @@ impl HostOptions {
         self
     }
 
-    /// Sets the number of replicas at which the host refuses further ones. Default: 1,000. The host also
-    /// takes at most one for each 16 files that the process may open.
+    /// Sets the number of replicas at which the host refuses further ones. Default: 250,000. Lower it
+    /// if the machines have databases, because each of these keeps files open.
     pub fn groups_max(self, groups_max: usize) -> HostOptions {
         HostOptions { groups_max, ..self }
     }
@@ -153,9 +151,15 @@ impl HostOptions {
         if matches!(self.sockets.runtime, RuntimeKind::Std(_)) {
             self.sockets.share_thread()?;
         }
-        self.groups_max = self.groups_max.min(open_files_max() / OPEN_FILES_PER_GROUP);
         let sockets = self.sockets.clone();
         self.serve_on(Arc::new(StdFileSystem), &sockets, sockets.runtime()).await
+    }
+
+    /// Sets the length of the log's files, so that a test fills many of them.
+    #[doc(hidden)]
+    pub fn segment_bytes(mut self, bytes: u64) -> HostOptions {
+        self.storage.segment_bytes = bytes;
+        self
     }
 
     /// Lets a simulator watch the replicas.
@@ -172,40 +176,57 @@ impl HostOptions {
         ports: &dyn Ports,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Host, ServeError> {
-        let HostOptions { cluster, id, dir, sockets, machines, options, groups_max, probe } = self;
+        let HostOptions { cluster, id, storage, sockets, machines, options, groups_max, probe } =
+            self;
         let Some(address) = sockets.cluster.address(id).map(str::to_owned) else {
             return Err(ServeError::NotAMember { id, cluster: sockets.cluster });
         };
         let machines = by_name(machines).map_err(StartError::Options)?;
-        let storage = small_files(FileStorageOptions::new(dir.join(CATALOG), cluster, id));
         let env = Env::new(storage, Arc::clone(&fs), Arc::clone(&runtime));
         let is_locked = |error: &_| matches!(error, StorageError::InUse { .. });
-        let open = || Catalog::open(&dir, env.clone());
-        let (catalog, records) = retry_while_held(&*runtime, is_locked, open).await?;
+        let open = || env.blocking("open storage", SharedLog::open);
+        let log = retry_while_held(&*runtime, is_locked, open).await?;
+        let records = Groups::records(&log, &env.options.dir)?;
 
-        let identity = catalog.identity();
+        let (identity, starting) = (log.identity, Permits::new(STARTING_MAX));
         let routes =
             Routes::new(id, ports.listen(identity).await?, &sockets.cluster, Arc::clone(&runtime));
         let (hosts, lanes) =
             (Hosts::new(ports.connector(Some(cluster))), Lane::start_all(&runtime));
-        let parts =
-            Parts { identity, address, dir, fs, lanes, routes, hosts, machines, options, probe };
-        let groups = Arc::new(Groups::new(parts, catalog, groups_max));
+        let parts = Parts {
+            identity,
+            address,
+            log,
+            starting,
+            fs,
+            lanes,
+            routes,
+            hosts,
+            machines,
+            options,
+            probe,
+        };
+        let groups = Arc::new(Groups::new(parts, groups_max));
+        groups.parts.log.start();
         groups.resume(records).await;
         groups.parts.routes.start(Arc::new(Server::new(Arc::clone(&groups))));
         super::beats::start(&groups.parts, &runtime);
         // If the caller drops this future, it gets no handle with which it could stop the host.
         let (host, (started, is_started)) = (Host(Arc::clone(&groups)), oneshot::channel());
-        let watched = host.clone();
-        runtime.spawn(
-            "start",
-            Box::pin(async move {
-                if is_started.await.is_err() {
-                    watched.shutdown().await;
-                }
-            }),
-        );
-        join_all(host.groups().iter().map(|it| groups.tried(it.id))).await;
+        let (watched, failure) = (Arc::downgrade(&groups), groups.parts.log.failure());
+        let unowned = host.clone();
+        let watch = async move {
+            if is_started.await.is_err() {
+                return unowned.shutdown().await;
+            }
+            drop(unowned);
+            // A sleeping replica writes nothing, so it would not notice the failure.
+            if let Some(groups) = failure.await.and_then(|_| watched.upgrade()) {
+                groups.stop_replicas().await;
+            }
+        };
+        runtime.spawn("host", Box::pin(watch));
+        groups.all_tried().await;
         let _ = started.send(());
         Ok(host)
     }
@@ -227,7 +248,7 @@ impl fmt::Debug for HostOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HostOptions")
             .field("id", &self.id)
-            .field("dir", &self.dir)
+            .field("dir", &self.storage.dir)
             .finish_non_exhaustive()
     }
 }

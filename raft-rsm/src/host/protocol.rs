@@ -10,7 +10,7 @@ use raft_core::{Configuration, EntryId, Member, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{GroupError, GroupId, GroupStatus};
+use super::{GroupError, GroupId, GroupStatus, HostStatus};
 
 /// Takes the place of the protocol version in the messages of single nodes.
 const MARK: u8 = b'H';
@@ -26,6 +26,8 @@ pub(super) enum Request {
     /// Asks for the statuses from this group on.
     List(GroupId),
     Change(GroupId, Change),
+    /// Asks for the totals of the host.
+    Status,
 }
 
 /// The steps of the operations in `client.rs`. Each step may arrive late or twice.
@@ -63,6 +65,7 @@ pub(super) enum Answer {
     Statuses(Vec<GroupStatus>),
     Reserved(Reservation),
     Joined(Member),
+    Host(Box<HostStatus>),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

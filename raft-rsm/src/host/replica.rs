@@ -2,7 +2,6 @@
 
 use std::any::{Any, type_name};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -11,29 +10,36 @@ use futures::channel::oneshot;
 use futures::future::{BoxFuture, Either, Shared, select};
 use raft_core::Member;
 
-use super::catalog::{GROUPS, Stored};
 use super::connector::Hosts;
 use super::lanes::LANES;
+use super::record::Stored;
 use super::routes::Routes;
 use super::{GroupError, GroupId, GroupStatus, Probe, hash};
-use crate::cluster::begin::reopen;
+use crate::cluster::restart::{await_source, other_nodes};
+use crate::replica::raft::database::last_in;
 use crate::runtime::{blocking, within};
+use crate::storage::StorageError;
 use crate::storage::fs::FileSystem;
-use crate::storage::{Env, FileStorageOptions, StorageError};
-use crate::sync::lock;
+use crate::storage::shared::SharedLog;
+use crate::sync::{Permit, Permits, lock};
 use crate::{
-    ClusterId, Identity, Incarnation, Options, Raft, Runtime, ServeError, StateMachine, Status,
+    Identity, Incarnation, Options, Raft, Runtime, ServeError, StateMachine, Status, Storage,
     with_causes,
 };
 
 /// The pause after a start that has failed, for example on a full disk or without a voter for a repair.
 const START_AGAIN: Duration = Duration::from_secs(5);
 
+const NO_SOURCE: &str = "no other voter that answers has the data; start the other hosts of the group, \
+                         or restore a backup under a new id";
+
 /// The parts of a host that its replicas use.
 pub(super) struct Parts {
     pub(super) identity: Identity,
     pub(super) address: String,
-    pub(super) dir: PathBuf,
+    pub(super) log: Arc<SharedLog>,
+    /// Limits how many replicas start at the same time.
+    pub(super) starting: Arc<Permits>,
     pub(super) fs: Arc<dyn FileSystem>,
     pub(super) lanes: [Arc<dyn Runtime>; LANES],
     pub(super) routes: Arc<Routes>,
@@ -55,20 +61,9 @@ impl Parts {
         &self.lanes[usize::from(hash([group.0]).to_le_bytes()[0]) % LANES]
     }
 
-    pub(super) fn env(&self, group: GroupId, cluster: Option<ClusterId>) -> Env {
-        let dir = self.dir.join(GROUPS).join(group.to_string());
-        let options = small_files(FileStorageOptions::new(dir, cluster, self.identity.node));
-        Env::new(options, Arc::clone(&self.fs), Arc::clone(self.lane(group)))
-    }
-
     pub(super) fn member(&self, incarnation: Incarnation) -> Member {
         Member::of_incarnation(self.identity.node, incarnation, &self.address)
     }
-}
-
-/// The reserve and the zeroes ahead of a log follow from these sizes, and each group has its own.
-pub(super) fn small_files(options: FileStorageOptions) -> FileStorageOptions {
-    FileStorageOptions { segment_bytes: 1024 * 1024, preallocate_bytes: 32 * 1024, ..options }
 }
 
 pub(super) struct Replica {
@@ -91,13 +86,13 @@ struct State {
 }
 
 trait AnyRaft: Any + Send {
-    fn status(&self) -> Status;
+    fn read_status(&self, read: &mut dyn FnMut(&Status));
     fn is_asleep(&self) -> bool;
 }
 
 impl<M: StateMachine> AnyRaft for Raft<M> {
-    fn status(&self) -> Status {
-        Raft::status(self)
+    fn read_status(&self, read: &mut dyn FnMut(&Status)) {
+        Raft::read_status(self, read);
     }
 
     fn is_asleep(&self) -> bool {
@@ -106,7 +101,7 @@ impl<M: StateMachine> AnyRaft for Raft<M> {
 }
 
 impl Replica {
-    /// Begins to start the replica from its data directory.
+    /// Begins to start the replica from its stored data.
     pub(super) fn start(parts: &Arc<Parts>, group: GroupId, stored: Stored) -> Arc<Replica> {
         let [(try_ends, tried), (ends, ended), (stop, stopped)] =
             [(); 3].map(|()| oneshot::channel());
@@ -131,9 +126,10 @@ impl Replica {
         replica
     }
 
-    pub(super) async fn stop(&self) {
+    /// Begins to stop the replica at once. The future completes when it has stopped.
+    pub(super) fn stop(&self) -> impl Future<Output = ()> + use<> {
         lock(&self.state).stop = None;
-        let _ = self.ended.clone().await;
+        self.ended.clone().map(drop)
     }
 
     pub(super) fn raft<M: StateMachine>(&self) -> Result<Raft<M>, GroupError> {
@@ -153,33 +149,28 @@ impl Replica {
 
     pub(super) fn status(&self) -> GroupStatus {
         let state = lock(&self.state);
-        let known = state.raft.as_ref().map(|raft| raft.status());
-        let (leader, configuration, waits_for, term, last, commit) =
-            known.map_or_else(Default::default, |it| {
-                (
-                    it.leader.filter(|_| it.running),
-                    it.configuration,
-                    it.waits_for,
-                    it.term,
-                    it.last,
-                    it.commit,
-                )
-            });
-        let problem =
-            state.problem.clone().or(waits_for.map(|text| format!("it waits for {text}")));
-        GroupStatus {
+        let mut status = GroupStatus {
             id: self.group,
             machine: self.stored.machine.clone(),
-            leader,
-            configuration,
+            leader: None,
+            configuration: Default::default(),
             asleep: state.raft.as_ref().is_some_and(|raft| raft.is_asleep()),
-            problem,
+            problem: state.problem.clone(),
             origin: self.stored.origin,
             run: self.run,
-            term,
-            last,
-            commit,
-        }
+            term: Default::default(),
+            last: Default::default(),
+            commit: Default::default(),
+        };
+        let mut copy = |it: &Status| {
+            status.leader = it.leader.filter(|_| it.running);
+            status.configuration.clone_from(&it.configuration);
+            let waits_for = it.waits_for.as_ref().map(|text| format!("it waits for {text}"));
+            status.problem = status.problem.take().or(waits_for);
+            (status.term, status.last, status.commit) = (it.term, it.last, it.commit);
+        };
+        state.raft.iter().for_each(|raft| raft.read_status(&mut copy));
+        status
     }
 
     fn cannot_start(&self, problem: String) {
@@ -205,7 +196,11 @@ async fn run<M: StateMachine>(
     mut stop: oneshot::Receiver<()>,
 ) {
     let raft = loop {
-        match launch(Arc::clone(&make), &parts, &replica).await {
+        let Either::Right((permit, _)) = select(&mut stop, parts.starting.acquire()).await else {
+            return;
+        };
+        // The future is large, and the task of a running replica must be small.
+        match launch(Arc::clone(&make), &parts, &replica, permit.ok()).boxed().await {
             Ok(raft) => break raft,
             Err(problem) => replica.cannot_start(problem),
         }
@@ -222,7 +217,7 @@ async fn run<M: StateMachine>(
         (state.raft, state.problem, state.tried) = (Some(Box::new(raft.clone()) as _), None, None);
     }
     if let Either::Left(_) = select(stop, raft.stopped().boxed()).await {
-        raft.shutdown().await;
+        raft.shutdown().boxed().await;
     }
     let reason = raft.stopped().await;
     parts.probe.iter().for_each(|probe| probe.stopped(replica.group, &reason));
@@ -235,21 +230,40 @@ async fn launch<M: StateMachine>(
     make: Make<M>,
     parts: &Parts,
     replica: &Replica,
+    mut permit: Option<Permit>,
 ) -> Result<Raft<M>, String> {
     let (group, identity) = (replica.group, replica.stored.identity);
-    let (env, connector) = (parts.env(group, Some(identity.cluster)), parts.hosts.of_group(group));
-    let (runtime, options) = (Arc::clone(&env.runtime), Arc::clone(&parts.options));
-    let made =
-        blocking(&*runtime, "open database", move || (Some(make(group)), options(group))).await;
-    let (mut machine, options) =
-        made.map_err(|_| "the function for its machine or its options has panicked")?;
+    let (runtime, connector) = (Arc::clone(parts.lane(group)), parts.hosts.of_group(group));
+    let (log, options) = (Arc::clone(&parts.log), Arc::clone(&parts.options));
+    let open = move || {
+        let (storage, mut machine) = (log.storage(group)?, make(group));
+        let has_database = machine.database().is_some();
+        let database = has_database.then(|| last_in(&mut machine, &storage.state_folder()));
+        let damage = storage.verify(database.transpose()?)?;
+        Ok::<_, StorageError>((storage, damage, machine, options(group)))
+    };
+    let opened = blocking(&*runtime, "open storage", open).await;
+    let opened = opened.map_err(|_| "the function for its machine or its options has panicked")?;
     let started = async {
-        let storage = Arc::new(reopen(&mut machine, env, &*connector).await?);
+        let (storage, damage, machine, options) = opened?;
+        if let Some(damage) = damage {
+            // The search can take seconds.
+            permit = None;
+            let wanted = (identity, damage.last, &damage.error);
+            let found = match other_nodes(identity, &damage.members, &*connector) {
+                Ok(others) => await_source(&others, wanted, &*connector, &*runtime).await.is_ok(),
+                Err(_) => false,
+            };
+            if !found {
+                return Err(damage.error.with_advice(NO_SOURCE).into());
+            }
+            storage.repair(damage).await?;
+        }
+        let storage: Arc<dyn Storage> = Arc::new(storage);
         let storage = match &parts.probe {
             Some(probe) => probe.storage(group, identity.incarnation, storage),
             None => storage,
         };
-        let machine = machine.ok_or(StorageError::Stopped)?;
         let transport = parts.routes.of_group(group);
         Ok(Raft::start_with_connector(options, machine, storage, transport, runtime, connector)
             .await?)

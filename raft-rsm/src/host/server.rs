@@ -8,7 +8,7 @@ use futures::FutureExt;
 
 use super::groups::Groups;
 use super::protocol::{self, Answer, Change, LISTED_MAX, Outcome, Request};
-use super::{GroupError, GroupId, NO_NAME};
+use super::{GroupError, GroupId, HostStatus, NO_NAME};
 use crate::codec::protocol::{Failure, encode_response, is_for_machine, split_service};
 use crate::transport::{Reply, Service};
 use crate::{Access, Principal};
@@ -44,7 +44,9 @@ impl Server {
             return Ok(());
         };
         let access = match request {
-            Request::Replica(_) | Request::Describe(_) | Request::List(_) => Access::Read,
+            Request::Replica(_) | Request::Describe(_) | Request::List(_) | Request::Status => {
+                Access::Read
+            }
             Request::Change(..) => Access::Operator,
         };
         if let Some(Err(problem)) = client.map(|client| client.require(access)) {
@@ -70,6 +72,7 @@ impl Server {
             Request::List(from) => {
                 answer(reply, &Ok(Answer::Statuses(groups.list(from, LISTED_MAX))))
             }
+            Request::Status => answer(reply, &Ok(Answer::Host(HostStatus::of(groups).into()))),
             Request::Change(group, change) => self.change(group, change, reply),
         }
         Ok(())

@@ -4,7 +4,6 @@
 //! The task ends when the client ends the backup or falls silent, or when the node stops.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,8 +17,8 @@ use raft_core::Role;
 use crate::codec::protocol::{self, BackupRequest, Begun, Chunk, Failure};
 use crate::replica::handle::Handle;
 use crate::runtime::{blocking, within};
+use crate::storage::StorageError;
 use crate::storage::backup::Source;
-use crate::storage::fs::FileSystem;
 use crate::sync::{Watch, Watcher, lock};
 use crate::transport::Reply;
 use crate::{Options, Runtime, Status, Storage, with_causes};
@@ -36,8 +35,11 @@ const CHECK_DISK_EACH: Duration = Duration::from_millis(5);
 
 type Read = (Chunk, Reply);
 
+/// Opens the files of a backup. It blocks.
+type Open = Arc<dyn Fn() -> Result<Source, StorageError> + Send + Sync>;
+
 pub(crate) struct Backups {
-    data_dir: Option<(Arc<dyn FileSystem>, PathBuf)>,
+    source: Option<Open>,
     chunk_bytes_max: usize,
     /// How long a backup waits for the node's own disk.
     write_stall_max: Duration,
@@ -49,8 +51,14 @@ impl Backups {
     pub(crate) fn new(storage: &dyn Storage, options: &Options) -> Backups {
         // The options guarantee that the transport carries a chunk of a snapshot.
         let chunk_bytes_max = options.snapshot_chunk_bytes.min(CHUNK_BYTES_MAX);
-        let (data_dir, write_stall_max) = (storage.data_dir(), options.core.write_stall_max);
-        Backups { data_dir, chunk_bytes_max, write_stall_max, open: Mutex::default() }
+        let source = match storage.on_host() {
+            Some(group) => Some(Arc::new(move || group.export()) as Open),
+            None => {
+                storage.data_dir().map(|(fs, dir)| Arc::new(move || Source::open(&fs, &dir)) as _)
+            }
+        };
+        let write_stall_max = options.core.write_stall_max;
+        Backups { source, chunk_bytes_max, write_stall_max, open: Mutex::default() }
     }
 
     pub(crate) fn serve(&self, request: BackupRequest, reply: Reply, handle: &Handle) {
@@ -69,7 +77,7 @@ impl Backups {
     }
 
     fn begin(&self, reply: Reply, handle: &Handle) {
-        let Some((fs, dir)) = self.data_dir.clone() else {
+        let Some(source) = self.source.clone() else {
             return refuse(
                 reply,
                 "its storage has no data directory; use the tools of that storage",
@@ -96,7 +104,7 @@ impl Backups {
             if within(&*for_task, write_stall_max, written).await.is_none() {
                 tracing::warn!(%node, "the disk is stuck, so the backup lacks the latest commands; back up another node");
             }
-            let opened = blocking(&*for_task, "backup", move || Source::open(&fs, &dir)).await;
+            let opened = blocking(&*for_task, "backup", move || source()).await;
             match opened {
                 Ok(Ok(source)) => {
                     let begun =

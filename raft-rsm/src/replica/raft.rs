@@ -46,6 +46,11 @@ pub struct Raft<M: StateMachine> {
 }
 
 impl<M: StateMachine> Raft<M> {
+    /// Reads the status without copying it.
+    pub(crate) fn read_status(&self, read: &mut dyn FnMut(&Status)) {
+        self.handle.published.read(read);
+    }
+
     pub(crate) fn is_asleep(&self) -> bool {
         let link = self.handle.transport().and_then(|transport| transport.host_link());
         link.is_some_and(|link| link.published().is_asleep)

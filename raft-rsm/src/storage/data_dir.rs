@@ -294,7 +294,7 @@ fn without_identity(path: &Path, names: &[String]) -> StorageError {
 }
 
 /// Returns whether a data directory can be created beside the file with this name.
-pub(crate) fn is_clutter(name: &str) -> bool {
+pub(super) fn is_clutter(name: &str) -> bool {
     name == LOCK
         || name.starts_with('.')
         || CLUTTER.iter().any(|clutter| clutter.eq_ignore_ascii_case(name))
@@ -443,17 +443,6 @@ pub(super) fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageEr
         fs.remove(&path).map_err(StorageError::io("remove", &path))?;
     }
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
-}
-
-/// Removes a data directory in any state, if it exists. Fails while a node or one of its tasks uses it.
-pub(crate) fn remove_data_dir(fs: &dyn FileSystem, path: &Path) -> Result<(), StorageError> {
-    let names = empty_if_missing(fs.list(path)).map_err(StorageError::io("list", path))?;
-    if names.is_empty() {
-        return Ok(());
-    }
-    drop(take_lock(fs, path)?);
-    fs.remove_all(path).map_err(StorageError::io("remove", path))?;
-    sync_parent(fs, path.parent().unwrap_or(path))
 }
 
 fn write_temporary(fs: &dyn FileSystem, dir: &Path, owner: &Owner) -> Result<(), StorageError> {

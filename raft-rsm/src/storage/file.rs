@@ -165,7 +165,7 @@ impl Inner {
 
 /// Returns the first write of each node that founds a cluster automatically. All these nodes start
 /// in term 1, so no leader creates another entry with the same id.
-fn first_write(configuration: Configuration) -> Write {
+pub(super) fn first_write(configuration: Configuration) -> Write {
     let id = EntryId::new(Term(1), LogIndex(1));
     // A sole voter leads at once only if its configuration is committed.
     let commit = if configuration.voters().len() == 1 { id.index } else { LogIndex::ZERO };

@@ -65,9 +65,14 @@ impl LogState {
     }
 
     pub(super) fn first_start(configuration: Configuration) -> LogState {
-        let Restored { incarnation: _, hard_state, start, terms, configurations, snapshot: _ } =
-            Restored::first_start(configuration);
-        LogState { hard_state, start, terms, configurations }
+        LogState::of(Restored::first_start(configuration)).0
+    }
+
+    /// The reverse of [`LogState::restored`].
+    pub(super) fn of(restored: Restored) -> (LogState, Option<SnapshotMeta>) {
+        let Restored { incarnation: _, hard_state, start, terms, configurations, snapshot } =
+            restored;
+        (LogState { hard_state, start, terms, configurations }, snapshot)
     }
 
     /// Returns the state from which a node restarts.

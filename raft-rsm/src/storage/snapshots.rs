@@ -13,7 +13,8 @@ use std::sync::{Arc, Mutex};
 
 use raft_core::{EntryId, LogIndex, SnapshotMeta, Term};
 
-use self::image::{ImageReader, ImageWriter};
+use self::image::ImageReader;
+pub(super) use self::image::ImageWriter;
 use super::data_dir::{DataDir, SNAPSHOTS, STATE, create_dirs};
 use super::file_check::{readable, unchanged};
 use super::fs::{FileSystem, empty_if_missing};
@@ -188,10 +189,7 @@ pub(super) fn verify(
             database.map(|saved| saved >= last.index),
             image.len_bytes(),
         ) {
-            (Some(false), STUB_BYTES) => {
-                let problem = "the database is lost or damaged, or comes from an old copy, or must still be moved here";
-                Err(StorageError::damaged(&dir.with_file_name(STATE), 0, problem))
-            }
+            (Some(false), STUB_BYTES) => Err(lost_database(&dir.with_file_name(STATE))),
             (_, STUB_BYTES) | (Some(false) | None, _) => image.verify(),
             (Some(true), _) => Ok(image.meta().clone()),
         };
@@ -203,6 +201,13 @@ pub(super) fn verify(
     Ok(verified)
 }
 
+/// The error for a stub that the database in `folder` does not reach.
+pub(super) fn lost_database(folder: &Path) -> StorageError {
+    let problem =
+        "the database is lost or damaged, or comes from an old copy, or must still be moved here";
+    StorageError::damaged(folder, 0, problem)
+}
+
 /// Returns the file name of the snapshot that ends with entry `last`.
 pub(super) fn name(last: EntryId) -> String {
     format!("{:020}-{:020}{SUFFIX}", last.index.0, last.term.0)
@@ -210,7 +215,7 @@ pub(super) fn name(last: EntryId) -> String {
 
 /// Returns the id of the last entry of a snapshot, which the name of its file contains. Returns
 /// `None` if the file is not a snapshot.
-fn id(of: &str) -> Option<EntryId> {
+pub(super) fn id(of: &str) -> Option<EntryId> {
     let (index, term) = of.strip_suffix(SUFFIX)?.split_once('-')?;
     let id = EntryId::new(Term(term.parse().ok()?), LogIndex(index.parse().ok()?));
     (name(id) == of).then_some(id)

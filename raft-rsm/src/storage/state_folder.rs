@@ -8,19 +8,31 @@ use super::data_dir::{
     DataDir, IDENTITY, STATE, clear_dir, create_dirs, is_clutter, read_identity,
 };
 use super::fs::{FileSystem, empty_if_missing};
-use super::{Env, StorageError, reserve};
+use super::{Env, Storage, StorageError, reserve};
 use crate::ClusterId;
 
 /// All methods block.
 pub(crate) struct StateFolder {
     fs: Arc<dyn FileSystem>,
     pub(crate) path: PathBuf,
+    /// The result of [`StateFolder::clusters`] on a host, where a replica has no file `identity`.
+    clusters: Option<Vec<ClusterId>>,
 }
 
 impl StateFolder {
     /// Names the folder in the data directory `dir`. The folder need not exist.
     pub(crate) fn new(fs: Arc<dyn FileSystem>, dir: &Path) -> StateFolder {
-        StateFolder { fs, path: dir.join(STATE) }
+        StateFolder { fs, path: dir.join(STATE), clusters: None }
+    }
+
+    /// Returns the folder that `storage` offers to a database.
+    pub(crate) fn of(storage: &dyn Storage) -> Option<StateFolder> {
+        let on_host = storage.on_host().map(|group| group.state_folder());
+        on_host.or_else(|| storage.data_dir().map(|(fs, dir)| StateFolder::new(fs, &dir)))
+    }
+
+    pub(super) fn with_clusters(self, clusters: Vec<ClusterId>) -> StateFolder {
+        StateFolder { clusters: Some(clusters), ..self }
     }
 
     /// Checks and locks the data directory of a node that restarts, and calls `work` meanwhile.
@@ -60,6 +72,9 @@ impl StateFolder {
     /// Returns the cluster id of the data directory, and then its ids before its recoveries. The list is
     /// empty if the identity cannot be read.
     pub(crate) fn clusters(&self) -> Vec<ClusterId> {
+        if let Some(clusters) = &self.clusters {
+            return clusters.clone();
+        }
         let owner = read_identity(&*self.fs, &self.path.with_file_name(IDENTITY));
         let identities =
             owner.into_iter().flat_map(|it| [it.identity].into_iter().chain(it.former));

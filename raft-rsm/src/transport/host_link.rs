@@ -26,6 +26,8 @@ pub(crate) struct HostParts {
     pub(crate) sending: Arc<Permits>,
     /// The first replica's `Options::snapshot_bytes_per_second_max` limits all transfers together.
     pub(crate) pace: OnceLock<Arc<Pace>>,
+    /// The number of replicas, with those that are being added.
+    pub(crate) replicas: AtomicUsize,
     /// The size of the log entries that the replicas keep in memory.
     pub(crate) tail_bytes: AtomicUsize,
     /// The shortest heartbeat interval and election timeout of all replicas since the start.
@@ -35,8 +37,8 @@ pub(crate) struct HostParts {
 impl HostParts {
     pub(crate) fn new(contacts: Contacts) -> Arc<HostParts> {
         let (offering, sending) = (Permits::new(OFFERING_MAX), Permits::new(SNAPSHOTS_SENDING_MAX));
-        let (pace, tail_bytes, timing) = Default::default();
-        Arc::new(HostParts { contacts, offering, sending, pace, tail_bytes, timing })
+        let (pace, replicas, tail_bytes, timing) = Default::default();
+        Arc::new(HostParts { contacts, offering, sending, pace, replicas, tail_bytes, timing })
     }
 }
 

@@ -198,7 +198,7 @@ fn client_follows_a_group_to_an_unlisted_host() {
     assert_eq!(block_on(session.propose(&1)), Ok(6));
 
     site.create(ONE, &[1]).unwrap();
-    assert!(site.hosts[&1].groups().is_empty() && !site.path("1/groups/1").exists());
+    assert_eq!(site.hosts[&1].groups(), []);
     block_on(site.client.place(ONE, &ids(&[1]))).unwrap();
     assert_eq!(block_on(session.propose(&1)), Ok(7));
 }
@@ -256,16 +256,20 @@ fn id_of_a_group_is_not_used_twice() {
 #[test]
 fn damaged_log_of_one_group_is_repaired() {
     let mut site = Site::new(3);
-    site.create(ONE, &[1, 2, 3]).unwrap();
-    site.wait_for(ONE, 1, site.add(ONE, 5));
+    let rare = 0x1234_5678_9abc;
+    [ONE, TWO].into_iter().for_each(|group| site.create(group, &[1, 2, 3]).unwrap());
+    site.wait_for(ONE, 1, site.add(ONE, rare));
+    site.wait_for(TWO, 1, site.add(TWO, 5));
     site.stop(1);
-    let segment = Inspection::of(&site.path("1/groups/1")).unwrap().segments.pop().unwrap();
-    let mut bytes = fs::read(&segment.path).unwrap();
-    bytes[usize::try_from(segment.bytes).unwrap() / 2] ^= 1;
-    fs::write(segment.path, bytes).unwrap();
-    assert!(Inspection::of(&site.path("1/groups/1")).unwrap().damage.is_some());
+    let segment = fs::read_dir(site.path("1/shared/log")).unwrap().next().unwrap().unwrap().path();
+    let (mut bytes, command) = (fs::read(&segment).unwrap(), postcard::to_allocvec(&rare).unwrap());
+    let at = bytes.windows(command.len()).rposition(|it| it == command).unwrap();
+    bytes[at] ^= 1;
+    fs::write(segment, bytes).unwrap();
     site.start(1, |it| it);
     site.wait_for(ONE, 1, site.add(ONE, 1));
+    site.wait_for(TWO, 1, 5);
+    assert_eq!(block_on(site.client.status(NodeId(1))).unwrap().problems, 0);
 }
 
 #[test]
@@ -301,6 +305,9 @@ fn backups_of_a_single_node_and_of_a_group_become_groups() {
         .unwrap();
     restore(TWO, "second").unwrap();
     assert_eq!(site.add(TWO, 1), 7);
+    block_on(site.client.destroy(TWO)).unwrap();
+    let folders = fs::read_dir(site.path("2/groups")).unwrap().map(|it| it.unwrap().file_name());
+    assert_eq!(Vec::from_iter(folders), ["1"]);
 }
 
 #[test]
@@ -327,7 +334,6 @@ fn bad_requests_get_definite_errors() {
     assert_eq!(refusal(TWO), GroupError::Unknown(TWO).to_string());
 
     block_on(client.destroy(ONE)).unwrap();
-    assert!(!site.path("1/groups/1").exists());
     site.stop(1);
     site.start(1, |it| it);
     assert_eq!(site.create(ONE, &[1]), Err(GroupError::Destroyed(ONE)));
@@ -362,8 +368,8 @@ fn host_refuses_a_directory_that_is_not_its_own() {
     let without_machines = start(CLUSTER, 1, &own).unwrap();
     assert_fails(without_machines.group::<Sum>(ONE), "does not have its machine");
     block_on(without_machines.shutdown());
-    fs::remove_dir_all(own.join("catalog")).unwrap();
-    assert_fails(start(CLUSTER, 1, &own), "but no catalog");
+    fs::rename(own.join("shared"), own.join("other")).unwrap();
+    assert_fails(start(CLUSTER, 1, &own), "but no shared log");
 }
 
 #[test]
@@ -388,4 +394,21 @@ fn groups_sleep_and_a_returning_host_catches_up_by_itself() {
     }
     eventually("sleep with host 1", || all_sleep(&site));
     assert_fails(site.create(GroupId(u64::MAX), &[1]), "is reserved");
+}
+
+#[test]
+fn removed_log_stops_all_replicas_even_in_their_sleep() {
+    let site = Site::new(3);
+    (0..6).for_each(|group| site.create(GroupId(group), &[1, 2, 3]).unwrap());
+    eventually("sleep", || (site.hosts[&1].status().asleep == 6).then_some(()));
+    fs::remove_dir_all(site.path("1/shared/log")).unwrap();
+    let status =
+        eventually("the stop", || Some(site.hosts[&1].status()).filter(|it| it.problems == 6));
+    assert!(status.failure.unwrap().contains("removed or renamed"));
+    assert_eq!(status.attention.len(), 6);
+    eventually("other leaders", || {
+        let leaders = site.hosts[&2].status().leaders;
+        (leaders.values().sum::<usize>() == 6 && !leaders.contains_key(&NodeId(1))).then_some(())
+    });
+    assert_fails(site.hosts[&1].group::<Sum>(GroupId(9)), "no replica");
 }

@@ -58,3 +58,5 @@ mod transport_tcp;
 mod transport_tokio;
 mod traps;
 mod traps_table;
+
+use raft_rsm::storage::fs;

@@ -6,11 +6,18 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use raft_rsm::storage::fs::{File, FileSystem, Lock};
-
-use crate::storage_stand::mix;
+// The unit tests of the shared log include this file too, and have no crate `raft_rsm`.
+use super::fs::{File, FileSystem, Lock};
 
 const SECTOR_BYTES: usize = 64;
+
+/// Returns the number that SplitMix64 generates from `seed`.
+pub(crate) fn mix(seed: u64) -> u64 {
+    let z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
+    let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    z ^ (z >> 31)
+}
 
 /// All clones share the same disk.
 #[derive(Clone, Debug)]

@@ -11,6 +11,7 @@ use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
 use raft_rsm::{ClusterId, Runtime};
 
 use crate::storage_disk::TestDisk;
+pub(crate) use crate::storage_disk::mix;
 
 /// Runs blocking work at once, on the thread of the caller. The task that syncs the log's sync
 /// marker never runs, so each power failure may lose the marker's latest change.
@@ -52,14 +53,6 @@ impl Runtime for InlineRuntime {
     fn random(&self) -> u64 {
         mix(self.drawn.fetch_add(1, Ordering::Relaxed))
     }
-}
-
-/// Returns the number that SplitMix64 generates from `seed`.
-pub(crate) fn mix(seed: u64) -> u64 {
-    let z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
 }
 
 pub(crate) fn options() -> FileStorageOptions {

@@ -13,7 +13,7 @@ use raft_sim::hosts::{FAULTS_END, World, run_seeds};
 
 use self::checks::{Chain, Checks};
 
-const GROUPS: [GroupId; 4] = [GroupId(0), GroupId(1), GroupId(2), GroupId(u64::MAX)];
+const GROUPS: [GroupId; 4] = [GroupId(0), GroupId(1), GroupId(2), GroupId(u64::MAX - 1)];
 const DESTROYED: GroupId = GROUPS[1];
 
 /// Appends unique commands to all groups, and reads them.

@@ -22,6 +22,11 @@ use crate::transport::host_link::{Delivered, HostInputs, Published};
 /// Above this size of the log entries in the memory of a host, each replica drops its durable ones.
 const TAIL_BYTES_MAX: usize = 256 * 1024 * 1024;
 
+/// The replicas of a host share this budget for the growth of their logs between two snapshots. The host
+/// keeps the place of each write in memory, and reads the whole log at its start.
+const LOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
+const LOG_SHARE_BYTES_MIN: u64 = 8 * 1024;
+
 /// A woken replica that does not sleep again lets the next one wake after this many election timeouts.
 const WAKING_TIMEOUTS: u32 = 4;
 
@@ -92,6 +97,8 @@ impl OnHost {
     ) {
         let (link, now, term) = (&*self.link, state.now, state.node.term());
         self.changes = link.host.contacts.changes();
+        let replicas = link.host.replicas.load(Ordering::Relaxed).max(1) as u64;
+        state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
         self.has_worked |= !batch.packets.is_empty() || !batch.requests.is_empty();
         if !batch.requests.is_empty() {
             self.published.awaited_until = state.after(state.options.request_timeout);

@@ -25,6 +25,8 @@ pub(super) struct State {
     pub(super) now: Duration,
     /// The result of [`crate::Storage::log_bytes`] when the current round began.
     pub(super) log_bytes: u64,
+    /// A host lowers [`Options::snapshot_log_bytes`] to this share of its budget.
+    pub(super) log_share_bytes: u64,
     /// When the write in progress began.
     pub(super) writing_since: Option<Duration>,
     /// The last entry that the state will contain once the applier has finished its queue.
@@ -92,6 +94,7 @@ impl State {
             options,
             now,
             log_bytes: 0,
+            log_share_bytes: u64::MAX,
             writing_since: None,
             queued: LogIndex::ZERO,
             applied: LogIndex::ZERO,

@@ -37,7 +37,7 @@ impl Loaded {
         (log, lost): (&mut Restored, Option<EntryId>),
     ) -> Result<Loaded, StartError> {
         let saved = if machine.commits() { None } else { machine.saved_bookmark() };
-        let folder = storage.data_dir().map(|(fs, dir)| StateFolder::new(fs, &dir));
+        let folder = StateFolder::of(&**storage);
         let (home, advice) = match (&saved, &folder) {
             (None, _) if !machine.commits() => {
                 return Ok(Loaded { machine, database: None, home: Home::Snapshots });

@@ -57,7 +57,7 @@ fn blocks_bytes(image_bytes: u64) -> u64 {
 }
 
 #[derive(Debug)]
-pub(super) struct ImageWriter {
+pub(in super::super) struct ImageWriter {
     file: Arc<dyn File>,
     image_bytes: u64,
     /// The number of bytes that were written to the file.
@@ -73,7 +73,7 @@ pub(super) struct ImageWriter {
 }
 
 impl ImageWriter {
-    pub(super) fn new(file: Arc<dyn File>, is_received: bool) -> ImageWriter {
+    pub(in super::super) fn new(file: Arc<dyn File>, is_received: bool) -> ImageWriter {
         ImageWriter {
             file,
             image_bytes: 0,
@@ -84,21 +84,6 @@ impl ImageWriter {
             block: Vec::with_capacity(BLOCK_BYTES + CHECKSUM_BYTES),
             failed: false,
         }
-    }
-
-    /// Adds as much of `data` to the image as fits into the current block. Returns the number of
-    /// bytes that were added.
-    pub(super) fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        if self.failed {
-            return Err(io::Error::other("an earlier part of the snapshot could not be written"));
-        }
-        let taken = data.len().min(BLOCK_BYTES - self.block.len());
-        self.block.extend_from_slice(&data[..taken]);
-        self.image_bytes += taken as u64;
-        if self.block.len() == BLOCK_BYTES {
-            self.write_block().map_err(in_snapshot)?;
-        }
-        Ok(taken)
     }
 
     fn write_block(&mut self) -> io::Result<()> {
@@ -122,7 +107,11 @@ impl ImageWriter {
 
     /// Writes the rest of the file and syncs it. The caller then makes the name of the file
     /// durable.
-    pub(super) fn finish(mut self, path: &Path, meta: &SnapshotMeta) -> Result<(), StorageError> {
+    pub(in super::super) fn finish(
+        mut self,
+        path: &Path,
+        meta: &SnapshotMeta,
+    ) -> Result<(), StorageError> {
         if self.failed {
             return Err(StorageError::Stopped);
         }
@@ -142,6 +131,27 @@ impl ImageWriter {
         bytes.extend_from_slice(&trailer);
         self.file.write_at(&bytes, self.written).map_err(StorageError::io("write", path))?;
         self.file.sync().map_err(StorageError::io("sync", path))
+    }
+}
+
+impl io::Write for ImageWriter {
+    /// Adds as much of `data` to the image as fits into the current block. Returns the number of
+    /// bytes that were added.
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        if self.failed {
+            return Err(io::Error::other("an earlier part of the snapshot could not be written"));
+        }
+        let taken = data.len().min(BLOCK_BYTES - self.block.len());
+        self.block.extend_from_slice(&data[..taken]);
+        self.image_bytes += taken as u64;
+        if self.block.len() == BLOCK_BYTES {
+            self.write_block().map_err(in_snapshot)?;
+        }
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

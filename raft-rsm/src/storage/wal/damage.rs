@@ -116,8 +116,7 @@ impl Replay {
         dir: &Path,
         owner: &Owner,
     ) -> Result<(), StorageError> {
-        let nothing_synced = SyncMarker { sequence: 0, end: LogEnd::default() };
-        MarkerFile::open(fs, dir, owner.identity.incarnation, nothing_synced)?;
+        MarkerFile::open(fs, dir, owner.identity.incarnation, SyncMarker::of(0))?;
         if self.numbers.is_empty() {
             // The folder may be missing too.
             create_dirs(fs, dir)?;

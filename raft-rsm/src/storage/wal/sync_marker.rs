@@ -42,14 +42,19 @@ const SYNC_AFTER: Duration = Duration::from_millis(250);
 
 #[derive(Copy, Clone, Debug)]
 pub(in super::super) struct SyncMarker {
-    pub(super) sequence: u64,
+    pub(in super::super) sequence: u64,
     /// The term and the last entry after that record.
     pub(super) end: LogEnd,
 }
 
 impl SyncMarker {
+    /// Returns a marker that names only a record, and no term or entry.
+    pub(in super::super) fn of(sequence: u64) -> SyncMarker {
+        SyncMarker { sequence, end: LogEnd::default() }
+    }
+
     /// Reads the marker of the log in the directory `log`. Returns `None` if there is no valid marker.
-    pub(super) fn read(
+    pub(in super::super) fn read(
         fs: &dyn FileSystem,
         log: &Path,
         incarnation: Incarnation,
@@ -114,19 +119,19 @@ impl MarkerFile {
         Ok(opened)
     }
 
-    pub(super) fn sync(&self) -> Result<(), StorageError> {
+    pub(in super::super) fn sync(&self) -> Result<(), StorageError> {
         self.file.sync().map_err(StorageError::io("sync", &self.path))
     }
 
     /// Fails if the file was removed, replaced or overwritten.
-    pub(super) fn check(&self) -> Result<(), StorageError> {
+    pub(in super::super) fn check(&self) -> Result<(), StorageError> {
         unchanged(&self.path, self.file.is_at(&self.path))?;
         let Some(bytes) = &self.bytes else { return Ok(()) };
         unchanged(&self.path, starts_with(self.file.as_ref(), bytes))
     }
 
     /// Starts the task that syncs the file after later writes.
-    pub(super) fn start_syncs(&mut self, runtime: &Arc<dyn Runtime>) {
+    pub(in super::super) fn start_syncs(&mut self, runtime: &Arc<dyn Runtime>) {
         let (written, mut writes) = mpsc::channel(0);
         let (file, path, for_task) =
             (Arc::clone(&self.file), self.path.clone(), Arc::clone(runtime));
@@ -146,7 +151,7 @@ impl MarkerFile {
         self.written = Some(written);
     }
 
-    pub(super) fn write(&mut self, marker: SyncMarker) -> Result<(), StorageError> {
+    pub(in super::super) fn write(&mut self, marker: SyncMarker) -> Result<(), StorageError> {
         let bytes = marker.encode(self.incarnation);
         self.bytes = None;
         self.file.write_at(&bytes, 0).map_err(StorageError::io("write", &self.path))?;

@@ -126,6 +126,8 @@ impl Snapshots {
         if self.compaction.is_building() {
             return None;
         }
+        self.compaction
+            .set_growth_bytes_max(state.options.snapshot_log_bytes.min(state.log_share_bytes));
         let now = state.now;
         let log = LogExtent {
             bytes: state.log_bytes,

@@ -79,6 +79,10 @@ impl Compaction {
         }
     }
 
+    pub(crate) fn set_growth_bytes_max(&mut self, bytes: u64) {
+        self.growth_bytes_max = bytes;
+    }
+
     /// Returns whether to begin a snapshot now.
     pub(crate) fn is_due(&self, log: &LogExtent) -> bool {
         let growth = log.bytes.saturating_sub(self.floor_bytes);

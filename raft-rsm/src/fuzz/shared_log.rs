@@ -1,0 +1,74 @@
+//! The check for the shared log of a host. `docs/formats.md` explains the offsets.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_core::{EntryId, NodeId, Restored};
+
+use super::files::{RUNTIME, checksum, length};
+use crate::storage::fs::StdFileSystem;
+use crate::storage::shared::SharedLog;
+use crate::storage::{Env, FileStorageOptions};
+use crate::{ClusterId, Storage, block_on};
+
+/// Opens a shared log in the empty directory `dir`. The input is its only segment. If the log opens, each
+/// replica must return all its entries after a repair, and must be the same after moves and a restart.
+pub fn shared_log(dir: &Path, input: &[u8]) {
+    let options = FileStorageOptions::new(dir, ClusterId(1), NodeId(1));
+    let options = FileStorageOptions { segment_bytes: 300, ..options };
+    let env = Env::new(options, Arc::new(StdFileSystem), RUNTIME.clone());
+    let incarnation = SharedLog::open(&env).unwrap().identity.incarnation;
+    let (folder, mut segment) = (dir.join("shared/log"), input.to_vec());
+    fs::read_dir(&folder).unwrap().for_each(|file| fs::remove_file(file.unwrap().path()).unwrap());
+    seal(&mut segment, incarnation.0);
+    fs::write(folder.join(format!("{:020}-{:016x}.log", 1, 0)), segment).unwrap();
+    let Ok(log) = SharedLog::open(&env) else { return };
+    let before = repair_and_read(log);
+    assert_eq!(repair_and_read(SharedLog::open(&env).unwrap()), before);
+}
+
+fn repair_and_read(log: Arc<SharedLog>) -> Vec<(Restored, Option<EntryId>)> {
+    log.start();
+    let mut states = Vec::new();
+    for (group, _) in log.labels() {
+        let storage = log.storage(group).unwrap();
+        if block_on(storage.load_partial()).is_err() {
+            continue;
+        }
+        if let Some(damage) = storage.verify(None).unwrap() {
+            block_on(storage.repair(damage)).unwrap();
+        }
+        let (restored, lost) = block_on(storage.load_partial()).unwrap();
+        let (mut read, last) = (restored.start.last.index, restored.terms.last().index);
+        // A piece with a correct checksum can still hold other entries than its section says.
+        while read < last
+            && let Ok(entries) = block_on(storage.read(read.next(), last, 200))
+        {
+            for entry in entries.unwrap() {
+                assert_eq!(entry.id.index, read.next());
+                read = entry.id.index;
+            }
+        }
+        storage.open_snapshot().unwrap();
+        states.push((restored, lost));
+    }
+    block_on(log.close());
+    states
+}
+
+/// Corrects the first header of each record, up to one that does not fit into the segment.
+fn seal(segment: &mut [u8], salt: u64) -> Option<()> {
+    let mut at = 0;
+    for sequence in 1_u64.. {
+        let (header, rest) = segment.get_mut(at..)?.split_first_chunk_mut::<32>()?;
+        let (list_bytes, data_bytes) = (length(header, 20)?, length(header, 24)?);
+        header[8..16].copy_from_slice(&sequence.to_le_bytes());
+        header[16..20].copy_from_slice(&u32::try_from(at).ok()?.to_le_bytes());
+        header[28..].copy_from_slice(&checksum(&[rest.get(..list_bytes)?]));
+        let sum = checksum(&[&salt.to_le_bytes(), &header[8..]]);
+        header[4..8].copy_from_slice(&sum);
+        at += 2 * (32 + list_bytes) + data_bytes;
+    }
+    None
+}

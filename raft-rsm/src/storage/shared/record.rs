@@ -1,0 +1,312 @@
+//! The binary form of the shared log. A record holds one *section* for each change of a group.
+//!
+//! ```text
+//! record: header, list, data, the list again, the header again
+//! header, 32 bytes, little-endian
+//!   0  magic and format version  4
+//!   4  checksum of the header    4   over the segment's salt and bytes 8 to 32
+//!   8  sequence                  8   one more than that of the record before
+//!  16  offset of the record      4
+//!  20  length of the list        4
+//!  24  length of the data        4
+//!  28  checksum of the list      4
+//! list: the oldest segment that the log still needs (8), and then each `Section` by postcard
+//! data: the pieces of all sections, each with entries or with the image of a snapshot
+//! ```
+//!
+//! The list has all terms, votes and indexes, and the data has none of them. So damage to one end of a
+//! record loses nothing, and damage to a piece loses only entries of one group.
+
+use bytes::{Buf, BufMut};
+use raft_core::{
+    Configuration, Entry, EntryId, HardState, LogIndex, Payload, SnapshotMeta, Term, Write,
+};
+use serde::{Deserialize, Serialize};
+
+use super::super::log_state::StoredState;
+use super::super::{StorageError, salted_checksum};
+use crate::codec::entry_codec::{encode_entry, encoded_entry_len};
+use crate::identity::{GroupId, Identity};
+
+pub(super) const HEADER_BYTES: usize = 32;
+const MAGIC: [u8; 4] = *b"grp\x01";
+
+/// A read verifies whole pieces. So a piece with several entries is at most this long.
+const PIECE_BYTES_MAX: usize = 256 * 1024;
+
+/// The longest change, and the longest segment before its last record. All offsets then fit into 32 bits.
+pub(super) const BYTES_MAX: usize = 1 << 30;
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Section {
+    pub(super) group: GroupId,
+    pub(super) change: Change,
+    pub(super) pieces: Vec<Piece>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Change {
+    /// A [`Write`] of the replica. The pieces have its entries.
+    Write(Written),
+    /// The pieces have the entries from this index on. The state of the log stays as it is.
+    Entries(LogIndex),
+    /// The only piece is the image. Without a piece, the image is in a file.
+    Snapshot(SnapshotMeta),
+    /// Removes the snapshot.
+    NoSnapshot,
+    /// Replaces the label, and the state of the log. A group without a replica has no log.
+    Base { label: Vec<u8>, log: Option<Box<StoredLog>> },
+    /// Removes all data of the group.
+    Clear,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct Written {
+    pub(super) reset: Option<SnapshotMeta>,
+    pub(super) compact: Option<SnapshotMeta>,
+    pub(super) first: LogIndex,
+    /// The terms of the entries, each with the number of its entries.
+    pub(super) terms: Vec<(Term, u32)>,
+    pub(super) configurations: Vec<(LogIndex, Configuration)>,
+    pub(super) hard_state: Option<HardState>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct StoredLog {
+    pub(super) identity: Identity,
+    pub(super) former: Vec<Identity>,
+    pub(super) state: StoredState,
+    pub(super) lost: Option<EntryId>,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Piece {
+    pub(super) entries: u32,
+    pub(super) bytes: u32,
+    checksum: [u8; 4],
+}
+
+impl Piece {
+    fn of(entries: u32, data: &[u8]) -> Piece {
+        let bytes = u32::try_from(data.len()).unwrap_or(u32::MAX);
+        Piece { entries, bytes, checksum: crc32fast::hash(data).to_le_bytes() }
+    }
+
+    pub(super) fn matches(&self, data: &[u8]) -> bool {
+        *self == Piece::of(self.entries, data)
+    }
+}
+
+/// Sections that take effect together, with their data.
+#[derive(Default)]
+pub(super) struct Sections {
+    pub(super) list: Vec<Section>,
+    pub(super) data: Vec<u8>,
+}
+
+impl Sections {
+    pub(super) fn with(mut self, group: GroupId, change: Change) -> Sections {
+        self.list.push(Section { group, change, pieces: Vec::new() });
+        self
+    }
+
+    pub(super) fn with_image(
+        mut self,
+        group: GroupId,
+        meta: SnapshotMeta,
+        image: &[u8],
+    ) -> Sections {
+        self.data.extend_from_slice(image);
+        let pieces = vec![Piece::of(0, image)];
+        self.list.push(Section { group, change: Change::Snapshot(meta), pieces });
+        self
+    }
+
+    pub(super) fn with_write(self, group: GroupId, write: Write) -> Result<Sections, StorageError> {
+        let Write { id: _, reset, compact, entries, hard_state } = write;
+        let first = entries.first().map_or(LogIndex::ZERO, |entry| entry.id.index);
+        let (mut terms, mut configurations) = (Vec::<(Term, u32)>::new(), Vec::new());
+        for (index, Entry { id, payload }) in (first.0..=u64::MAX).zip(&entries) {
+            if id.index.0 != index {
+                let problem = format!("it has entry {id} in the place of entry {index}");
+                return Err(StorageError::Inconsistent { problem });
+            }
+            match terms.last_mut() {
+                Some((term, count)) if *term == id.term => *count += 1,
+                Some(_) | None => terms.push((id.term, 1)),
+            }
+            if let Payload::Configuration(configuration) = payload {
+                configurations.push((id.index, configuration.clone()));
+            }
+        }
+        let written = Written { reset, compact, first, terms, configurations, hard_state };
+        self.with_entries(group, Change::Write(written), &entries)
+    }
+
+    pub(super) fn with_entries(
+        mut self,
+        group: GroupId,
+        change: Change,
+        entries: &[Entry],
+    ) -> Result<Sections, StorageError> {
+        let bytes = entries.iter().map(encoded_entry_len).sum();
+        if bytes > BYTES_MAX {
+            return Err(too_long(()));
+        }
+        self.data.reserve_exact(bytes);
+        let (mut pieces, mut rest) = (Vec::new(), entries.iter().peekable());
+        while rest.peek().is_some() {
+            let (start, mut count) = (self.data.len(), 0);
+            while let Some(entry) = rest.next_if(|entry| {
+                count == 0 || self.data.len() - start + encoded_entry_len(entry) <= PIECE_BYTES_MAX
+            }) {
+                encode_entry(entry, &mut self.data);
+                count += 1;
+            }
+            pieces.push(Piece::of(count, &self.data[start..]));
+        }
+        self.list.push(Section { group, change, pieces });
+        Ok(self)
+    }
+}
+
+fn too_long<E>(_: E) -> StorageError {
+    StorageError::Inconsistent { problem: "it is longer than 1 GiB".to_owned() }
+}
+
+/// Returns the length of `value` in a list.
+pub(super) fn listed_bytes(value: &impl Serialize) -> u64 {
+    postcard::experimental::serialized_size(value).unwrap_or(0) as u64
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) struct Header {
+    pub(super) sequence: u64,
+    pub(super) offset: u32,
+    list_bytes: u32,
+    data_bytes: u32,
+    list_checksum: u32,
+}
+
+/// A decoded record, without its data.
+pub(super) struct List {
+    pub(super) oldest: u64,
+    pub(super) sections: Vec<Section>,
+}
+
+impl Header {
+    /// Returns the first or the second header of a record, if one begins at the offset `at`.
+    pub(super) fn at(segment: &[u8], at: usize, salt: u64) -> Option<Header> {
+        let mut bytes = segment.get(at..)?.get(..HEADER_BYTES)?.strip_prefix(&MAGIC)?;
+        if bytes.get_u32_le() != salted_checksum(bytes, salt) {
+            return None;
+        }
+        let header = Header {
+            sequence: bytes.get_u64_le(),
+            offset: bytes.get_u32_le(),
+            list_bytes: bytes.get_u32_le(),
+            data_bytes: bytes.get_u32_le(),
+            list_checksum: bytes.get_u32_le(),
+        };
+        let places = [header.offset.into(), header.end() - HEADER_BYTES as u64];
+        (places.contains(&(at as u64)) && header.end() <= u32::MAX.into()).then_some(header)
+    }
+
+    fn encode(&self, salt: u64) -> Vec<u8> {
+        let mut fields = self.sequence.to_le_bytes().to_vec();
+        for field in [self.offset, self.list_bytes, self.data_bytes, self.list_checksum] {
+            fields.put_u32_le(field);
+        }
+        [&MAGIC[..], &salted_checksum(&fields, salt).to_le_bytes(), &fields].concat()
+    }
+
+    pub(super) fn data_offset(&self) -> u64 {
+        u64::from(self.offset) + HEADER_BYTES as u64 + u64::from(self.list_bytes)
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        let copies = HEADER_BYTES as u64 + u64::from(self.list_bytes);
+        self.data_offset() + u64::from(self.data_bytes) + copies
+    }
+
+    /// Returns the intact copies of the list.
+    fn lists<'s>(&self, segment: &'s [u8]) -> impl Iterator<Item = &'s [u8]> {
+        let first = u64::from(self.offset) + HEADER_BYTES as u64;
+        let second = self.data_offset() + u64::from(self.data_bytes);
+        let copies =
+            [first, second].into_iter().filter_map(|at| part(segment, at, self.list_bytes));
+        copies.filter(|list| crc32fast::hash(list) == self.list_checksum)
+    }
+
+    pub(super) fn list(&self, segment: &[u8]) -> Option<List> {
+        let (oldest, mut rest) = self.lists(segment).next()?.split_first_chunk()?;
+        let (mut sections, mut data_bytes) = (Vec::new(), 0);
+        while !rest.is_empty() {
+            let section: Section;
+            (section, rest) = postcard::take_from_bytes(rest).ok()?;
+            data_bytes += section.pieces.iter().map(|piece| u64::from(piece.bytes)).sum::<u64>();
+            sections.push(section);
+        }
+        let oldest = u64::from_le_bytes(*oldest);
+        (data_bytes == u64::from(self.data_bytes)).then_some(List { oldest, sections })
+    }
+
+    /// Returns whether all bytes of the record are intact.
+    pub(super) fn is_whole(&self, segment: &[u8], salt: u64, list: &List) -> bool {
+        let is_copy_at = |at: u64| {
+            usize::try_from(at).is_ok_and(|at| Header::at(segment, at, salt) == Some(*self))
+        };
+        let mut at = self.data_offset();
+        let mut pieces = list.sections.iter().flat_map(|section| &section.pieces);
+        is_copy_at(self.offset.into())
+            && is_copy_at(self.end() - HEADER_BYTES as u64)
+            && self.lists(segment).count() == 2
+            && pieces.all(|piece| {
+                let data = part(segment, at, piece.bytes);
+                at += u64::from(piece.bytes);
+                data.is_some_and(|data| piece.matches(data))
+            })
+    }
+}
+
+fn part(segment: &[u8], at: u64, bytes: u32) -> Option<&[u8]> {
+    segment.get(usize::try_from(at).ok()?..)?.get(..bytes as usize)
+}
+
+/// The position of a record.
+#[derive(Copy, Clone, Debug)]
+pub(super) struct Place {
+    pub(super) sequence: u64,
+    pub(super) offset: u64,
+    pub(super) salt: u64,
+}
+
+/// Replaces the contents of `out` by a record.
+pub(super) fn encode<'s>(
+    place: Place,
+    oldest: u64,
+    parts: impl Iterator<Item = &'s Sections> + Clone,
+    out: &mut Vec<u8>,
+) -> Result<Header, StorageError> {
+    out.clear();
+    out.resize(HEADER_BYTES, 0);
+    out.put_u64_le(oldest);
+    for section in parts.clone().flat_map(|part| &part.list) {
+        postcard::to_io(section, &mut *out).map_err(too_long)?;
+    }
+    let list = HEADER_BYTES..out.len();
+    parts.for_each(|part| out.extend_from_slice(&part.data));
+    let header = Header {
+        sequence: place.sequence,
+        offset: place.offset.try_into().map_err(too_long)?,
+        list_bytes: list.len().try_into().map_err(too_long)?,
+        data_bytes: (out.len() - list.end).try_into().map_err(too_long)?,
+        list_checksum: crc32fast::hash(&out[list.clone()]),
+    };
+    u32::try_from(header.end()).map_err(too_long)?;
+    let encoded = header.encode(place.salt);
+    out[..HEADER_BYTES].copy_from_slice(&encoded);
+    out.extend_from_within(list);
+    out.extend_from_slice(&encoded);
+    Ok(header)
+}

@@ -1,0 +1,330 @@
+//! Runs the shared log on a simulated disk, and compares each group with a [`MemoryStorage`].
+
+#[path = "../../../tests/it/storage_disk.rs"]
+#[allow(dead_code, reason = "the other tests of storage use the rest")]
+mod disk;
+mod story;
+
+use std::io::ErrorKind;
+
+use futures::executor::block_on;
+use raft_core::{Entry, EntryId, LogIndex, NodeId, Term};
+
+use self::disk::TestDisk;
+use self::story::{Host, LABEL, SEGMENT_BYTES, Story, View, identity, members, write_of};
+use super::*;
+use crate::Storage;
+use crate::runtime::ThreadRuntime;
+use crate::storage::fs::{self, FileSystem};
+use crate::testing::storage::StorageUnderTest;
+
+const LOG_DIR: &str = "/shared/log";
+
+fn segments(disk: &TestDisk) -> Vec<PathBuf> {
+    let names = disk.state_of_dir(Path::new(LOG_DIR));
+    names.iter().map(|name| Path::new(LOG_DIR).join(name)).collect()
+}
+
+/// Returns a stopped host that has freed segments, and the story that led there.
+fn small_log(seed: u64) -> (TestDisk, Story) {
+    let (disk, mut story) = (TestDisk::new(seed), Story::new(seed));
+    let host = Host::open(&disk).unwrap();
+    (0..30).for_each(|_| story.step(&host).unwrap());
+    assert!(host.log.segments.all()[0] > 1);
+    drop(host);
+    disk.kill();
+    (disk, story)
+}
+
+#[test]
+fn crash_at_each_file_operation_loses_no_acknowledged_change() {
+    for seed in 0..3 {
+        let mut operations = 0;
+        'crashes: for dies_after in 1.. {
+            let (disk, mut story) = (TestDisk::new(seed + dies_after), Story::new(seed));
+            disk.die_after(usize::try_from(dies_after).unwrap());
+            if let Ok(host) = Host::open(&disk)
+                && (0..30).all(|_| story.step(&host).is_ok())
+            {
+                operations = dies_after;
+                break 'crashes;
+            }
+            // After a kill, the next start must make durable whatever it has seen.
+            let is_killed = dies_after % 2 == 0;
+            if is_killed {
+                disk.kill()
+            } else {
+                disk.crash()
+            }
+            let seen = story.check_after_crash(&Host::open(&disk).unwrap());
+            disk.crash();
+            assert_eq!(Host::open(&disk).unwrap().views(), seen, "{seed} {dies_after}");
+        }
+        assert!(operations > 150, "{operations}");
+    }
+}
+
+#[test]
+fn long_stories_survive_a_restart_after_each_step() {
+    for seed in 0..8 {
+        let (disk, mut story) = (TestDisk::new(seed), Story::new(seed));
+        for _ in 0..40 {
+            let host = Host::open(&disk).unwrap();
+            assert_eq!(host.views(), story.views());
+            (0..=seed).for_each(|_| story.step(&host).unwrap());
+            assert_eq!(host.views(), story.views());
+            drop(host);
+            disk.crash();
+        }
+    }
+}
+
+/// Repairs the damaged groups, and returns their number. All others must be unchanged.
+fn repair_all(disk: &TestDisk, host: Host, story: &Story) -> usize {
+    let mut repaired = Vec::new();
+    for (group, _) in story.views().iter().filter(|(_, view)| view.is_some()) {
+        let storage = host.log.storage(*group).unwrap();
+        if let Some(damage) = storage.verify(None).unwrap() {
+            repaired.push(*group);
+            host.run(storage.repair(damage)).unwrap();
+        }
+    }
+    drop(host);
+    disk.crash();
+    let (mut found, mut rebuilt) = (Host::open(disk).unwrap().views(), 0);
+    for (group, before) in story.views() {
+        let after = found.remove(&group).unwrap();
+        let (Some(before), Some(after)) = (&before, &after) else {
+            assert_eq!(after, before);
+            continue;
+        };
+        if repaired.contains(&group) {
+            let (old, new) = (&before.restored, &after.restored);
+            assert!(new.hard_state.term > old.hard_state.term && new.hard_state.vote.is_none());
+            assert!(after.lost.unwrap_or(new.terms.last()) >= old.terms.last());
+            assert!(before.entries.starts_with(&after.entries));
+            assert!(after.image.is_none() || after.image == before.image);
+            assert!(after.image.is_some() || new.start.last.index == LogIndex::ZERO);
+        } else if after != before {
+            // The log has all entries of the damaged snapshot.
+            let restored = raft_core::Restored { snapshot: None, ..before.restored.clone() };
+            assert_eq!(*after, View { restored, image: None, ..before.clone() });
+            assert_eq!(after.restored.start.last.index, LogIndex::ZERO);
+            rebuilt += 1;
+        }
+    }
+    assert!(found.is_empty());
+    repaired.len() + rebuilt
+}
+
+#[test]
+fn flip_of_each_byte_affects_at_most_one_group() {
+    let (good, story) = small_log(1);
+    let (mut flips, mut repairs) = (0, 0);
+    for path in segments(&good).into_iter().chain(["/shared/synced".into()]) {
+        let contents = good.contents(&path);
+        for at in 0..contents.len() {
+            let (disk, mut bytes) = (good.copy(at as u64), contents.clone());
+            bytes[at] ^= 1 << (at % 8);
+            disk.put(&path, &bytes);
+            let affected = repair_all(&disk, Host::open(&disk).unwrap(), &story);
+            assert!(affected <= 1, "{} {at}", path.display());
+            (flips, repairs) = (flips + 1, repairs + affected);
+        }
+    }
+    assert!(repairs > 0 && repairs < flips / 2, "{repairs} of {flips}");
+}
+
+#[test]
+fn lost_range_or_file_is_repaired_or_refused() {
+    let (good, story) = small_log(2);
+    let (mut refused, mut opened) = (0, 0);
+    for path in segments(&good) {
+        let contents = good.contents(&path);
+        for (at, len) in (0..contents.len()).step_by(40).flat_map(|at| [(at, 64), (at, 1 << 20)]) {
+            let (disk, mut bytes) = (good.copy(0), contents.clone());
+            bytes.iter_mut().skip(at).take(len).for_each(|byte| *byte = 0);
+            disk.put(&path, &bytes);
+            match Host::open(&disk) {
+                Ok(host) => opened += 1 + repair_all(&disk, host, &story),
+                Err(error) => refused += usize::from(error.to_string().contains(DISK_IS_LOST)),
+            }
+        }
+        let disk = good.copy(0);
+        disk.life().remove(&path).unwrap();
+        assert!(matches!(Host::open(&disk), Err(StorageError::Damaged { .. })), "{path:?}");
+    }
+    assert!(refused > 0 && opened > 0);
+}
+
+#[test]
+fn damaged_piece_stays_damaged_when_it_moves() {
+    let disk = TestDisk::new(0);
+    let host = Host::open(&disk).unwrap();
+    let [idle, busy] = [1, 2].map(|group| host.create(GroupId(group)));
+    host.run(idle.write(write_of(2, b"rare bytes"))).unwrap();
+    let path = &segments(&disk)[0];
+    let mut bytes = disk.contents(path);
+    let at = bytes.windows(4).position(|it| it == b"rare").unwrap();
+    bytes[at] ^= 1;
+    disk.put(path, &bytes);
+    (2..100).for_each(|index| host.replace_log(&busy, index).unwrap());
+    assert_ne!(segments(&disk)[0], *path);
+    assert!(matches!(
+        idle.read_now(LogIndex(2), LogIndex(2), 1),
+        Err(StorageError::Damaged { .. })
+    ));
+    assert_eq!(idle.verify(None).unwrap().unwrap().last.index, LogIndex(2));
+    assert!(busy.verify(None).unwrap().is_none());
+}
+
+#[test]
+fn stuck_and_idle_groups_do_not_pin_the_log() {
+    let disk = TestDisk::new(0);
+    let host = Host::open(&disk).unwrap();
+    let groups: Vec<_> = (0..100).map(|group| host.create(GroupId(group))).collect();
+    host.run(host.log.delete(GroupId(100), b"destroyed")).unwrap();
+    // Group 0 never compacts its log.
+    let mut entry_bytes = 0;
+    for index in 2..1500 {
+        host.replace_log(&groups[1], index).unwrap();
+        if index < 300 {
+            host.run(groups[0].write(write_of(index, &[7; 200]))).unwrap();
+            entry_bytes += 200;
+        }
+        let Usage { bytes, live_bytes, .. } = host.log.usage();
+        assert!(bytes <= 3 * live_bytes + 4 * SEGMENT_BYTES, "{bytes} {live_bytes}");
+        assert!(live_bytes <= entry_bytes * 3 / 2 + 500 * groups.len() as u64, "{live_bytes}");
+    }
+    let on_disk: usize = segments(&disk).iter().map(|path| disk.contents(path).len()).sum();
+    assert_eq!(on_disk as u64, host.log.usage().bytes);
+    assert!(host.log.segments.all()[0] > 500, "the segments with the idle groups are gone");
+    drop(groups);
+    let before = host.views();
+    drop(host);
+    disk.crash();
+    assert_eq!(Host::open(&disk).unwrap().views(), before);
+    assert_eq!(before[&GroupId(100)], None);
+}
+
+#[test]
+fn writes_of_many_groups_share_one_sync() {
+    let disk = TestDisk::new(0);
+    let host = Host::open(&disk).unwrap();
+    let groups: Vec<_> = (0..50).map(|group| host.create(GroupId(group))).collect();
+    let before = host.log.usage().syncs;
+    let writes = groups.iter().map(|group| group.write(write_of(2, b"command")));
+    host.run(futures::future::try_join_all(writes)).unwrap();
+    assert_eq!(host.log.usage().syncs, before + 1);
+}
+
+#[test]
+fn failed_sync_stops_all_groups_until_a_restart() {
+    let disk = TestDisk::new(0);
+    let host = Host::open(&disk).unwrap();
+    let [one, two] = [1, 2].map(|group| host.create(GroupId(group)));
+    disk.fail("sync", ErrorKind::StorageFull);
+    for group in [one, two] {
+        let error = host.run(group.write(write_of(2, b"command"))).unwrap_err().to_string();
+        assert!(error.contains("cannot sync") && error.contains("restart the host"), "{error}");
+    }
+    assert!(block_on(host.log.failure()).is_some());
+    drop(host);
+    disk.kill();
+    let seen = Host::open(&disk).unwrap().views();
+    disk.crash();
+    assert_eq!(Host::open(&disk).unwrap().views(), seen);
+}
+
+#[test]
+fn full_disk_delays_writes_and_refuses_snapshots() {
+    for free_bytes in (0..4000).step_by(97) {
+        let (disk, mut story) = (TestDisk::new(free_bytes), Story::new(free_bytes));
+        let host = Host::open(&disk).unwrap();
+        let other = host.create(GroupId(9));
+        (0..20).for_each(|_| story.step(&host).unwrap());
+        disk.set_free_bytes(Some(free_bytes));
+        let mut writes = (2..).map(|index| (index, other.write(write_of(index, &[7; 50]))));
+        let (last, waiting) = writes
+            .find_map(|(index, mut write)| {
+                let result = host.try_run(&mut write).map(Result::unwrap);
+                result.is_none().then_some((index, write))
+            })
+            .unwrap();
+        assert!(last > 2, "the reserve has room for a write");
+        let last = EntryId::new(Term(1), LogIndex(last));
+        let meta = raft_core::SnapshotMeta { last, configuration: members() };
+        let is_taken = other.create_snapshot(meta).unwrap().finish().is_ok();
+        disk.set_free_bytes(None);
+        host.run(waiting).unwrap();
+        (0..20).for_each(|_| story.step(&host).unwrap());
+        drop((other, host));
+        disk.crash();
+        let mut views = Host::open(&disk).unwrap().views();
+        let other = views.remove(&GroupId(9)).flatten().unwrap();
+        assert_eq!((other.restored.terms.last(), other.image.is_some()), (last, is_taken));
+        assert_eq!(views, story.views());
+    }
+}
+
+#[test]
+fn group_cannot_start_while_its_earlier_write_waits() {
+    let host = Host::open(&TestDisk::new(0)).unwrap();
+    let storage = host.create(GroupId(1));
+    assert!(futures::FutureExt::now_or_never(storage.write(write_of(2, b"late"))).is_none());
+    drop(storage);
+    assert!(matches!(host.log.storage(GroupId(1)), Err(StorageError::InUse { .. })));
+    host.log.flush(&mut lock(&host.log.writer), false);
+    let entries = host.views().remove(&GroupId(1)).flatten().unwrap().entries;
+    assert_eq!(entries[1], Entry::command(EntryId::new(Term(1), LogIndex(2)), &b"late"[..]));
+}
+
+#[test]
+fn removed_file_stops_the_log() {
+    let disk = TestDisk::new(0);
+    let host = Host::open(&disk).unwrap();
+    disk.life().remove(Path::new("/shared/identity")).unwrap();
+    host.log.flush(&mut lock(&host.log.writer), true);
+    assert!(host.log.problem().unwrap().contains("removed or renamed"));
+}
+
+/// One group, and the task of the log on threads.
+struct OnThreads(TestDisk, Option<Arc<SharedLog>>);
+
+impl OnThreads {
+    fn start(&mut self) -> GroupStorage {
+        let log = SharedLog::open(&story::env(&self.0, Arc::new(ThreadRuntime::new()))).unwrap();
+        log.start();
+        self.1.insert(log).storage(GroupId(1)).unwrap()
+    }
+}
+
+impl Drop for OnThreads {
+    fn drop(&mut self) {
+        self.1.iter().for_each(|log| block_on(log.close()));
+    }
+}
+
+impl StorageUnderTest for OnThreads {
+    fn create(&mut self, configuration: Configuration) -> Arc<dyn Storage> {
+        let storage = self.start();
+        // A founder would also write its configuration as entry 1.
+        let state = LogState::first_start(configuration);
+        let log = Log { identity: identity(NodeId(1)), former: Vec::new(), state, lost: None };
+        let sections = Sections::default().with(GroupId(1), base(LABEL, Some(&log)));
+        block_on(storage.log.write(sections, None)).unwrap();
+        Arc::new(storage)
+    }
+
+    fn crash(&mut self) -> Arc<dyn Storage> {
+        self.1.iter().for_each(|log| block_on(log.close()));
+        self.0.crash();
+        let storage = self.start();
+        assert!(storage.verify(None).unwrap().is_none());
+        Arc::new(storage)
+    }
+}
+
+mod conformance {
+    crate::storage_conformance!(super::OnThreads(super::TestDisk::new(0), None));
+}
