@@ -11,6 +11,8 @@
 //! | `http` | the same processes with clients that use HTTP |
 //! | `threads_node` | a server with the same store on plain threads, optionally with a slow disk |
 //! | `sql` | inserts into SQLite, in three processes of `raft-sqlite` or of hiqlite |
+//! | `hosts` | many groups in three processes |
+//! | `raft_engine` | the same with raft-rs and raft-engine |
 //! | `bare_log` | the least that a replicated log can do, in three processes |
 //! | `peers` | the other implementations, with the feature `peers` |
 //! | `load` | concurrent clients, in a closed or an open loop |
@@ -23,6 +25,7 @@ mod compare;
 mod contestant;
 mod delay;
 mod growth;
+mod hosts;
 mod http;
 mod kv;
 mod layers;
@@ -31,6 +34,7 @@ mod network;
 #[cfg(feature = "peers")]
 mod peers;
 mod process;
+mod raft_engine;
 mod replicas;
 mod sql;
 mod threads_node;

@@ -20,6 +20,7 @@ use self::case::{Case, Contestant, Scenario, name};
 use self::measure::Measurement;
 use self::report::{Series, rounded};
 use super::bare_log::BareNode;
+use super::hosts::HostNode;
 use super::threads_node::ThreadsNode;
 use super::{kv, process, sql};
 
@@ -69,6 +70,10 @@ struct Arguments {
     /// separated by commas
     #[arg(long, value_delimiter = ',', value_parser = value_parser!(u16).range(1..))]
     rates: Vec<u16>,
+    /// The numbers of groups for `groups`, separated by commas. 100,000 need 6 GB of memory
+    #[arg(long, default_value = "1,100,10000", value_delimiter = ',')]
+    #[arg(value_parser = value_parser!(u32).range(1..))]
+    groups: Vec<u32>,
     /// Print one JSON object for each row, with the results of all rounds
     #[arg(long)]
     json: bool,
@@ -78,6 +83,9 @@ struct Arguments {
     /// The program that `cargo build --release` makes in benches/hiqlite. Default: none
     #[arg(long, value_name = "PATH")]
     hiqlite: Option<PathBuf>,
+    /// The program that `cargo build --release` makes in benches/raft-engine. Default: none
+    #[arg(long, value_name = "PATH")]
+    raft_engine: Option<PathBuf>,
     /// The program kv-example. Default: the one beside this program
     #[arg(long, value_name = "PATH")]
     kv_example: Option<PathBuf>,
@@ -95,6 +103,7 @@ pub fn compare() -> Result<ExitCode> {
         Some("node") => return Ok(Service::new(Node::new(Store::default())).run()),
         Some("sql") => return Ok(sql::service().run_with(rest)),
         Some("threads-node") => ThreadsNode::parse_from(rest).run()?,
+        Some("host-node") => HostNode::parse_from(rest).run()?,
         Some("bare-node") => BareNode::parse_from(rest).run()?,
         _ => process::block_on(Arguments::parse().run())?,
     }
@@ -127,7 +136,7 @@ impl Arguments {
             report_etcd(&server(Contestant::Etcd, self.etcd.as_deref())?);
         }
         for (scenario, contestants) in plan {
-            for case in scenario.cases(&self.clients, &self.rates) {
+            for case in scenario.cases(&self.clients, &self.rates, &self.groups) {
                 let series = self.in_turn(case, &contestants).await?;
                 failures += contestants.len() - series.len();
                 if !series.is_empty() {
@@ -168,7 +177,11 @@ impl Arguments {
         if contestant == Contestant::Hiqlite {
             return Ok(self.hiqlite.is_none().then_some("name its program with --hiqlite"));
         }
-        if !contestant.is_ours() && contestant != Contestant::BareLog && !cfg!(feature = "peers") {
+        if contestant == Contestant::RaftEngine {
+            return Ok(self.raft_engine.is_none().then_some("name its program with --raft-engine"));
+        }
+        let is_baseline = matches!(contestant, Contestant::BareLog | Contestant::SingleNode);
+        if !contestant.is_ours() && !is_baseline && !cfg!(feature = "peers") {
             return Ok(Some("this program was built without `--features peers`"));
         }
         if scenario == Scenario::Instructions && version(Path::new("valgrind")).is_none() {
@@ -191,6 +204,8 @@ impl Arguments {
             self.kv_example.as_deref()
         } else if contestant == Contestant::Hiqlite {
             self.hiqlite.as_deref()
+        } else if contestant == Contestant::RaftEngine {
+            self.raft_engine.as_deref()
         } else {
             self.etcd.as_deref().filter(|_| contestant == Contestant::Etcd)
         };

@@ -1,5 +1,6 @@
 //! The program `growth`: its command line.
 
+mod groups;
 mod library;
 mod overhead;
 mod store;
@@ -11,6 +12,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Parser, ValueEnum, value_parser};
 
+use super::hosts::HostNode;
 use super::{kv, process};
 
 const EXAMPLES: &str = "\
@@ -42,8 +44,12 @@ struct Arguments {
     /// The number of keys in `keys`
     #[arg(long, default_value_t = 500_000, value_parser = value_parser!(u64).range(100..))]
     keys: u64,
+    /// The numbers of groups in `groups`, separated by commas. 100,000 need 6 GB of memory
+    #[arg(long, default_value = "1,100,10000,100000", value_delimiter = ',')]
+    #[arg(value_parser = value_parser!(u32).range(1..))]
+    groups: Vec<u32>,
     /// The length of a measurement in `connections`, `large-values` and `handshakes`, and of
-    /// the pause in `keys`
+    /// the pause in `keys` and `groups`
     #[arg(long, default_value = "5", value_parser = process::parse_seconds)]
     seconds: Duration,
     /// The program kv-example. Default: the one beside this program
@@ -71,6 +77,10 @@ enum Part {
     Handshakes,
     /// Puts per second of 64 clients, with and without 20 streams of the leader's live page
     Pages,
+    /// Three hosts create groups and stay idle. Then one is killed, and restarts. Needs Linux
+    Groups,
+    /// The size of a host's log under steady writes, with one stuck and many idle groups
+    SharedLog,
 }
 
 /// Runs the program `growth` with the arguments of this process.
@@ -78,11 +88,18 @@ enum Part {
 /// # Errors
 /// `kv-example` is missing, or a measurement has failed.
 pub fn growth() -> Result<()> {
-    let Arguments { parts, log_exponent, rounds, clients, keys, seconds, kv_example } =
+    // The program starts itself as a server.
+    if std::env::args_os().nth(1).is_some_and(|command| command == "host-node") {
+        return HostNode::parse_from(std::env::args_os().skip(1)).run();
+    }
+    let Arguments { parts, log_exponent, rounds, clients, keys, groups, seconds, kv_example } =
         Arguments::parse();
     let parts = if parts.is_empty() { Part::value_variants() } else { &parts };
     let program = || kv::program(kv_example.as_deref());
-    if parts.iter().any(|part| !matches!(part, Part::Log | Part::Sessions)) {
+    if parts
+        .iter()
+        .any(|part| !matches!(part, Part::Log | Part::Sessions | Part::Groups | Part::SharedLog))
+    {
         program()?;
     }
     for part in parts {
@@ -96,6 +113,8 @@ pub fn growth() -> Result<()> {
                 Part::Tls => overhead::tls(&program()?, rounds).await,
                 Part::Handshakes => overhead::handshakes(&program()?, seconds).await,
                 Part::Pages => overhead::pages(&program()?, rounds).await,
+                Part::Groups => groups::life(&groups, seconds).await,
+                Part::SharedLog => groups::shared_log().await,
                 Part::Keys => store::keys(&program()?, keys, seconds).await,
             }
         })?;

@@ -96,6 +96,7 @@ pub(super) fn parse_seconds(text: &str) -> Result<Duration> {
 /// Three server processes. Dropping this value kills them and removes their files.
 pub(crate) struct Servers {
     children: Vec<Child>,
+    commands: Vec<Command>,
     dir: TempDir,
 }
 
@@ -106,7 +107,8 @@ impl Servers {
         program: &Path,
         arguments: impl Fn(&mut Command, usize, &Path),
     ) -> Result<Servers> {
-        let mut servers = Servers { children: Vec::new(), dir: tempfile::tempdir()? };
+        let mut servers =
+            Servers { children: Vec::new(), commands: Vec::new(), dir: tempfile::tempdir()? };
         for node in 0..3 {
             let mut command = Command::new(program);
             arguments(&mut command, node, &servers.data(node));
@@ -117,8 +119,24 @@ impl Servers {
             let log = File::create(servers.dir.path().join(format!("{node}.log")))?;
             let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
             servers.children.push(child.context(format!("cannot start {}", program.display()))?);
+            servers.commands.push(command);
         }
         Ok(servers)
+    }
+
+    pub(super) fn kill(&mut self, node: usize) -> Result<()> {
+        self.children[node].kill()?;
+        Ok(self.children[node].wait().map(drop)?)
+    }
+
+    /// Starts a killed server again.
+    pub(super) fn restart(&mut self, node: usize) -> Result<()> {
+        self.children[node] = self.commands[node].spawn()?;
+        Ok(())
+    }
+
+    pub(super) fn descriptors(&self, node: usize) -> Result<usize> {
+        Ok(fs::read_dir(format!("/proc/{}/fd", self.children[node].id()))?.count())
     }
 
     pub(super) fn data(&self, node: usize) -> PathBuf {

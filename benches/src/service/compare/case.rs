@@ -49,6 +49,10 @@ pub(super) enum Scenario {
     SqlInserts,
     /// 8 clients insert rows, first alone and then beside a query that takes ten times --seconds
     SqlReport,
+    /// 1024 clients spread their writes evenly over the groups of three hosts, on one connection to each
+    Groups,
+    /// The same with one group, and on single nodes
+    OneGroup,
 }
 
 #[derive(Copy, Clone, PartialEq, Eq, ValueEnum)]
@@ -66,6 +70,14 @@ pub(super) enum Contestant {
     ThisThreads,
     /// raft-sqlite on raft-service, in `sql-inserts` and `sql-report`
     ThisSqlite,
+    /// Hosts with machines that declare that they never block, in `groups` and `one-group`
+    ThisHost,
+    /// Hosts with machines that may block, in `groups`
+    ThisHostBlocking,
+    /// The machine of `this-host` with raft-rsm's `serve`, in `one-group`
+    SingleNode,
+    /// raft-rs 0.7 with raft-engine 0.4 and a minimal driver, in `groups`
+    RaftEngine,
     /// Version 0.7 with a minimal driver, from `core` to `election`
     RaftRs,
     /// Version 0.2 with the same driver, from `core` to `election`
@@ -89,6 +101,7 @@ impl Contestant {
     pub(super) fn is_ours(self) -> bool {
         use Contestant::{This, ThisHttp, ThisInline, ThisService, ThisSqlite, ThisThreads};
         matches!(self, This | ThisInline | ThisHttp | ThisService | ThisSqlite | ThisThreads)
+            || matches!(self, Contestant::ThisHost | Contestant::ThisHostBlocking)
     }
 
     pub(super) fn runs_kv_example(self) -> bool {
@@ -99,7 +112,7 @@ impl Contestant {
 #[derive(Copy, Clone, Args)]
 pub(super) struct Case {
     pub(super) scenario: Scenario,
-    /// The number of clients, of entries in a batch, or of operations per second
+    /// The number of clients, of entries in a batch, of groups, or of operations per second
     pub(super) concurrency: usize,
     /// The size of a command or a value
     pub(super) payload_bytes: usize,
@@ -126,7 +139,7 @@ pub(super) fn name(value: impl ValueEnum) -> String {
 impl Scenario {
     pub(super) fn has_servers(self) -> bool {
         matches!(self, Self::Durable | Self::LonePut | Self::LargeValues | Self::DiskBytes)
-            || matches!(self, Self::SqlInserts | Self::SqlReport)
+            || matches!(self, Self::SqlInserts | Self::SqlReport | Self::Groups | Self::OneGroup)
             || self.has_fixed_rate()
     }
 
@@ -153,11 +166,13 @@ impl Scenario {
             Self::DiskBytes | Self::LongLink | Self::OpenLoop => &[This, Etcd],
             Self::SqlInserts => &[ThisSqlite, Hiqlite],
             Self::SqlReport => &[ThisSqlite],
+            Self::Groups => &[ThisHost, RaftEngine, ThisHostBlocking],
+            Self::OneGroup => &[ThisHost, SingleNode],
         }
     }
 
     /// Returns the cases. `clients` and `rates` replace the defaults unless they are empty.
-    pub(super) fn cases(self, clients: &[u16], rates: &[u16]) -> Vec<Case> {
+    pub(super) fn cases(self, clients: &[u16], rates: &[u16], groups: &[u32]) -> Vec<Case> {
         let given = if self.has_fixed_rate() { rates } else { clients };
         let given_or = |default| if given.is_empty() { default } else { given };
         let cases = |counts: &[u16], payload_bytes| -> Vec<Case> {
@@ -174,7 +189,12 @@ impl Scenario {
             .concat(),
             Self::Restart | Self::Election | Self::ElectionClosed => cases(&[1], SMALL_BYTES),
             Self::Durable => cases(given_or(&[256]), PAYLOAD_BYTES),
-            Self::LonePut => cases(&[1], PAYLOAD_BYTES),
+            Self::LonePut | Self::OneGroup => cases(&[1], PAYLOAD_BYTES),
+            Self::Groups => Vec::from_iter(groups.iter().map(|&count| Case {
+                scenario: self,
+                concurrency: count as usize,
+                payload_bytes: PAYLOAD_BYTES,
+            })),
             Self::LargeValues | Self::DiskBytes => cases(given_or(&[64]), LARGE_BYTES),
             Self::SlowDisk | Self::LongLink => cases(given_or(&[500]), PAYLOAD_BYTES),
             Self::OpenLoop => cases(given_or(&[2000]), PAYLOAD_BYTES),
@@ -201,7 +221,8 @@ impl Scenario {
                 less("µs of the servers' CPU per get"),
             ],
             Self::LonePut => vec![less("µs for the median put"), put_cpu],
-            Self::LargeValues => vec![puts, put_cpu],
+            Self::LargeValues | Self::OneGroup => vec![puts, put_cpu],
+            Self::Groups => vec![puts, put_cpu, less("syncs of all servers per put")],
             Self::DiskBytes => vec![less("bytes to a node's disk per byte of the values")],
             Self::SlowDisk => vec![less("times the disk's delay for the median put")],
             Self::LongLink => vec![less("round trips for the median get")],
@@ -235,7 +256,8 @@ impl fmt::Display for Case {
                 write!(f, ", {concurrency} client{}", if concurrency == 1 { "" } else { "s" })
             }
             SlowDisk | LongLink | OpenLoop => write!(f, ", {concurrency} per second"),
-            Restart | Election | ElectionClosed => Ok(()),
+            Groups => write!(f, ", {concurrency} group{}", if concurrency == 1 { "" } else { "s" }),
+            Restart | Election | ElectionClosed | OneGroup => Ok(()),
         }
     }
 }

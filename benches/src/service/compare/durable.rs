@@ -9,12 +9,14 @@ use futures::future::try_join_all;
 use super::case::{Case, Contestant, DISK_DELAY, ROUND_TRIP, Scenario};
 use crate::service::bare_log::BareLog;
 use crate::service::contestant::{CONNECTIONS, Connection, Database, eventually};
+use crate::service::hosts::{Hosts, Kind};
 use crate::service::http::OverHttp;
 use crate::service::kv::{Kv, Setup};
 use crate::service::load::{KEYS, Load, Tally, Values, key, open_loop, payload};
 #[cfg(feature = "peers")]
 use crate::service::peers::Etcd;
 use crate::service::process::{allow_open_files, device_written_bytes};
+use crate::service::raft_engine;
 use crate::service::sql::{Sql, hiqlite};
 use crate::statistics::{median, percentile};
 
@@ -36,7 +38,17 @@ pub(super) async fn measure(
     if setup.leader_sync_delay.is_some() && !setup.runs_on_threads {
         return case.unsupported(contestant);
     }
+    let Case { concurrency: groups, payload_bytes: bytes, .. } = case;
+    let has_groups = matches!(case.scenario, Scenario::Groups | Scenario::OneGroup);
+    let on =
+        async |kind| Hosts::start(program, kind).await?.writes(groups, bytes, 2 * window).await;
     match contestant {
+        Contestant::ThisHost if has_groups => on(Kind::Host).await,
+        Contestant::ThisHostBlocking if has_groups => on(Kind::BlockingHost).await,
+        Contestant::SingleNode if case.scenario == Scenario::OneGroup => on(Kind::SingleNode).await,
+        Contestant::RaftEngine if has_groups => {
+            raft_engine::writes(program, groups, bytes, 2 * window).await
+        }
         Contestant::This | Contestant::ThisService | Contestant::ThisThreads => {
             let kv = Kv::start_with(program, setup).await?;
             let term = kv.leader().await?.term;
@@ -70,6 +82,10 @@ pub(super) async fn measure(
         #[cfg(not(feature = "peers"))]
         Contestant::Etcd => case.unsupported(contestant),
         Contestant::ThisInline
+        | Contestant::ThisHost
+        | Contestant::ThisHostBlocking
+        | Contestant::SingleNode
+        | Contestant::RaftEngine
         | Contestant::ThisSqlite
         | Contestant::Hiqlite
         | Contestant::RaftRs
@@ -106,6 +122,7 @@ async fn run<D: Database>(database: &D, case: Case, window: Duration) -> Result<
             .flat_map(|millis| [50.0, 99.0, 99.9].map(|percent| percentile(millis, percent)))
             .collect(),
         Scenario::SqlInserts | Scenario::SqlReport => bail!("this scenario needs SQL"),
+        Scenario::Groups | Scenario::OneGroup => bail!("this scenario needs hosts"),
         Scenario::Core
         | Scenario::Instructions
         | Scenario::Runtime

@@ -1,13 +1,13 @@
 //! A node of raft-rs.
 
-use std::collections::VecDeque;
+mod log;
 
 use anyhow::Result;
 use bytes::Bytes;
-use protobuf::Message as _;
-use raft::eraftpb::{Entry, HardState, Message, MessageType, Snapshot};
-use raft::{Config, GetEntriesContext, RaftState, RawNode, StateRole, Storage, StorageError};
+use raft::eraftpb::{Entry, Message, MessageType};
+use raft::{Config, RawNode, StateRole, Storage};
 
+use self::log::Log;
 use super::Node;
 use crate::Counter;
 use crate::service::contestant::Settings;
@@ -35,10 +35,7 @@ impl RaftRs {
         if self.leads() {
             first = self.core.raft.prs().iter().map(|(_, peer)| peer.matched).fold(first, u64::min);
         }
-        let log = self.core.mut_store();
-        let count = first.saturating_sub(log.offset);
-        log.entries.drain(..count as usize);
-        log.offset += count;
+        self.core.mut_store().compact(first);
     }
 }
 
@@ -119,78 +116,5 @@ impl Node for RaftRs {
         if self.core.store().entries.len() as u64 > self.log_entries_max {
             self.compact();
         }
-    }
-}
-
-/// Replaces the `MemStorage` of raft-rs, whose locks and copies would slow that library down.
-pub(crate) struct Log {
-    hard_state: HardState,
-    /// The log index of `entries[0]`.
-    offset: u64,
-    /// The entries. The first one counts as compacted, and is kept only for its term.
-    entries: VecDeque<Entry>,
-}
-
-impl Default for Log {
-    fn default() -> Log {
-        Log { hard_state: HardState::default(), offset: 0, entries: [Entry::default()].into() }
-    }
-}
-
-impl Log {
-    fn save(&mut self, entries: Vec<Entry>, hard_state: Option<&HardState>) {
-        if let Some(first) = entries.first() {
-            self.entries.truncate((first.index - self.offset) as usize);
-            self.entries.extend(entries);
-        }
-        if let Some(hard_state) = hard_state {
-            self.hard_state.clone_from(hard_state);
-        }
-    }
-
-    fn position(&self, index: u64) -> raft::Result<usize> {
-        match index.checked_sub(self.offset) {
-            Some(position) => Ok(position as usize),
-            None => Err(StorageError::Compacted.into()),
-        }
-    }
-}
-
-impl Storage for Log {
-    fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.hard_state.clone(), ([1, 2, 3], []).into()))
-    }
-
-    fn entries(
-        &self,
-        low: u64,
-        high: u64,
-        bytes_max: impl Into<Option<u64>>,
-        _: GetEntriesContext,
-    ) -> raft::Result<Vec<Entry>> {
-        let range = self.entries.range(self.position(low)?..self.position(high)?);
-        let (bytes_max, mut bytes) = (bytes_max.into().unwrap_or(u64::MAX), 0);
-        let fitting = range.clone().take_while(|entry| {
-            bytes += u64::from(entry.compute_size());
-            bytes <= bytes_max
-        });
-        Ok(range.take(fitting.count().max(1)).cloned().collect())
-    }
-
-    fn term(&self, index: u64) -> raft::Result<u64> {
-        let entry = self.entries.get(self.position(index)?);
-        entry.map(|entry| entry.term).ok_or_else(|| StorageError::Unavailable.into())
-    }
-
-    fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.offset + 1)
-    }
-
-    fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.offset + self.entries.len() as u64 - 1)
-    }
-
-    fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
-        Err(StorageError::SnapshotTemporarilyUnavailable.into())
     }
 }

@@ -1,0 +1,264 @@
+//! One of three hosts with many groups of raft-rs on one raft-engine.
+//!
+//! One thread steps all groups and applies their commands. Another one writes their changes with one sync.
+//! A leader sends no message only for a commit, and an idle group sends no heartbeats. Host `group % 3`
+//! leads: there is no failover, and there are no snapshots, sessions or time limits.
+//!
+//! A frame has the length of its body (4 bytes), the group (4), an id (8) and the body. A message of
+//! Raft has the id 0. The answer to any other frame has its id (8) and a number (8).
+
+#[path = "../../src/service/peers/raft_rs/log.rs"]
+mod log;
+
+use std::collections::{HashSet, VecDeque};
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+use std::{mem, thread};
+
+use anyhow::{Result, bail};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use protobuf::Message as _;
+use raft::eraftpb::{Entry, Message};
+use raft::{Config, RawNode, StateRole};
+use raft_engine::{Command, Engine, LogBatch, MessageExt, ReadableSize};
+
+use self::log::Log;
+
+/// These numbers take the place of a group, and ask for a total of the host.
+const LEADERS: usize = u32::MAX as usize;
+const COMMANDS: usize = LEADERS - 1;
+const SYNCS: usize = LEADERS - 2;
+
+const HEARTBEAT_EACH: Duration = Duration::from_secs(1);
+const COMPACT_ENTRIES: usize = 256;
+
+struct Entries;
+
+impl MessageExt for Entries {
+    type Entry = Entry;
+
+    fn index(entry: &Entry) -> u64 {
+        entry.index
+    }
+}
+
+/// The group and the number of each `Ready` in a write, and the messages that wait for the write.
+type Readies = Vec<(usize, u64, Vec<Message>)>;
+
+/// The clients wait for their answers, which limits the queue of these events.
+enum Event {
+    Frames(Arc<TcpStream>, Vec<(usize, u64, Bytes)>),
+    Synced(Readies),
+}
+
+struct Group {
+    core: RawNode<Log>,
+    /// The log index and the id of each waiting request.
+    waiting: VecDeque<(u64, u64)>,
+}
+
+#[derive(Default)]
+struct Host {
+    groups: Vec<Group>,
+    /// The groups that have had an input in this round.
+    stepped: Vec<usize>,
+    /// The groups that have answered a command since their last heartbeat.
+    awake: HashSet<usize>,
+    batch: LogBatch,
+    readies: Readies,
+    is_writing: bool,
+    to_hosts: [Vec<u8>; 3],
+    to_client: Vec<u8>,
+    client: Option<Arc<TcpStream>>,
+    commands: u64,
+    syncs: u64,
+}
+
+fn main() -> Result<()> {
+    let arguments: Vec<String> = std::env::args().collect();
+    let [_, own, groups, dir, one, two, three] = &arguments[..] else {
+        bail!("`compare groups --raft-engine PATH` starts this program");
+    };
+    let (own, addresses): (usize, _) = (own.parse()?, [one, two, three]);
+    // The commands of the benchmark repeat one byte, so a compression would remove them.
+    let engine = Engine::open(raft_engine::Config {
+        dir: dir.clone(),
+        batch_compression_threshold: ReadableSize(0),
+        ..Default::default()
+    })?;
+    let ((sender, events), (writes, queued)) = (channel(), channel());
+    let (listener, synced) = (TcpListener::bind(addresses[own])?, sender.clone());
+    thread::spawn(move || write(&engine, &queued, &synced));
+    thread::spawn(move || {
+        for (stream, sender) in listener.incoming().flatten().zip(std::iter::repeat(sender)) {
+            thread::spawn(move || read(&Arc::new(stream), &sender));
+        }
+    });
+    let mut peers = addresses.into_iter().map(|it| dial(it)).collect::<Result<Vec<_>>>()?;
+    let (mut host, mut beat_at) = (Host::new(own, groups.parse()?)?, Instant::now());
+    loop {
+        if beat_at.elapsed() >= HEARTBEAT_EACH {
+            beat_at = Instant::now();
+            host.awake.iter().for_each(|group| host.groups[*group].core.ping());
+            host.stepped.extend(host.awake.drain());
+        }
+        mem::take(&mut host.stepped).into_iter().try_for_each(|group| host.drain(group))?;
+        if !host.readies.is_empty() && !mem::replace(&mut host.is_writing, true) {
+            writes.send((mem::take(&mut host.batch), mem::take(&mut host.readies)))?;
+        }
+        for (peer, bytes) in peers.iter_mut().zip(&mut host.to_hosts) {
+            peer.write_all(bytes.drain(..).as_slice())?;
+        }
+        if let Some(mut client) = host.client.as_deref() {
+            client.write_all(host.to_client.drain(..).as_slice())?;
+        }
+        let first = events.recv_timeout(HEARTBEAT_EACH);
+        first.into_iter().chain(events.try_iter()).try_for_each(|event| host.take(event))?;
+    }
+}
+
+fn dial(address: &str) -> Result<TcpStream> {
+    for _ in 0..1000 {
+        if let Ok(stream) = TcpStream::connect(address) {
+            return Ok(stream.set_nodelay(true).map(|()| stream)?);
+        }
+        thread::sleep(Duration::from_millis(10));
+    }
+    bail!("{address} does not answer")
+}
+
+fn read(stream: &Arc<TcpStream>, events: &Sender<Event>) -> Result<()> {
+    stream.set_nodelay(true)?;
+    let (mut chunk, mut input) = (vec![0; 256 * 1024], BytesMut::new());
+    while let count @ 1.. = (&**stream).read(&mut chunk)? {
+        input.extend_from_slice(&chunk[..count]);
+        let mut frames = Vec::new();
+        while input.len() >= 16 && input.len() >= 16 + (&input[..]).get_u32() as usize {
+            let (bytes, group, id) = (input.get_u32(), input.get_u32(), input.get_u64());
+            frames.push((group as usize, id, input.split_to(bytes as usize).freeze()));
+        }
+        events.send(Event::Frames(Arc::clone(stream), frames))?;
+    }
+    Ok(())
+}
+
+fn write(engine: &Engine, queued: &Receiver<(LogBatch, Readies)>, events: &Sender<Event>) -> Result<()> {
+    for (mut batch, readies) in queued {
+        engine.write(&mut batch, true)?;
+        events.send(Event::Synced(readies))?;
+    }
+    Ok(())
+}
+
+impl Host {
+    fn new(own: usize, groups: usize) -> Result<Host> {
+        let config = Config {
+            batch_append: true,
+            skip_bcast_commit: true,
+            max_size_per_msg: 1 << 20,
+            ..Config::new(own as u64 + 1)
+        };
+        let (mut host, logger) = (Host::default(), slog::Logger::root(slog::Discard, slog::o!()));
+        for group in 0..groups {
+            let mut core = RawNode::new(&config, Log::default(), &logger)?;
+            if group % 3 == own {
+                core.campaign()?;
+                host.stepped.push(group);
+            }
+            host.groups.push(Group { core, waiting: VecDeque::new() });
+        }
+        Ok(host)
+    }
+
+    fn take(&mut self, event: Event) -> Result<()> {
+        match event {
+            Event::Frames(stream, frames) => {
+                for (group, id, body) in frames {
+                    if id == 0 {
+                        self.stepped.push(group);
+                        let message = Message::parse_from_carllerche_bytes(&body)?;
+                        self.groups[group].core.step(message)?;
+                    } else {
+                        self.client.get_or_insert_with(|| Arc::clone(&stream));
+                        self.request(group, id, body)?;
+                    }
+                }
+            }
+            Event::Synced(readies) => {
+                (self.is_writing, self.syncs) = (false, self.syncs + 1);
+                for (group, number, messages) in readies {
+                    self.groups[group].core.on_persist_ready(number);
+                    self.stepped.push(group);
+                    self.send(group, messages)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn request(&mut self, group: usize, id: u64, command: Bytes) -> Result<()> {
+        let leads = |it: &&Group| it.core.raft.state == StateRole::Leader;
+        let total = match group {
+            LEADERS => self.groups.iter().filter(leads).count() as u64,
+            COMMANDS => self.commands,
+            SYNCS => self.syncs,
+            _ => {
+                let Group { core, waiting } = &mut self.groups[group];
+                core.propose(Vec::new(), command.into())?;
+                waiting.push_back((core.raft.raft_log.last_index(), id));
+                self.stepped.push(group);
+                return Ok(());
+            }
+        };
+        self.to_client.put_slice([id, total].map(u64::to_be_bytes).as_flattened());
+        Ok(())
+    }
+
+    fn drain(&mut self, group: usize) -> Result<()> {
+        let (Group { core, waiting }, region) = (&mut self.groups[group], group as u64);
+        if !core.has_ready() {
+            return Ok(());
+        }
+        let mut ready = core.ready();
+        for entry in ready.take_committed_entries() {
+            self.commands += u64::from(!entry.data.is_empty());
+            if let Some(&(index, id)) = waiting.front().filter(|it| it.0 == entry.index) {
+                self.to_client.put_slice([id, index].map(u64::to_be_bytes).as_flattened());
+                self.awake.insert(group);
+                waiting.pop_front();
+            }
+        }
+        let (messages, after_sync) = (ready.take_messages(), ready.take_persisted_messages());
+        if ready.must_sync() {
+            self.batch.add_entries::<Entries>(region, ready.entries())?;
+            ready.hs().map_or(Ok(()), |state| self.batch.put_message(region, vec![1], state))?;
+        }
+        if ready.must_sync() || !after_sync.is_empty() {
+            self.readies.push((group, ready.number(), after_sync));
+        }
+        core.mut_store().save(ready.take_entries(), ready.hs());
+        core.advance_append_async(ready);
+        core.advance_apply();
+        if core.store().entries.len() > COMPACT_ENTRIES {
+            let peers = core.raft.prs().iter().filter(|_| core.raft.state == StateRole::Leader);
+            let index = peers.map(|(_, it)| it.matched).fold(core.raft.raft_log.applied, u64::min);
+            core.mut_store().compact(index);
+            self.batch.add_command(region, Command::Compact { index });
+        }
+        self.send(group, messages)
+    }
+
+    fn send(&mut self, group: usize, messages: Vec<Message>) -> Result<()> {
+        for message in messages {
+            let out = &mut self.to_hosts[message.to as usize - 1];
+            out.put_u32(message.compute_size());
+            out.put_u32(group.try_into()?);
+            out.put_u64(0);
+            message.write_to_vec(out)?;
+        }
+        Ok(())
+    }
+}

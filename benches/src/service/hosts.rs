@@ -1,0 +1,247 @@
+//! Three processes that run many groups of a counter, or one counter on single nodes.
+
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use clap::{Parser, ValueEnum};
+use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
+use kv_example::connect::free_ports;
+use raft_rsm::host::{GroupId, HostClient, HostOptions, HostStatus};
+use raft_rsm::{
+    Begin, Client, Cluster, ClusterId, ConnectOptions, Context, NodeId, ServeOptions, SnapshotView,
+    StateMachine,
+};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
+
+use super::contestant::eventually;
+use super::load::{Load, Tally, payload};
+use super::process::Servers;
+use crate::Counter;
+
+pub(super) const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+/// The machine of this group hangs in its first command.
+pub(super) const STUCK: GroupId = GroupId(1 << 40);
+const CLIENTS: usize = 1024;
+const CALLS_MAX: usize = 256;
+const WAIT_MAX: Duration = Duration::from_secs(300);
+
+#[derive(Copy, Clone, PartialEq, Eq, ValueEnum)]
+pub(super) enum Kind {
+    Host,
+    /// A host whose machines do not declare that they never block
+    BlockingHost,
+    SingleNode,
+}
+
+/// Runs one process with the default options.
+#[derive(Parser)]
+pub(super) struct HostNode {
+    kind: Kind,
+    id: u64,
+    cluster: Cluster,
+    data: PathBuf,
+}
+
+impl HostNode {
+    pub(super) fn run(self) -> Result<()> {
+        let (HostNode { kind, cluster, data, .. }, id) = (&self, NodeId(self.id));
+        let never_blocks = *kind != Kind::BlockingHost;
+        let machine = move |group| Machine {
+            counter: Counter::default(),
+            hangs: group == STUCK,
+            never_blocks,
+        };
+        std::fs::create_dir_all(data)?;
+        raft_rsm::block_on(async {
+            if *kind == Kind::SingleNode {
+                let options = ServeOptions::new(cluster, id, data, Begin::Anew);
+                return Err(options.serve(machine(GroupId(0))).await?.stopped().await.into());
+            }
+            HostOptions::new(ClusterId(1), cluster, id, data).machine(machine).serve().await?;
+            std::future::pending().await
+        })
+    }
+}
+
+pub(super) struct Machine {
+    counter: Counter,
+    hangs: bool,
+    never_blocks: bool,
+}
+
+impl StateMachine for Machine {
+    type Command = Bytes;
+    type Response = u64;
+    type Query = ();
+    type Answer = (u64, u64);
+
+    fn service_name() -> Option<&'static str> {
+        Some("counter")
+    }
+
+    fn never_blocks(&self) -> bool {
+        self.never_blocks && !self.hangs
+    }
+
+    fn apply(&mut self, _: &Context, command: Bytes) -> u64 {
+        if self.hangs {
+            std::thread::sleep(Duration::MAX);
+        }
+        self.counter.count(&command)
+    }
+
+    fn query(&self, (): ()) -> (u64, u64) {
+        (self.counter.commands, self.counter.check)
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        let image = self.counter.to_image();
+        Box::new(move |writer: &mut dyn Write| writer.write_all(&image))
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        Counter::from_image(image).map(|counter| self.counter = counter)
+    }
+}
+
+pub(super) struct Hosts {
+    pub(super) servers: Servers,
+    pub(super) client: HostClient,
+    pub(super) groups: Arc<[Client<Machine>]>,
+    kind: Kind,
+}
+
+impl Hosts {
+    /// Starts three processes of `program`, which has the command `host-node`. Hosts have no groups yet.
+    pub(super) async fn start(program: &Path, kind: Kind) -> Result<Hosts> {
+        let cluster = free_ports(3)?;
+        let mut servers = Servers::start(program, |command, node, data| {
+            command
+                .arg("host-node")
+                .args(kind.to_possible_value().as_ref().map(|it| it.get_name()));
+            command.args([IDS[node].to_string(), cluster.to_string()]).arg(data);
+        })?;
+        let options = ConnectOptions::new(&cluster).tokio(Handle::current());
+        let options =
+            options.deadline(Duration::from_secs(60)).call_timeout(Duration::from_secs(20));
+        let (client, mut groups) = (options.connect_hosts(), Vec::new());
+        if kind == Kind::SingleNode {
+            groups.push(options.connect());
+        } else {
+            let all = async || Ok(try_join_all(IDS.map(|id| client.status(id))).await?);
+            servers.watch(eventually(all)).await?;
+        }
+        Ok(Hosts { servers, client, groups: groups.into(), kind })
+    }
+
+    /// Creates the groups `0..count`, and waits until all of them sleep.
+    pub(super) async fn create(&mut self, count: usize) -> Result<()> {
+        let ids = || (0..count as u64).map(GroupId);
+        let create = |id| self.client.create::<Machine>(id, &IDS);
+        stream::iter(ids()).map(Ok).try_for_each_concurrent(CALLS_MAX, create).await?;
+        self.groups = ids().map(|id| self.client.group(id)).collect();
+        self.until_asleep(&IDS).await
+    }
+
+    /// Waits until all replicas on these hosts sleep, and follow one of these hosts.
+    pub(super) async fn until_asleep(&self, hosts: &[NodeId]) -> Result<()> {
+        let (began, count) = (Instant::now(), self.groups.len());
+        let sleeps = |it: &HostStatus| {
+            let led: usize = hosts.iter().filter_map(|host| it.leaders.get(host)).sum();
+            it.asleep == count && led == count
+        };
+        loop {
+            let statuses = try_join_all(hosts.iter().map(|id| self.client.status(*id))).await;
+            if statuses.as_ref().is_ok_and(|all| all.iter().all(sleeps)) {
+                return Ok(());
+            }
+            ensure!(began.elapsed() < WAIT_MAX, "the groups do not sleep: {statuses:?}");
+            sleep(Duration::from_millis(5 + count as u64 / 200)).await;
+        }
+    }
+
+    /// Spreads the load evenly over the first `groups` groups.
+    pub(super) async fn write(&self, load: Load, groups: usize, bytes: usize) -> Result<Tally> {
+        let task = |client| {
+            let clients = Arc::clone(&self.groups);
+            async move {
+                let write = async |number| {
+                    clients[group_of(number, groups)].propose(&payload(number, bytes)).await?;
+                    Ok(())
+                };
+                load.repeat(client, write).await
+            }
+        };
+        load.run(task).await.without_failures()
+    }
+
+    /// Checks that the replicas of each group are equal, and that the groups have `commands` commands.
+    pub(super) async fn check(&self, commands: u64) -> Result<()> {
+        let count = async |group: &Client<Machine>| {
+            eventually(async || {
+                let states = try_join_all(IDS.map(|id| group.query_at(id, &()))).await?;
+                ensure!(states == [states[0]; 3], "the replicas differ: {states:?}");
+                Ok(states[0].0)
+            })
+            .await
+        };
+        let counts = stream::iter(&*self.groups).map(count).buffer_unordered(CALLS_MAX);
+        let applied = counts.try_fold(0, async |sum, count| Ok(sum + count)).await?;
+        ensure!(applied == commands, "the groups have {applied} of {commands} commands");
+        Ok(())
+    }
+
+    /// Returns the syncs of all hosts. Single nodes do not report theirs.
+    async fn syncs(&self) -> Result<f64> {
+        if self.kind == Kind::SingleNode {
+            return Ok(f64::NAN);
+        }
+        let statuses = try_join_all(IDS.map(|id| self.client.status(id))).await?;
+        Ok(statuses.iter().map(|it| it.log_syncs as f64).sum())
+    }
+
+    /// Returns the figures of [`measure`].
+    pub(super) async fn writes(
+        mut self,
+        groups: usize,
+        bytes: usize,
+        window: Duration,
+    ) -> Result<Vec<f64>> {
+        if self.kind != Kind::SingleNode {
+            self.create(groups).await?;
+        }
+        let write = async |load| self.write(load, self.groups.len(), bytes).await;
+        let (figures, commands) =
+            measure(&self.servers, groups, window, write, async || self.syncs().await).await?;
+        self.check(commands).await.map(|()| figures)
+    }
+}
+
+/// Returns the group of a write. Neighbours in memory do not follow each other.
+pub(super) fn group_of(number: u64, groups: usize) -> usize {
+    const PRIME: u64 = 1_000_003;
+    usize::try_from(number * PRIME % groups as u64).unwrap_or_default()
+}
+
+/// Writes once to each group, and then measures. Returns the writes per second, and the microseconds
+/// of CPU time and the syncs of all servers for each write. Also returns the number of all writes.
+pub(super) async fn measure(
+    servers: &Servers,
+    groups: usize,
+    window: Duration,
+    write: impl AsyncFn(Load) -> Result<Tally>,
+    syncs: impl AsyncFn() -> Result<f64>,
+) -> Result<(Vec<f64>, u64)> {
+    let first = write(Load::counted(CALLS_MAX, groups as u64)).await?;
+    let (syncs_before, cpu_before) = (syncs().await?, servers.cpu_seconds()?);
+    let tally = write(Load::timed(CLIENTS, window)).await?;
+    let (cpu, writes) = (servers.cpu_seconds()? - cpu_before, tally.succeeded as f64);
+    let figures = vec![tally.rate()?, cpu * 1e6 / writes, (syncs().await? - syncs_before) / writes];
+    Ok((figures, first.succeeded + tally.succeeded))
+}
