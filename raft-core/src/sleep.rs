@@ -23,7 +23,7 @@ pub use self::contact::{Contact, Epoch, Session, Stamp};
 use crate::leader::Leader;
 use crate::loss::Trust;
 use crate::node::RoleState;
-use crate::progress::Progress;
+use crate::progress::{Progress, ProgressState};
 use crate::quorum::Tally;
 use crate::{LogIndex, Member, Node, NodeId, Term};
 
@@ -236,6 +236,34 @@ impl Sleeper {
         };
     }
 
+    /// Lets a leader send its next heartbeat `wait` after the latest responses of its followers, as long as
+    /// it only replicates entries to followers that have promised. Follows [`Sleeper::end_round`].
+    pub fn delay_heartbeat(&self, node: &mut Node, wait: Duration) {
+        let wait = wait.min(node.options.election_timeout.saturating_mul(GRACE_TIMEOUTS / 2));
+        let usual = node.now().saturating_add(node.options.heartbeat_interval);
+        let may_wait = wait > node.options.heartbeat_interval
+            && !node.changes_members()
+            && self.is_quorum(node, |peer| peer.has_promised);
+        // The leader checks its own disk only at a heartbeat.
+        let check_at = node.disk.busy_since().map_or(Duration::MAX, |it| it.saturating_add(wait));
+        let Some(leader) = node.leader_state() else { return };
+        let due_for = |it: &Progress| {
+            let is_steady = it.state == ProgressState::Replicate && it.trust == Trust::Intact;
+            let peer = self.peer(it.id).filter(|peer| peer.has_promised && is_steady);
+            peer.map_or(Duration::ZERO, |peer| peer.answered_at.saturating_add(wait))
+        };
+        leader.heartbeat_due = leader.heartbeat_due.min(usual);
+        if may_wait && leader.transfer.is_none() && leader.reads.is_empty() {
+            let in_contact = leader.peers.iter().filter(|it| self.is_in_contact(it));
+            let due = in_contact.map(due_for).min().unwrap_or_default();
+            leader.heartbeat_due = leader.heartbeat_due.max(due.min(check_at));
+        }
+    }
+
+    fn is_in_contact(&self, follower: &Progress) -> bool {
+        follower.leaving.is_some() || self.reaches(follower.id)
+    }
+
     /// Withdraws all promises, because the replica stops.
     pub fn stop(&mut self, mut emit: impl FnMut(Event)) {
         self.peers.iter_mut().for_each(|peer| peer.withdraw(&mut emit));
@@ -291,7 +319,7 @@ impl Sleeper {
             || node.changes_members()
             || leader.transfer.is_some()
             || !leader.reads.is_empty();
-        let is_in_contact = |it: &&Progress| it.leaving.is_some() || self.reaches(it.id);
+        let is_in_contact = |it: &&Progress| self.is_in_contact(it);
         // A peer may stay `Restarted` until the next entry. Its response to a later round, which is
         // required below, counts only if the peer still has the whole log.
         let has_all = |it: &Progress| {
@@ -326,10 +354,12 @@ impl Sleeper {
         node.log.shrink();
     }
 
-    /// Lets a node that has seen no term yet begin its first election at the time `at`.
+    /// Lets a node that has seen no election yet begin its first election at the time `at`.
     pub fn begin_first_election(node: &mut Node, at: Duration) {
-        if node.term == Term(0) && matches!(node.role, RoleState::Follower) {
-            node.election_deadline = node.election_deadline.min(at);
+        // A founder stores its configuration as an entry of term 1.
+        if node.term <= Term(1) && node.leader.is_none() && matches!(node.role, RoleState::Follower)
+        {
+            node.election_deadline = at.max(node.leader_heard_until);
         }
     }
 }

@@ -48,6 +48,7 @@ pub use self::options::HostOptions;
 pub use self::probe::Probe;
 pub use self::status::HostStatus;
 pub use crate::identity::GroupId;
+use crate::runtime::random::hash;
 use crate::{ClientOptions, Quoted, Raft, StateMachine};
 
 /// A running host, which [`HostOptions::serve`] returns. The host runs until [`Host::shutdown`], even
@@ -128,6 +129,8 @@ pub struct GroupStatus {
     pub machine: String,
     /// The leader, if the replica runs and knows one.
     pub leader: Option<NodeId>,
+    /// The latest term that the replica knows. Each election raises it.
+    pub term: Term,
     /// The members that the replica knows. A new replica knows none.
     pub configuration: Configuration,
     /// Whether the replica sleeps: it sends no heartbeats, and expects none. Asking does not wake it.
@@ -138,7 +141,6 @@ pub struct GroupStatus {
     origin: u64,
     /// A random number that changes each time the host starts this replica.
     run: u64,
-    term: Term,
     last: EntryId,
     commit: LogIndex,
 }
@@ -183,10 +185,4 @@ const NO_NAME: &str =
 
 fn name_of<M: StateMachine>() -> Result<&'static str, GroupError> {
     M::service_name().ok_or_else(|| GroupError::Refused(NO_NAME.to_owned()))
-}
-
-/// A hash that is the same on all hosts and in all releases.
-fn hash(numbers: impl IntoIterator<Item = u64>) -> u64 {
-    let mix = |hash, number: u64| crate::runtime::random::Random(u64::into(hash ^ number)).next();
-    numbers.into_iter().fold(0, mix)
 }

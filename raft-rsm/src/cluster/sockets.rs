@@ -77,6 +77,12 @@ impl Sockets {
         Ok(())
     }
 
+    /// See `EventLoop::expect_long_rounds`.
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    pub(crate) fn expect_long_rounds(&self) {
+        self.network.iter().for_each(|network| network.0.expect_long_rounds());
+    }
+
     fn listen_address(&self) -> String {
         self.listen.clone().unwrap_or_default()
     }

@@ -4,8 +4,11 @@
 //! in a pool for each kind of work. So slow queries and snapshots take no thread from commands, and slow
 //! commands take none from the log.
 
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
 use futures::channel::mpsc;
@@ -16,6 +19,9 @@ use super::pool::{Pool, Work};
 use crate::Runtime;
 
 pub(super) const LANES: usize = 4;
+
+/// A lane lets the connections, the log and the beats run after it has polled this many tasks.
+const POLLS_MAX: usize = 32;
 
 /// Each pool runs at most this many pieces of work at the same time.
 const RUNNING_MAX: usize = 32;
@@ -43,10 +49,29 @@ impl Lane {
             Arc::new(Pools { commands: pool(), queries: pool(), bulk: pool(), disk: pool() });
         std::array::from_fn(|_| {
             let (tasks, queued) = mpsc::unbounded();
-            runtime.spawn("lane", queued.for_each_concurrent(None, |task| task).boxed());
+            runtime.spawn("lane", run(queued).boxed());
             Arc::new(Lane { runtime: Arc::clone(runtime), tasks, pools: Arc::clone(&pools) }) as _
         })
     }
+}
+
+async fn run(queued: mpsc::UnboundedReceiver<BoxFuture<'static, ()>>) {
+    let polls = &AtomicUsize::new(0);
+    let mut all = queued.for_each_concurrent(None, |mut task| {
+        poll_fn(move |cx| {
+            if polls.fetch_add(1, Ordering::Relaxed) < POLLS_MAX {
+                return task.poll_unpin(cx);
+            }
+            // The set of tasks yields when two of them have woken themselves.
+            cx.waker().wake_by_ref();
+            Poll::Pending
+        })
+    });
+    poll_fn(|cx| {
+        polls.store(0, Ordering::Relaxed);
+        all.poll_unpin(cx)
+    })
+    .await;
 }
 
 impl Runtime for Lane {
@@ -92,6 +117,21 @@ impl Runtime for Lane {
     fn random(&self) -> u64 {
         self.runtime.random()
     }
+}
+
+#[test]
+fn lane_yields_while_many_tasks_are_ready() {
+    let ((tasks, queued), ran) = (mpsc::unbounded(), Arc::new(AtomicUsize::new(0)));
+    for ran in std::iter::repeat_n(Arc::clone(&ran), 1000) {
+        tasks
+            .unbounded_send(async move { _ = ran.fetch_add(1, Ordering::Relaxed) }.boxed())
+            .unwrap();
+    }
+    drop(tasks);
+    let mut lane = run(queued).boxed();
+    assert_eq!(((&mut lane).now_or_never(), ran.load(Ordering::Relaxed)), (None, POLLS_MAX));
+    crate::block_on(lane);
+    assert_eq!(ran.load(Ordering::Relaxed), 1000);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::channel::oneshot;
 use raft_core::NodeId;
@@ -14,14 +15,19 @@ use super::lanes::Lane;
 use super::replica::{Factory, GroupOptions, Parts, factory};
 use super::routes::Routes;
 use super::server::Server;
-use super::{GroupId, Host, NO_NAME, Probe, hash};
+use super::{GroupId, Host, NO_NAME, Probe};
 use crate::cluster::sockets::{RuntimeKind, Sockets, retry_while_held};
+use crate::runtime::within;
 use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::shared::SharedLog;
 use crate::storage::{Env, FileStorageOptions, StorageError};
 use crate::sync::Permits;
 use crate::transport::TcpLimits;
 use crate::{Cluster, ClusterId, Options, Ports, Runtime, ServeError, StartError, StateMachine};
+
+/// A host accepts connections when it has started its replicas, or after this time for each replica. The
+/// other hosts then wake their leaders, which stay awake until their followers run.
+const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;
 
@@ -59,8 +65,7 @@ impl HostOptions {
         sockets.limits.queue_packets_max = 64 * 1024;
         sockets.limits.requests_inflight_max = 8 * 1024;
         let options = Arc::new(move |group: GroupId| {
-            // A rendezvous hash: each voter has the highest priority in an equal share of the groups.
-            let priority = u32::try_from(hash([group.0, id.0]) >> 32).unwrap_or_default();
+            let priority = group.priority_on(id);
             Options { priority, divergence_check_entries: 64, ..Options::new(id) }
         });
         let (storage, machines) = (FileStorageOptions::new(dir, cluster, id), Vec::new());
@@ -150,6 +155,8 @@ impl HostOptions {
         }
         if matches!(self.sockets.runtime, RuntimeKind::Std(_)) {
             self.sockets.share_thread()?;
+            #[cfg(any(target_os = "linux", target_os = "android"))]
+            self.sockets.expect_long_rounds();
         }
         let sockets = self.sockets.clone();
         self.serve_on(Arc::new(StdFileSystem), &sockets, sockets.runtime()).await
@@ -208,9 +215,8 @@ impl HostOptions {
         };
         let groups = Arc::new(Groups::new(parts, groups_max));
         groups.parts.log.start();
+        let silence = SILENCE_EACH.saturating_mul(records.len().try_into().unwrap_or(u32::MAX));
         groups.resume(records).await;
-        groups.parts.routes.start(Arc::new(Server::new(Arc::clone(&groups))));
-        super::beats::start(&groups.parts, &runtime);
         // If the caller drops this future, it gets no handle with which it could stop the host.
         let (host, (started, is_started)) = (Host(Arc::clone(&groups)), oneshot::channel());
         let (watched, failure) = (Arc::downgrade(&groups), groups.parts.log.failure());
@@ -226,6 +232,9 @@ impl HostOptions {
             }
         };
         runtime.spawn("host", Box::pin(watch));
+        within(&*runtime, silence, groups.all_tried()).await;
+        groups.parts.routes.start(Arc::new(Server::new(Arc::clone(&groups))));
+        super::beats::start(&groups.parts, &runtime);
         groups.all_tried().await;
         let _ = started.send(());
         Ok(host)

@@ -1,54 +1,81 @@
 //! Limits how much blocking work of one kind runs at the same time.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::mem;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::Runtime;
-use crate::sync::{OnDrop, lock};
+use crate::sync::lock;
 
 pub(super) type Work = Box<dyn FnOnce() + Send>;
 
 pub(super) struct Pool {
     runtime: Arc<dyn Runtime>,
+    running_max: usize,
     state: Mutex<State>,
 }
 
 struct State {
     free: usize,
+    is_starting: bool,
     /// Each replica has only a few pieces of work at a time, so the number of groups limits this queue.
     waiting: VecDeque<(String, Work)>,
 }
 
 impl Pool {
     pub(super) fn new(runtime: &Arc<dyn Runtime>, running_max: usize) -> Arc<Pool> {
-        let state = Mutex::new(State { free: running_max, waiting: VecDeque::new() });
-        Arc::new(Pool { runtime: Arc::clone(runtime), state })
+        let state =
+            Mutex::new(State { free: running_max, is_starting: false, waiting: VecDeque::new() });
+        Arc::new(Pool { runtime: Arc::clone(runtime), running_max, state })
     }
 
     pub(super) fn run(self: &Arc<Self>, name: &str, work: Work) {
         let mut state = lock(&self.state);
-        if state.free == 0 {
-            return state.waiting.push_back((name.to_owned(), work));
-        }
-        state.free -= 1;
-        drop(state);
-        self.start(name, work);
+        state.waiting.push_back((name.to_owned(), work));
+        self.start_thread(state);
     }
 
-    fn start(self: &Arc<Self>, name: &str, work: Work) {
-        let pool = Arc::clone(self);
-        let work = move || {
-            let _also_after_a_panic = OnDrop(|| pool.start_next());
+    /// Only one thread starts at a time. So short pieces of work share a thread, and no piece waits for a
+    /// slow one while a thread is free.
+    fn start_thread(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        let next = state.waiting.front().filter(|_| state.free > 0 && !state.is_starting);
+        let Some(name) = next.map(|(name, _)| name.clone()) else { return };
+        (state.free, state.is_starting) = (state.free - 1, true);
+        drop(state);
+        let worker = Worker { pool: Arc::clone(self), has_started: false };
+        self.runtime.spawn_blocking(&name, Box::new(move || worker.run()));
+    }
+}
+
+/// Holds a place in the pool, until it is dropped.
+struct Worker {
+    pool: Arc<Pool>,
+    has_started: bool,
+}
+
+impl Worker {
+    fn run(mut self) {
+        let mut state = lock(&self.pool.state);
+        (self.has_started, state.is_starting) = (true, false);
+        while let Some((_, work)) = state.waiting.pop_front() {
+            self.pool.start_thread(state);
             work();
-        };
-        self.runtime.spawn_blocking(name, Box::new(work));
+            state = lock(&self.pool.state);
+        }
     }
+}
 
-    fn start_next(self: &Arc<Self>) {
-        let mut state = lock(&self.state);
-        let Some((name, work)) = state.waiting.pop_front() else { return state.free += 1 };
-        drop(state);
-        self.start(&name, work);
+impl Drop for Worker {
+    fn drop(&mut self) {
+        let mut state = lock(&self.pool.state);
+        state.free += 1;
+        if self.has_started {
+            return self.pool.start_thread(state);
+        }
+        // The runtime has stopped, or has no thread. The callers must not wait for ever.
+        state.is_starting = false;
+        let dropped = (state.free == self.pool.running_max).then(|| mem::take(&mut state.waiting));
+        drop((state, dropped));
     }
 }
 
@@ -61,7 +88,7 @@ fn pool_queues_work_beyond_its_limit_and_survives_a_panic() {
     for (number, done) in std::iter::repeat_n(done, 3).enumerate() {
         pool.run("", Box::new(move || done.send(number).unwrap()));
     }
-    assert_eq!(lock(&pool.state).waiting.len(), 3);
+    assert!(lock(&pool.state).waiting.len() >= 3);
     drop(release);
     assert_eq!(order.iter().collect::<Vec<_>>(), [0, 1, 2]);
 }

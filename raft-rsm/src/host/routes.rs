@@ -1,6 +1,7 @@
 //! Gives each replica a [`Transport`] on the shared connections of its host.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
@@ -20,7 +21,8 @@ pub(super) struct Routes {
     /// The listed hosts, and all others that a configuration has named since the start. They have no
     /// incarnations, because each replica has its own.
     peers: Mutex<Vec<Member>>,
-    receivers: Mutex<BTreeMap<GroupId, Receiver>>,
+    /// Its hash has no random key, so that a simulated run can be repeated.
+    receivers: Mutex<HashMap<GroupId, Receiver, BuildHasherDefault<DefaultHasher>>>,
 }
 
 struct Receiver {

@@ -59,6 +59,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use raft_core::{Effects, EntryId, Node, Role, Term};
+use tracing::Span;
 
 use self::apply_schedule::ApplySchedule;
 use self::callers::Callers;
@@ -70,6 +71,7 @@ use self::fetches::Fetches;
 pub(crate) use self::io::{Io, Parts};
 use self::meter::Meter;
 use self::on_host::OnHost;
+pub(crate) use self::on_host::await_turn;
 use self::proposals::Proposals;
 use self::state::State;
 use crate::error::StopReason;
@@ -196,12 +198,13 @@ impl Driver {
 
     /// Runs until the node has stopped.
     pub(crate) async fn run(mut self: Box<Self>) {
-        let Err(reason) = poll_fn(|cx| self.poll(cx)).await;
+        let span = self.on_host.as_ref().map_or_else(Span::none, |on_host| on_host.span());
+        let Err(reason) = poll_fn(|cx| span.in_scope(|| self.poll(cx))).await;
         let node = self.state.node.id();
         if reason == StopReason::Shutdown {
-            tracing::info!(%node, "shut down");
+            span.in_scope(|| tracing::info!(%node, "shut down"));
         } else {
-            tracing::error!(%node, %reason, "stopped");
+            span.in_scope(|| tracing::error!(%node, %reason, "stopped"));
         }
         // A node that has diverged must still tell its checksum.
         self.start_actions();
@@ -260,7 +263,7 @@ impl Driver {
         }
         self.start_effects(cx)?;
         if let Some(on_host) = &mut self.on_host {
-            on_host.end_round(&mut self.state);
+            on_host.end_round(&mut self.state, &self.duties);
         }
         if self.state.now >= self.shrink_at {
             self.shrink();
@@ -278,6 +281,7 @@ impl Driver {
         self.callers.shrink();
         self.applying.shrink();
         self.meter.shrink();
+        self.notices.shrink();
         if let Some(on_host) = &mut self.on_host {
             on_host.shrink(&mut self.state);
         }
@@ -317,7 +321,7 @@ impl Driver {
             self.proposals.next_deadline(&self.state),
             self.callers.next_deadline(),
             self.applying.next_deadline(&self.state, &self.callers),
-            self.notices.next_deadline(),
+            if self.state.holds_notices { Duration::MAX } else { self.notices.next_deadline() },
         ];
         deadlines.into_iter().fold(Duration::MAX, Duration::min)
     }

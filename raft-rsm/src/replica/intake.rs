@@ -244,6 +244,13 @@ impl Intake {
         Poll::Ready(())
     }
 
+    /// Is ready if an input is queued.
+    pub(crate) fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut inner = lock(&self.inner);
+        inner.waker = Some(cx.waker().clone());
+        if inner.batch.is_empty() { Poll::Pending } else { Poll::Ready(()) }
+    }
+
     /// Frees the unused memory of the queues.
     pub(crate) fn shrink(&self) {
         let mut inner = lock(&self.inner);

@@ -34,6 +34,9 @@ use crate::sync::{OnDrop, lock};
 /// The standby thread takes over after a round has lasted between once and twice this time.
 const ROUND_MAX: Duration = Duration::from_millis(10);
 
+/// Replaces [`ROUND_MAX`] after [`EventLoop::expect_long_rounds`].
+const LONG_ROUND_MAX: Duration = Duration::from_millis(50);
+
 /// How long the tasks run on separate threads after the standby thread has taken over.
 const THREAD_PER_TASK_FOR: Duration = Duration::from_millis(100);
 
@@ -71,6 +74,7 @@ struct State {
     progress: u64,
     /// Whether the standby thread sleeps until the next round begins.
     is_standby_parked: bool,
+    has_long_rounds: bool,
 }
 
 #[derive(Copy, Clone, Default, PartialEq)]
@@ -93,6 +97,12 @@ impl EventLoop {
     pub(crate) fn new(threads: Arc<dyn Runtime>) -> io::Result<EventLoop> {
         let (timer, poller, (state, changed)) = (Timer::new(), Poller::new()?, Default::default());
         Ok(EventLoop(Arc::new(Shared { threads, timer, poller, state, changed })))
+    }
+
+    /// Makes the standby thread wait longer. A busy host has long rounds although no task blocks, and a
+    /// thread for each task would make it slower still.
+    pub(crate) fn expect_long_rounds(&self) {
+        lock(&self.0.state).has_long_rounds = true;
     }
 }
 
@@ -238,8 +248,9 @@ impl Shared {
         let mut state = lock(&self.state);
         loop {
             let progress = state.progress;
+            let round_max = if state.has_long_rounds { LONG_ROUND_MAX } else { ROUND_MAX };
             let waited =
-                self.changed.wait_timeout_while(state, ROUND_MAX, |it| it.generation == generation);
+                self.changed.wait_timeout_while(state, round_max, |it| it.generation == generation);
             (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
             if state.generation != generation {
                 return;

@@ -23,3 +23,9 @@ impl Random {
         z ^ (z >> 31)
     }
 }
+
+/// A hash that is the same on all hosts and in all releases.
+pub(crate) fn hash(numbers: impl IntoIterator<Item = u64>) -> u64 {
+    let mix = |hash, number: u64| Random(u64::into(hash ^ number)).next();
+    numbers.into_iter().fold(0, mix)
+}

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::thread;
@@ -25,6 +26,8 @@ pub(super) struct Timer {
     suspension: Suspension,
     state: Mutex<State>,
     changed: Condvar,
+    /// Grows whenever the sleeps must register again.
+    epoch: AtomicU64,
 }
 
 #[derive(Default)]
@@ -47,6 +50,7 @@ impl Timer {
             suspension: Suspension::new(),
             state: Mutex::new(State::default()),
             changed: Condvar::new(),
+            epoch: AtomicU64::new(0),
         })
     }
 
@@ -57,7 +61,7 @@ impl Timer {
 
     pub(super) fn sleep(self: &Arc<Self>, duration: Duration) -> Sleep {
         let wake_at = self.now().saturating_add(duration);
-        Sleep { timer: Arc::clone(self), wake_at, id: None }
+        Sleep { timer: Arc::clone(self), wake_at, id: None, registered: None }
     }
 
     /// Registers `waker` under `id`, or under a new id if there is none. Returns the id.
@@ -92,6 +96,7 @@ impl Timer {
                 // complete late.
                 Err(error) => {
                     tracing::error!(%error, "cannot start the timer thread");
+                    self.epoch.fetch_add(1, Ordering::SeqCst);
                     drop(state);
                     waker.wake_by_ref();
                 }
@@ -156,6 +161,7 @@ impl Timer {
     pub(super) fn detach(&self) -> impl Iterator<Item = Waker> + use<> {
         let mut state = lock(&self.state);
         (state.event_loop, state.waits_until) = (None, Duration::MAX);
+        self.epoch.fetch_add(1, Ordering::SeqCst);
         std::mem::take(&mut state.sleepers).into_values()
     }
 }
@@ -174,6 +180,9 @@ pub(super) struct Sleep {
     timer: Arc<Timer>,
     wake_at: Duration,
     id: Option<u64>,
+    /// The epoch and the waker of the last registration. A host has thousands of sleeps, so a search for
+    /// this one at each poll would be slow.
+    registered: Option<(u64, Waker)>,
 }
 
 impl Future for Sleep {
@@ -184,8 +193,11 @@ impl Future for Sleep {
         if now >= self.wake_at {
             return Poll::Ready(());
         }
-        let id = self.timer.register(now, self.wake_at, self.id, context.waker());
-        self.id = Some(id);
+        let (epoch, waker) = (self.timer.epoch.load(Ordering::SeqCst), context.waker());
+        if !self.registered.as_ref().is_some_and(|it| it.0 == epoch && it.1.will_wake(waker)) {
+            self.id = Some(self.timer.register(now, self.wake_at, self.id, waker));
+            self.registered = Some((epoch, waker.clone()));
+        }
         Poll::Pending
     }
 }

@@ -26,6 +26,8 @@ pub(crate) struct Contacts {
     runtime: Arc<dyn Runtime>,
     /// Messages are stamped and sent under this lock, so that they leave in the order of their stamps.
     by_host: Mutex<BTreeMap<NodeId, Contact>>,
+    /// When the latest session with each host has begun.
+    opened_at: Mutex<BTreeMap<NodeId, Duration>>,
     /// Whether this host cannot keep its promises. Its beats then end the sessions.
     is_stuck: AtomicBool,
     /// Grows whenever a session begins or ends.
@@ -40,8 +42,9 @@ impl Contacts {
         transport: Arc<dyn Transport>,
         runtime: Arc<dyn Runtime>,
     ) -> Contacts {
-        let (run, (by_host, is_stuck, changes, changed)) = (runtime.random(), Default::default());
-        Contacts { own, run, transport, runtime, by_host, is_stuck, changes, changed }
+        let (run, (by_host, opened_at, is_stuck, changes, changed)) =
+            (runtime.random(), Default::default());
+        Contacts { own, run, transport, runtime, by_host, opened_at, is_stuck, changes, changed }
     }
 
     /// Begins to send beats to `host`.
@@ -54,6 +57,11 @@ impl Contacts {
 
     pub(crate) fn session(&self, host: NodeId) -> Session {
         lock(&self.by_host).get(&host).map(Contact::session).unwrap_or_default()
+    }
+
+    /// Returns since when this host is in contact with `host`.
+    pub(crate) fn opened_at(&self, host: NodeId) -> Option<Duration> {
+        self.session(host).is_open.then(|| lock(&self.opened_at).get(&host).copied())?
     }
 
     pub(crate) fn changes(&self) -> u64 {
@@ -131,7 +139,10 @@ impl Contacts {
         let was_open = contact.session().is_open;
         change(contact);
         match (was_open, contact.session().is_open) {
-            (false, true) => tracing::info!(me = %self.own, %host, "in contact with a host"),
+            (false, true) => {
+                lock(&self.opened_at).insert(host, self.runtime.now());
+                tracing::info!(me = %self.own, %host, "in contact with a host");
+            }
             (true, false) => tracing::warn!(me = %self.own, %host, "lost the contact with a host"),
             (true, true) | (false, false) => return,
         }

@@ -13,7 +13,9 @@ use crate::identity::GroupId;
 use crate::sync::{Pace, Permit, Permits, lock};
 
 /// The most replicas of a host that offer to take over a leadership at the same time.
-const OFFERING_MAX: usize = 1000;
+const OFFERING_MAX: usize = 128;
+/// The most starting replicas of a host that look for their leaders at the same time, without a request.
+const JOINING_MAX: usize = 512;
 /// The most snapshots that a host sends at the same time.
 const SNAPSHOTS_SENDING_MAX: usize = 16;
 /// The most peers whose signals wait for one replica. Only a leader and its members send signals.
@@ -23,11 +25,14 @@ const SIGNALS_MAX: usize = 4 * raft_core::Configuration::MEMBERS_MAX;
 pub(crate) struct HostParts {
     pub(crate) contacts: Contacts,
     pub(crate) offering: Arc<Permits>,
+    pub(crate) joining: Arc<Permits>,
     pub(crate) sending: Arc<Permits>,
     /// The first replica's `Options::snapshot_bytes_per_second_max` limits all transfers together.
     pub(crate) pace: OnceLock<Arc<Pace>>,
     /// The number of replicas, with those that are being added.
     pub(crate) replicas: AtomicUsize,
+    /// The number of leaders that are awake for their callers.
+    pub(crate) busy_leaders: AtomicUsize,
     /// The size of the log entries that the replicas keep in memory.
     pub(crate) tail_bytes: AtomicUsize,
     /// The shortest heartbeat interval and election timeout of all replicas since the start.
@@ -37,8 +42,18 @@ pub(crate) struct HostParts {
 impl HostParts {
     pub(crate) fn new(contacts: Contacts) -> Arc<HostParts> {
         let (offering, sending) = (Permits::new(OFFERING_MAX), Permits::new(SNAPSHOTS_SENDING_MAX));
-        let (pace, replicas, tail_bytes, timing) = Default::default();
-        Arc::new(HostParts { contacts, offering, sending, pace, replicas, tail_bytes, timing })
+        let (pace, replicas, busy_leaders, tail_bytes, timing) = Default::default();
+        Arc::new(HostParts {
+            contacts,
+            offering,
+            joining: Permits::new(JOINING_MAX),
+            sending,
+            pace,
+            replicas,
+            busy_leaders,
+            tail_bytes,
+            timing,
+        })
     }
 }
 

@@ -21,7 +21,7 @@
 //! | **both** | |
 //! | [`context`], [`counters`] | the limits, tasks and counters that all connections share |
 //! | [`dial`], [`resolver`], [`backoff`] | open a connection, look up a name, wait between attempts |
-//! | [`reader`], [`writer`], [`queue`] | read and write the frames of a connection |
+//! | [`reader`], [`writer`], [`queue`], [`turns`] | read and write the frames of a connection |
 //! | [`frame`], [`batch`], [`handshake`] | the bytes on the wire |
 //! | [`connection`], [`security`] | add TLS to a socket |
 //! | [`socket`] | the sockets of std, with or without an event loop, and of tokio |
@@ -51,6 +51,7 @@ pub(super) mod runs;
 pub(crate) mod security;
 pub(crate) mod socket;
 mod target;
+mod turns;
 mod writer;
 
 #[cfg(test)]

@@ -36,10 +36,14 @@ impl CommitNotices {
             earlier.filter(|_| !has_commit).into_iter().for_each(&mut send);
             send(envelope);
         }
-        if self.next_deadline() <= state.now {
+        if !state.holds_notices && self.next_deadline() <= state.now {
             self.take_all().for_each(send);
             self.send_at = state.after(state.options.batch_delay_max);
         }
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.waiting.shrink_to_fit();
     }
 
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = Envelope> {

@@ -244,7 +244,8 @@ impl Driver {
                 duties.disk_space.heard_of_disk(from, is_full && is_member, state);
             }
             PeerMessage::Offer { priority } => {
-                duties.priorities.take_offer(from, priority, state, &duties.membership);
+                let since = self.on_host.as_ref().and_then(|it| it.in_contact_since(from));
+                duties.priorities.take_offer(from, priority, since, state, &duties.membership);
             }
             PeerMessage::Chosen if is_member => duties.priorities.take_choice(state),
             PeerMessage::Chosen => {}

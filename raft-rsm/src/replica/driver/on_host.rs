@@ -1,20 +1,21 @@
 //! The part of the driver that only a replica on a host has. It lets the replica sleep, by the rules of
 //! `raft_core::sleep`, and keeps it within the budgets of its host.
 
+use std::future::poll_fn;
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::channel::oneshot;
+use raft_core::NodeId;
 use raft_core::sleep::{Event, Sleeper};
-use raft_core::{NodeId, Term};
 
 use super::duties::Duties;
 use super::state::State;
-use crate::replica::intake::Batch;
+use crate::replica::intake::{Batch, Intake};
 use crate::sync::{Permit, lock};
 use crate::transport::HostLink;
 use crate::transport::host_link::{Delivered, HostInputs, Published};
@@ -42,7 +43,8 @@ pub(super) struct OnHost {
     leader_priority: u32,
     offering: Offering,
     published: Published,
-    /// This replica's share of `HostParts::tail_bytes`.
+    /// This replica's shares of the two totals in `HostParts`.
+    busy_leaders: usize,
     tail_bytes: usize,
     /// Whether the replica has had packets or requests since it last freed its memory.
     pub(super) has_worked: bool,
@@ -51,8 +53,23 @@ pub(super) struct OnHost {
 /// The right to send offers (`duties/priorities.rs`).
 enum Offering {
     No,
+    /// The replica asks for it at this time.
+    At(Duration),
     Waits(oneshot::Receiver<Permit>),
-    Yes { _permit: Permit },
+    Yes {
+        _permit: Permit,
+    },
+}
+
+/// Waits until the host lets a starting replica take part in Raft, or until a packet or a request needs it.
+/// Otherwise the calls and elections of all replicas together would overload a host after its restart.
+pub(crate) async fn await_turn(link: &HostLink, intake: &Intake) {
+    let mut turn = link.host.joining.acquire();
+    poll_fn(|cx| match turn.poll_unpin(cx) {
+        Poll::Pending => intake.poll_ready(cx),
+        ready @ Poll::Ready(_) => ready.map(|permit| link.wake(permit.ok())),
+    })
+    .await;
 }
 
 impl OnHost {
@@ -72,9 +89,19 @@ impl OnHost {
             leader_priority: u32::MAX,
             offering: Offering::No,
             published: Published { priority: state.options.priority, ..Published::default() },
+            busy_leaders: 0,
             tail_bytes: 0,
             has_worked: true,
         })
+    }
+
+    /// Returns the span that adds the group to the log lines of the driver, at each level.
+    pub(super) fn span(&self) -> tracing::Span {
+        tracing::error_span!(parent: None, "group", id = self.link.group.0)
+    }
+
+    pub(super) fn in_contact_since(&self, host: NodeId) -> Option<Duration> {
+        self.link.host.contacts.opened_at(host)
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -136,28 +163,56 @@ impl OnHost {
                 self.leader_priority = priority;
             }
         }
+        state.may_offer = matches!(self.offering, Offering::Yes { .. });
+    }
+
+    /// Asks for the right to send offers, or gives it back.
+    fn plan_offers(&mut self, state: &State, duties: &Duties) {
+        let (node, at) = (&state.node, duties.priorities.silent_until());
         let wants_to_lead = self.leader_priority < state.options.priority
             && node.leader().is_some_and(|leader| self.sleeper.has_promise_of(leader))
             && node.configuration().is_voter_as(node.id(), node.incarnation())
             && !duties.disk_space.is_full();
-        match (&self.offering, wants_to_lead) {
-            (Offering::No, true) => self.offering = Offering::Waits(link.host.offering.acquire()),
-            (Offering::Yes { .. }, false) => self.offering = Offering::No,
-            (Offering::Waits(_), _) | (Offering::No, false) | (Offering::Yes { .. }, true) => {}
+        match &self.offering {
+            _ if !wants_to_lead => self.offering = Offering::No,
+            _ if state.now < at => self.offering = Offering::At(at),
+            Offering::No | Offering::At(_) => {
+                self.offering = Offering::Waits(self.link.host.offering.acquire());
+            }
+            Offering::Waits(_) | Offering::Yes { .. } => {}
         }
-        state.may_offer = matches!(self.offering, Offering::Yes { .. });
+    }
+
+    /// The preferred voter of a new group campaigns first, which saves a transfer.
+    fn plan_first_election(&self, state: &mut State) {
+        let (group, own) = (self.link.group, state.options.priority);
+        let voters = state.node.configuration().voters();
+        if voters.len() > 1 && own == group.priority_on(state.node.id()) {
+            let rank: u32 = voters.iter().map(|it| u32::from(group.priority_on(it.id) > own)).sum();
+            let at = state.after((state.election_timeout() / 2).saturating_mul(1 + 8 * rank));
+            Sleeper::begin_first_election(&mut state.node, at);
+        }
+    }
+
+    /// If writes are spread over many groups, their heartbeats and commit notices would cost more than the
+    /// writes. So all busy leaders together begin about one round in each `Options::batch_delay_max`.
+    fn pace_heartbeats(&mut self, state: &mut State) {
+        let Published { is_asleep, awaited_until, .. } = self.published;
+        let is_busy = state.leads() && !is_asleep && state.now < awaited_until;
+        let all = count(&self.link.host.busy_leaders, &mut self.busy_leaders, is_busy.into());
+        let turns = if is_busy { u32::try_from(all).unwrap_or(u32::MAX) } else { 0 };
+        let wait = state.options.batch_delay_max.saturating_mul(turns);
+        state.holds_notices = turns > 1 && wait >= state.options.core.heartbeat_interval / 4;
+        self.sleeper.delay_heartbeat(&mut state.node, wait);
     }
 
     /// Follows the effects. Decides whether the replica sleeps.
-    pub(super) fn end_round(&mut self, state: &mut State) {
-        let link = &*self.link;
-        if self.published.peers.is_empty() && state.node.term() == Term(0) {
-            // The preferred voter of a new group campaigns first, which saves a transfer.
-            let share = f64::from(u32::MAX - state.options.priority) / f64::from(u32::MAX);
-            let wait = state.election_timeout().min(Duration::from_secs(3600)).mul_f64(2.0 * share);
-            let at = state.after(wait);
-            Sleeper::begin_first_election(&mut state.node, at);
+    pub(super) fn end_round(&mut self, state: &mut State, duties: &Duties) {
+        if self.published.peers.is_empty() {
+            self.plan_first_election(state);
         }
+        self.plan_offers(state, duties);
+        let link = &*self.link;
         let session_of = |host| link.host.contacts.session(host);
         self.sleeper.end_round(&state.node, session_of, send(link, self.published.priority));
         self.published.is_asleep = self.sleeper.is_asleep();
@@ -167,7 +222,10 @@ impl OnHost {
         if link.host.contacts.changes() != self.changes {
             link.wake(None);
         }
-        self.waking.take_if(|(_, until)| self.published.is_asleep || *until <= state.now);
+        let is_settled =
+            || self.published.is_asleep && duties.peers.as_ref().is_none_or(|it| !it.is_waiting());
+        self.waking.take_if(|(_, until)| is_settled() || *until <= state.now);
+        self.pace_heartbeats(state);
         if self.count_tail(state.node.tail_bytes()) > TAIL_BYTES_MAX {
             self.evict(state);
         }
@@ -175,8 +233,7 @@ impl OnHost {
 
     /// Returns the size of the entries of all replicas.
     fn count_tail(&mut self, bytes: usize) -> usize {
-        let growth = bytes.wrapping_sub(mem::replace(&mut self.tail_bytes, bytes));
-        self.link.host.tail_bytes.fetch_add(growth, Ordering::Relaxed).wrapping_add(growth)
+        count(&self.link.host.tail_bytes, &mut self.tail_bytes, bytes)
     }
 
     fn evict(&mut self, state: &mut State) {
@@ -202,14 +259,24 @@ impl OnHost {
             false => duties.next_deadline(),
         };
         let waking_until = self.waking.as_ref().map_or(Duration::MAX, |(_, until)| *until);
-        self.sleeper.next_tick(&state.node).min(duties_at).min(waking_until)
+        let offer_at = if let Offering::At(at) = self.offering { at } else { Duration::MAX };
+        self.sleeper.next_tick(&state.node).min(duties_at).min(waking_until).min(offer_at)
     }
 
     pub(super) fn stop(&mut self) {
         self.sleeper.stop(send(&self.link, self.published.priority));
         (self.waking, self.offering, self.inputs) = (None, Offering::No, HostInputs::default());
         self.count_tail(0);
+        count(&self.link.host.busy_leaders, &mut self.busy_leaders, 0);
         self.link.close();
+    }
+}
+
+/// Replaces a replica's `share` of `total` by `new`, and returns the total.
+fn count(total: &AtomicUsize, share: &mut usize, new: usize) -> usize {
+    match new.wrapping_sub(mem::replace(share, new)) {
+        0 => total.load(Ordering::Relaxed),
+        growth => total.fetch_add(growth, Ordering::Relaxed).wrapping_add(growth),
     }
 }
 

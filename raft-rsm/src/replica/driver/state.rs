@@ -49,6 +49,8 @@ pub(super) struct State {
     pub(super) is_founded: bool,
     /// Whether the node may offer to take over the leadership. A host allows only some replicas at a time.
     pub(super) may_offer: bool,
+    /// Whether commit notices wait for the next entries or heartbeat, because the host is busy.
+    pub(super) holds_notices: bool,
     pub(super) refused: Refused,
     /// The actions that the effects phase of this round starts.
     pub(super) actions: Vec<Action>,
@@ -105,6 +107,7 @@ impl State {
             own_version,
             is_founded: true,
             may_offer: true,
+            holds_notices: false,
             refused: Refused::default(),
             actions: Vec::new(),
         }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 
-use futures::future::{Either, select};
+use futures::future::{BoxFuture, Either, select};
 use raft_core::{Configuration, Node, Restored};
 
 use super::database::Loaded;
@@ -14,14 +14,16 @@ use super::{Raft, first_status};
 use crate::error::{StartError, StopReason};
 use crate::options::Options;
 use crate::replica::backups::Backups;
-use crate::replica::driver::{Driver, Io, Parts, Stored, is_wait_of_driver, was_member};
+use crate::replica::driver::{
+    Driver, Io, Parts, Stored, await_turn, is_wait_of_driver, was_member,
+};
 use crate::replica::handle::{Handle, StopGuard};
-use crate::replica::intake::{Batch, Completion, Pending};
+use crate::replica::intake::{Batch, Completion, Intake, Pending};
 use crate::replica::machine::MachineGate;
 use crate::replica::request::Refusal;
 use crate::replica::server::Server;
 use crate::sync::Watcher;
-use crate::transport::Connector;
+use crate::transport::{Connector, HostLink};
 use crate::{Runtime, StateMachine, Storage, TlsStatus, Transport};
 
 /// A replica that has a handle, but no driver yet. If this value is dropped before the driver runs,
@@ -152,13 +154,26 @@ impl<M: StateMachine> Starting<M> {
             Server { handle: Arc::clone(handle), gate, backups, has_refused_forward: false.into() };
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
         let Some(stop) = self.stop.take() else { return Ok(()) };
+        let (link, intake) = (transport.host_link(), Arc::clone(&handle.intake));
         let parts = Parts { storage, transport, connector, runtime: Arc::clone(&runtime) };
         let stored = Stored { snapshot, database, home, free_bytes, was_member };
         let io = Io::new(parts, stop, &options);
-        let driver = Driver::new(node, options, machine, own_version, stored, io);
-        runtime.spawn("raft", Box::pin(driver.run()));
+        let make = move || Driver::new(node, options, machine, own_version, stored, io);
+        runtime.spawn("raft", driver_task(Box::new(make), link, intake));
         Ok(())
     }
+}
+
+fn driver_task(
+    make: Box<dyn FnOnce() -> Box<Driver> + Send>,
+    link: Option<Arc<HostLink>>,
+    intake: Arc<Intake>,
+) -> BoxFuture<'static, ()> {
+    let Some(link) = link else { return Box::pin(make().run()) };
+    Box::pin(async move {
+        await_turn(&link, &intake).await;
+        make().run().await;
+    })
 }
 
 fn empty_node(options: raft_core::Options) -> Result<Node, StartError> {

@@ -71,7 +71,7 @@ impl Link {
     /// Queues a packet, or drops it if the queue is full.
     pub(crate) fn send(&self, group: Option<GroupId>, packet: Packet) {
         let bytes = packet_bytes(&packet);
-        match self.queue.push((group, packet), bytes) {
+        match self.queue.push_of(group, (group, packet), bytes) {
             Ok(()) => {}
             Err(PushError::Full) => self.context.counters.dropped_full.add(1),
             Err(PushError::Closed) => self.context.counters.dropped_unknown.add(1),

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
 
+use super::turns::Turns;
+use crate::identity::GroupId;
 use crate::sync::lock;
 
 /// After a burst, the consumer's list shrinks to this number of items, to free memory.
@@ -20,6 +22,8 @@ pub(crate) struct BatchQueue<T> {
 struct State<T> {
     items: VecDeque<(T, usize)>,
     bytes: usize,
+    /// The items of the groups that send much data. The queue's limits apply to them separately.
+    turns: Turns<T>,
     /// The consumer's waker, while the consumer waits.
     consumer: Option<Waker>,
     closed: bool,
@@ -35,6 +39,11 @@ pub(crate) enum PushError {
 pub(crate) struct Closed;
 
 impl<T> State<T> {
+    fn push(&mut self, item: T, bytes: usize) {
+        self.bytes += bytes;
+        self.items.push_back((item, bytes));
+    }
+
     fn wait<R>(&mut self, context: &mut Context<'_>) -> Poll<Result<R, Closed>> {
         if self.closed {
             return Poll::Ready(Err(Closed));
@@ -48,23 +57,43 @@ impl<T> BatchQueue<T> {
     /// Creates a queue for at most `items_max` items with a total size of `bytes_max`. An empty
     /// queue accepts an item of any size.
     pub(crate) fn new(items_max: usize, bytes_max: usize) -> BatchQueue<T> {
-        let state = State { items: VecDeque::new(), bytes: 0, consumer: None, closed: false };
+        let state = State {
+            items: VecDeque::new(),
+            bytes: 0,
+            turns: Turns::default(),
+            consumer: None,
+            closed: false,
+        };
         BatchQueue { state: Mutex::new(state), items_max, bytes_max }
     }
 
     /// Adds an item with a size of `bytes`. Never waits.
     pub(crate) fn push(&self, item: T, bytes: usize) -> Result<(), PushError> {
+        self.push_of(None, item, bytes)
+    }
+
+    /// Like [`BatchQueue::push`]. The item may overtake the long items of other groups.
+    pub(crate) fn push_of(
+        &self,
+        group: Option<GroupId>,
+        item: T,
+        bytes: usize,
+    ) -> Result<(), PushError> {
         let mut state = lock(&self.state);
         if state.closed {
             return Err(PushError::Closed);
         }
-        let is_full = state.items.len() >= self.items_max
-            || state.bytes.saturating_add(bytes) > self.bytes_max;
-        if is_full && !state.items.is_empty() {
+        let group = group.filter(|group| state.turns.must_wait(*group, bytes));
+        let (count, held_bytes) =
+            group.map_or((state.items.len(), state.bytes), |_| state.turns.load());
+        let is_full = count >= self.items_max || held_bytes.saturating_add(bytes) > self.bytes_max;
+        if is_full && count > 0 {
             return Err(PushError::Full);
         }
-        state.bytes += bytes;
-        state.items.push_back((item, bytes));
+        match group {
+            Some(group) => state.turns.push(group, item, bytes),
+            None => state.push(item, bytes),
+        }
         let consumer = state.consumer.take();
         drop(state);
         consumer.into_iter().for_each(Waker::wake);
@@ -80,6 +109,12 @@ impl<T> BatchQueue<T> {
         bytes_max: usize,
     ) -> Poll<Result<(), Closed>> {
         let mut state = lock(&self.state);
+        let wanted_bytes = state.bytes.saturating_add(bytes_max / 4);
+        while state.bytes < wanted_bytes
+            && let Some((item, bytes)) = state.turns.pop()
+        {
+            state.push(item, bytes);
+        }
         if state.items.is_empty() {
             return state.wait(context);
         }
@@ -126,16 +161,16 @@ impl<T> BatchQueue<T> {
     pub(crate) fn clear(&self) -> usize {
         let mut state = lock(&self.state);
         state.bytes = 0;
-        let items = std::mem::take(&mut state.items);
+        let (items, turns) = (std::mem::take(&mut state.items), std::mem::take(&mut state.turns));
         drop(state);
-        items.len()
+        items.len() + turns.load().0
     }
 
     /// Drops all items and refuses new ones.
     pub(crate) fn close(&self) {
         let mut state = lock(&self.state);
         state.closed = true;
-        let items = std::mem::take(&mut state.items);
+        let items = (std::mem::take(&mut state.items), std::mem::take(&mut state.turns));
         let consumer = state.consumer.take();
         drop(state);
         drop(items);
@@ -177,6 +212,24 @@ mod tests {
         }
         assert_eq!(take(&queue, 20), Poll::Ready(Ok(vec![0, 1])));
         assert_eq!(take(&queue, 100), Poll::Ready(Ok(vec![2, 3, 4])));
+    }
+
+    #[test]
+    fn groups_with_long_items_take_turns_and_delay_no_others() {
+        const LONG: usize = 100_000;
+        let queue = BatchQueue::new(100, 4 * LONG + 10);
+        let push = |group, item, bytes| queue.push_of(Some(GroupId(group)), item, bytes);
+        (10..13).for_each(|item| push(1, item, LONG).unwrap());
+        push(1, 13, 10).unwrap();
+        push(2, 20, LONG).unwrap();
+        assert_eq!(push(2, 21, LONG), Err(PushError::Full));
+        push(3, 30, 10).unwrap();
+        for batch in [&[30, 10][..], &[20], &[11], &[12], &[13]] {
+            assert_eq!(take(&queue, 2 * LONG), Poll::Ready(Ok(batch.to_vec())));
+        }
+        push(1, 14, LONG).unwrap();
+        assert_eq!(queue.clear(), 1);
+        assert!(take(&queue, LONG).is_pending());
     }
 
     #[test]

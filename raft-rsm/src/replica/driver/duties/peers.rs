@@ -142,6 +142,11 @@ impl Peers {
         self.check.next_deadline().min(self.calls.next_deadline())
     }
 
+    /// Whether the node waits for other nodes before it takes part in Raft.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.check.is_waiting()
+    }
+
     /// Like the result of [`Peers::run`], without the calls that are only repeated.
     pub(super) fn next_deadline_asleep(&self) -> Duration {
         self.check.next_deadline()

@@ -93,6 +93,11 @@ impl Priorities {
         }
     }
 
+    /// Returns when this node may send its first offer, if it stays healthy.
+    pub(crate) fn silent_until(&self) -> Duration {
+        self.offers.silent_until
+    }
+
     pub(super) fn run(
         &mut self,
         state: &mut State,
@@ -112,6 +117,7 @@ impl Priorities {
         &mut self,
         id: NodeId,
         priority: u32,
+        in_contact_since: Option<Duration>,
         state: &mut State,
         membership: &Membership,
     ) {
@@ -119,8 +125,10 @@ impl Priorities {
         let earlier = self.candidates.extract_if(.., |candidate| candidate.id == id).next();
         let Some(stored) = stored_by_voter(id, state) else { return };
         let (now, last) = (state.now, state.node.last().index);
+        // The beats of a host show that it is steady, without offers from each of its groups.
+        let since = in_contact_since.map_or(now, |since| since.max(self.attempts.began_at(id)));
         let (mut steady_since, mut lag) =
-            earlier.map_or((now, Lag::default()), |it| (it.steady_since, it.stored));
+            earlier.map_or((since, Lag::default()), |it| (it.steady_since, it.stored));
         if lag.is_too_long(stored, last, state) {
             steady_since = now;
         }

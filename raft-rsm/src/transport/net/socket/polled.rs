@@ -24,7 +24,7 @@ const TURN_BYTES: usize = 256 << 10;
 const CALL_BYTES: usize = 8 << 10;
 
 #[derive(Clone)]
-pub(crate) struct PolledNetwork(EventLoop);
+pub(crate) struct PolledNetwork(pub(crate) EventLoop);
 
 impl PolledNetwork {
     pub(crate) fn new(threads: Arc<dyn Runtime>) -> io::Result<PolledNetwork> {

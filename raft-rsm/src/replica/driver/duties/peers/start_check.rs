@@ -37,8 +37,7 @@ pub(super) struct StartCheck {
     not_before: Duration,
     preferred_for: Duration,
     phase: Phase,
-    /// The latest status of each witness, and until when its last entry raises the vote limit.
-    witnesses: BTreeMap<NodeId, (Box<Status>, Duration)>,
+    witnesses: BTreeMap<NodeId, Box<Witness>>,
     /// The witnesses of a sole voter that may belong to another cluster. They are asked again, because
     /// the true node may return to their address.
     strangers: BTreeSet<NodeId>,
@@ -50,6 +49,20 @@ pub(super) struct StartCheck {
     unanswered: Vec<NodeId>,
     vote_limit: (EntryId, LogIndex),
     next_deadline: Duration,
+}
+
+/// The facts from the latest status of a witness.
+struct Witness {
+    incarnation: Incarnation,
+    configuration: Configuration,
+    commit: LogIndex,
+    /// The last entry that is known to be committed.
+    committed: Option<EntryId>,
+    last: EntryId,
+    /// The last entry that the witness has, or had before its log was damaged.
+    reached: EntryId,
+    /// Until when `reached` raises the vote limit.
+    preferred_until: Duration,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -179,9 +192,25 @@ impl StartCheck {
         // After the wait, a known witness may get new terms and entries. This node cannot have
         // forgotten those, so they do not raise the vote limit.
         let before = self.witnesses.get(&peer).filter(|_| !self.is_waiting());
-        let before = before.map(|(before, _)| reached(before));
-        if before.is_none_or(|last| reached(&status) < last) {
-            self.witnesses.insert(peer, (Box::new(status), now.saturating_add(self.preferred_for)));
+        let before = before.map(|before| before.reached);
+        let Status { incarnation, configuration, commit, last, .. } = status;
+        let reached = last.max(status.lost.unwrap_or_default());
+        if before.is_none_or(|before| reached < before) {
+            let witness = Witness {
+                incarnation,
+                // Clones share their memory.
+                configuration: if configuration == self.log.1 {
+                    self.log.1.clone()
+                } else {
+                    configuration
+                },
+                commit,
+                committed: if commit == last.index { Some(last) } else { status.snapshot },
+                last,
+                reached,
+                preferred_until: now.saturating_add(self.preferred_for),
+            };
+            self.witnesses.insert(peer, Box::new(witness));
         }
         before.is_none().then_some(term)
     }
@@ -213,7 +242,7 @@ impl StartCheck {
         };
         self.unanswered = targets.into_iter().filter(is_open).collect();
         self.vote_limit = self.limit_at(now);
-        let preferred = self.witnesses.values().map(|(_, until)| *until).filter(|at| *at > now);
+        let preferred = self.witnesses.values().map(|it| it.preferred_until).filter(|at| *at > now);
         let waits = self.wait_until.into_iter().chain([self.not_before]);
         let waits = waits.filter(|at| self.is_waiting() && *at > now);
         self.next_deadline = preferred.chain(waits).min().unwrap_or(Duration::MAX);
@@ -239,24 +268,21 @@ impl StartCheck {
             return (EntryId::ZERO, LogIndex(u64::MAX));
         }
         let (mut last, mut index) = (EntryId::ZERO, LogIndex::ZERO);
-        for (status, preferred_until) in self.witnesses.values() {
-            index = index.max(status.commit);
-            let is_committed = status.commit == status.last.index;
-            let committed = if is_committed { Some(status.last) } else { status.snapshot };
-            last = last.max(committed.unwrap_or_default());
-            let votes = |known: &Configuration| known.is_voter_as(status.id, status.incarnation);
-            if (self.is_verifying() || now < *preferred_until)
-                && (votes(self.newest()) || votes(&status.configuration))
+        for (id, witness) in &self.witnesses {
+            index = index.max(witness.commit);
+            last = last.max(witness.committed.unwrap_or_default());
+            let votes = |known: &Configuration| known.is_voter_as(*id, witness.incarnation);
+            if (self.is_verifying() || now < witness.preferred_until)
+                && (votes(self.newest()) || votes(&witness.configuration))
             {
-                last = last.max(reached(status));
+                last = last.max(witness.reached);
             }
         }
         (last, index)
     }
 
     fn newest(&self) -> &Configuration {
-        let theirs =
-            self.witnesses.values().map(|(status, _)| (status.last, &status.configuration));
+        let theirs = self.witnesses.values().map(|it| (it.last, &it.configuration));
         let all = theirs.chain([(self.log.0, &self.log.1)]);
         let known = all.filter(|(_, configuration)| !configuration.voters().is_empty());
         known.max_by_key(|(last, _)| *last).map_or(&self.log.1, |(_, configuration)| configuration)
@@ -283,7 +309,7 @@ impl StartCheck {
                 .collect();
         }
         let is_missing = |member: &&Member| {
-            let witness = self.witnesses.get(&member.id).map(|(status, _)| status.incarnation);
+            let witness = self.witnesses.get(&member.id).map(|it| it.incarnation);
             let has_answered = match newest.is_voter(member.id) {
                 true => witness.is_some_and(|witness| member.is(member.id, witness)),
                 // A learner can be promoted only after the configuration names its incarnation. So
@@ -300,11 +326,6 @@ impl StartCheck {
         };
         self.members().filter(is_missing).map(|member| member.id).collect()
     }
-}
-
-/// Returns the last entry that a node has, or had before its log was damaged.
-fn reached(status: &Status) -> EntryId {
-    status.last.max(status.lost.unwrap_or_default())
 }
 
 #[cfg(test)]

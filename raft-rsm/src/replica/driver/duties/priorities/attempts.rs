@@ -28,7 +28,7 @@ pub(super) struct Attempts {
 struct Member {
     id: NodeId,
     attempts: u32,
-    forget_at: Duration,
+    began_at: Duration,
 }
 
 pub(super) fn wait_min(state: &State) -> Duration {
@@ -58,15 +58,21 @@ impl Attempts {
         wait_min(state).saturating_mul(1 << self.of(id, state))
     }
 
+    /// Returns when the latest attempt of the node `id` has begun.
+    pub(super) fn began_at(&self, id: NodeId) -> Duration {
+        self.members.iter().find(|it| it.id == id).map_or(Duration::ZERO, |it| it.began_at)
+    }
+
     fn of(&self, id: NodeId, state: &State) -> u32 {
-        let member = self.members.iter().find(|it| it.id == id && state.now < it.forget_at);
+        let kept_for = state.election_timeout().saturating_mul(FORGET_TIMEOUTS);
+        let is_recent = |it: &Member| state.now < it.began_at.saturating_add(kept_for);
+        let member = self.members.iter().find(|it| it.id == id && is_recent(it));
         member.map_or(0, |member| member.attempts)
     }
 
     fn count(&mut self, id: NodeId, state: &State) {
         let attempts = (self.of(id, state) + 1).min(DOUBLINGS_MAX);
-        let forget_at = state.after(state.election_timeout().saturating_mul(FORGET_TIMEOUTS));
         self.members.retain(|member| member.id != id && state.is_member(member.id));
-        self.members.push(Member { id, attempts, forget_at });
+        self.members.push(Member { id, attempts, began_at: state.now });
     }
 }

@@ -16,11 +16,13 @@ const SILENT_TIMEOUTS: u32 = 2;
 pub(super) struct Offers {
     next_at: Duration,
     applied: Lag,
+    pub(super) silent_until: Duration,
 }
 
 impl Offers {
     pub(super) fn new(state: &State) -> Offers {
-        Offers { next_at: end_of_silence(state), applied: Lag::default() }
+        let silent_until = end_of_silence(state);
+        Offers { next_at: silent_until, applied: Lag::default(), silent_until }
     }
 
     pub(super) fn run(&mut self, state: &mut State, is_disk_full: bool) -> Duration {
@@ -34,7 +36,7 @@ impl Offers {
             && node.lost().is_none()
             && node.forgetful().next().is_none();
         match node.leader().filter(|leader| is_healthy && *leader != node.id()) {
-            None => self.next_at = end_of_silence(state),
+            None => [self.next_at, self.silent_until] = [end_of_silence(state); 2],
             Some(leader) if state.may_offer && state.now >= self.next_at => {
                 self.next_at = state.after(state.election_timeout() / OFFERS_PER_TIMEOUT);
                 state.send(leader, PeerMessage::Offer { priority });

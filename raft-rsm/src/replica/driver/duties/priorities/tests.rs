@@ -40,7 +40,7 @@ impl Stand {
         let (state, membership) = (&mut self.state, Membership::default());
         state.now += STEP;
         for (id, priority) in offers {
-            self.duty.take_offer(NodeId(*id), *priority, state, &membership);
+            self.duty.take_offer(NodeId(*id), *priority, None, state, &membership);
         }
         exchange(state, &mut self.others[..1 + usize::from(self.is_storing)]);
         self.duty.run(state, self.is_disk_full, &membership);
@@ -156,7 +156,7 @@ fn leader_begins_no_trial_during_a_change_of_members() {
     stand.change(&[1, 2, 3], &[4]);
     stand.state.node.drain(&mut raft_core::Effects::default());
     stand.state.now += STEP;
-    stand.duty.take_offer(NodeId(3), 5, &mut stand.state, &Membership::default());
+    stand.duty.take_offer(NodeId(3), 5, None, &mut stand.state, &Membership::default());
     assert!(stand.duty.trial.is_none());
 }
 
