@@ -85,6 +85,8 @@ pub struct Options {
     /// A leader delays commands while it writes earlier ones or while many batches are uncommitted. It also
     /// delays messages that carry only the commit index. A follower delays applying entries, unless a new
     /// query needs them.
+    ///
+    /// The busy leaders of a [host](crate::guide::hosts#budgets) share one round of heartbeats in this time.
     pub batch_delay_max: Duration,
     /// Shorter commands may overtake commands of at least this length. Default: `None`, with which
     /// commands enter the log in the order of their arrival.
