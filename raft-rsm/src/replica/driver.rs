@@ -90,6 +90,9 @@ const INLINE_MAX: Duration = Duration::from_millis(1);
 /// The time between two calls of [`Driver::shrink`].
 const SHRINK_EACH: Duration = Duration::from_secs(1);
 
+/// A replica on a host keeps a timer that fires within this time, or at most this much too early.
+const TIMER_SLACK: Duration = Duration::from_millis(10);
+
 /// Where the state of the machine survives a restart.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Home {
@@ -265,7 +268,9 @@ impl Driver {
         if let Some(on_host) = &mut self.on_host {
             on_host.end_round(&mut self.state, &self.duties);
         }
-        if self.state.now >= self.shrink_at {
+        if self.state.now >= self.shrink_at
+            && self.on_host.as_ref().is_none_or(|it| it.may_shrink(&self.state))
+        {
             self.shrink();
         }
         Ok(())
@@ -303,6 +308,13 @@ impl Driver {
 
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let at = self.next_deadline();
+        // On a host, a round without work costs more than a new timer, because the replica has left the
+        // processor's cache by then. The schedule of the duties relies on a timer that fires soon.
+        if self.on_host.is_some()
+            && self.io.drop_timer(self.state.after(TIMER_SLACK)..at.saturating_sub(TIMER_SLACK))
+        {
+            self.duty_schedule.timer_polled(at, Poll::Ready(()));
+        }
         let poll = self.io.poll_timer(cx, at);
         self.duty_schedule.timer_polled(at, poll);
         poll
@@ -314,7 +326,11 @@ impl Driver {
             match &self.on_host {
                 None => self.state.node.next_tick().min(self.duties.next_deadline()),
                 Some(on_host) => {
-                    let shrink_at = if on_host.has_worked { self.shrink_at } else { Duration::MAX };
+                    let shrink_at = if on_host.may_shrink(&self.state) {
+                        self.shrink_at
+                    } else {
+                        Duration::MAX
+                    };
                     on_host.next_deadline(&self.state, &self.duties).min(shrink_at)
                 }
             },

@@ -2,6 +2,7 @@
 //! file makes no decisions.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -130,6 +131,11 @@ impl Io {
         ready!(timer.poll_unpin(cx));
         self.timer = None;
         Poll::Ready(())
+    }
+
+    /// Drops the timer if it fires within `times`, and returns whether it has done so.
+    pub(super) fn drop_timer(&mut self, times: Range<Duration>) -> bool {
+        self.timer.take_if(|(fires_at, _)| times.contains(fires_at)).is_some()
     }
 
     /// Prepares a write. [`Io::poll_write`] starts it. The storage syncs before the write ends.

@@ -47,7 +47,7 @@ pub(super) struct OnHost {
     busy_leaders: usize,
     tail_bytes: usize,
     /// Whether the replica has had packets or requests since it last freed its memory.
-    pub(super) has_worked: bool,
+    has_worked: bool,
 }
 
 /// The right to send offers (`duties/priorities.rs`).
@@ -244,6 +244,13 @@ impl OnHost {
         }
     }
 
+    /// Whether the replica has done some work, and expects no further round for it.
+    pub(super) fn may_shrink(&self, state: &State) -> bool {
+        let awaits_commit =
+            state.node.leader().is_some() && state.applied < state.node.last().index;
+        self.has_worked && self.busy_leaders == 0 && !awaits_commit
+    }
+
     /// Frees the entries of a sleeping replica.
     pub(super) fn shrink(&mut self, state: &mut State) {
         if self.sleeper.is_asleep() {
@@ -254,7 +261,8 @@ impl OnHost {
 
     /// Returns the deadline of the core and the duties.
     pub(super) fn next_deadline(&self, state: &State, duties: &Duties) -> Duration {
-        let duties_at = match self.sleeper.is_asleep() {
+        // The periodic checks of a busy leader can wait for its next heartbeat.
+        let duties_at = match self.sleeper.is_asleep() || state.holds_notices {
             true => duties.next_deadline_asleep(state, |peer| self.sleeper.reaches(peer)),
             false => duties.next_deadline(),
         };

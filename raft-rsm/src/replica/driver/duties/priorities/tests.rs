@@ -78,6 +78,23 @@ impl Stand {
 }
 
 #[test]
+fn contact_between_hosts_replaces_only_the_first_wait() {
+    let mut stand = Stand::leader(1);
+    stand.is_storing = false;
+    let begins_trial = |stand: &mut Stand, since| {
+        stand.duty.disconnected(NodeId(3));
+        stand.duty.take_offer(NodeId(3), 5, Some(since), &mut stand.state, &Membership::default());
+        stand.duty.trial.is_some()
+    };
+    stand.steps(4 * WAIT, &[]);
+    let lately = stand.state.now - STEP;
+    assert!(!begins_trial(&mut stand, lately));
+    assert!(begins_trial(&mut stand, Duration::ZERO));
+    stand.steps(WAIT, &[]);
+    assert!(!begins_trial(&mut stand, Duration::ZERO), "the first trial has failed");
+}
+
+#[test]
 fn leader_hands_over_only_to_a_higher_priority() {
     assert_eq!(Stand::leader(4).transfer(&[(3, 5)]), Some((3, WAIT)));
     assert_eq!(Stand::leader(5).transfer(&[(2, 4), (3, 5)]), None);
