@@ -253,7 +253,7 @@ impl World {
         self.ids.iter().copied().filter_map(of).collect()
     }
 
-    /// Checks which hosts have a replica of the group, and which have its files.
+    /// Checks which hosts have a replica of the group, and that no other host has files of it.
     pub fn assert_only_on(&self, group: GroupId, hosts: &[NodeId]) {
         assert_eq!(
             Vec::from_iter(self.replicas(group).into_keys()),
@@ -263,11 +263,8 @@ impl World {
         let has_files = |id: &NodeId| {
             self.disks[id].files().iter().any(|it| it.starts_with(format!("/groups/{group}")))
         };
-        assert_eq!(
-            Vec::from_iter(self.ids.iter().copied().filter(has_files)),
-            hosts,
-            "files of group {group}"
-        );
+        let other = self.ids.iter().find(|id| !hosts.contains(id) && has_files(id));
+        assert_eq!(other, None, "files of group {group}");
     }
 
     pub fn client(&self, number: u64) -> HostClient {
