@@ -136,8 +136,10 @@ impl Contacts {
 
     /// Runs `change`, and reports if it has begun or ended a session.
     fn watch(&self, host: NodeId, contact: &mut Contact, change: impl FnOnce(&mut Contact)) {
-        let was_open = contact.session().is_open;
+        let before = contact.session();
         change(contact);
+        // One beat can end a session, and open the next one.
+        let was_open = before.is_open && before.number == contact.session().number;
         match (was_open, contact.session().is_open) {
             (false, true) => {
                 lock(&self.opened_at).insert(host, self.runtime.now());
