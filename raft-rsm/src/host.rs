@@ -14,6 +14,7 @@
 // | `groups.rs` | adds and removes the replicas of this host |
 // | `replica.rs` | starts and stops one replica |
 // | `record.rs` | what the host stores about each group that it has, or had |
+// | `tombstones.rs` | deletes the replicas that have missed the destruction of their group |
 // | `status.rs` | the totals of the host |
 // | `protocol.rs` | the requests to a host |
 // | `client.rs` | combines these requests into the operations on a group |
@@ -33,6 +34,7 @@ mod replica;
 mod routes;
 mod server;
 mod status;
+mod tombstones;
 
 use std::fmt;
 use std::path::Path;

@@ -235,6 +235,7 @@ impl HostOptions {
         within(&*runtime, silence, groups.all_tried()).await;
         groups.parts.routes.start(Arc::new(Server::new(Arc::clone(&groups))));
         super::beats::start(&groups.parts, &runtime);
+        super::tombstones::start(&groups, &*runtime);
         groups.all_tried().await;
         let _ = started.send(());
         Ok(host)

@@ -5,6 +5,7 @@ use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
+use futures::channel::mpsc;
 use raft_core::{Member, NodeId};
 
 use super::GroupId;
@@ -17,6 +18,8 @@ use crate::{Cluster, Runtime, TlsStatus, Transport};
 pub(super) struct Routes {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) host: Arc<HostParts>,
+    /// Takes the sender and the group of each packet for which no replica runs.
+    pub(super) undelivered: Mutex<Option<mpsc::Sender<(NodeId, GroupId)>>>,
     is_stopped: Arc<Watch<bool>>,
     /// The listed hosts, and all others that a configuration has named since the start. They have no
     /// incarnations, because each replica has its own.
@@ -41,6 +44,7 @@ impl Routes {
         Arc::new(Routes {
             host: HostParts::new(Contacts::new(own, Arc::clone(&transport), runtime)),
             transport,
+            undelivered: Mutex::default(),
             is_stopped: Arc::default(),
             peers: Mutex::new(hosts.to_members()),
             receivers: Mutex::default(),
@@ -96,6 +100,8 @@ impl Inbox for Routes {
         let inbox = lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.inbox));
         if let Some(inbox) = inbox {
             inbox.deliver(packet);
+        } else if let Some(undelivered) = &mut *lock(&self.undelivered) {
+            let _ = undelivered.try_send((packet.from(), group));
         }
     }
 
