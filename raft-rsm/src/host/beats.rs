@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -22,6 +23,10 @@ const WAKING_MAX: usize = 256;
 /// A host counts as stuck if a lane has run no new task for this many election timeouts. A shorter delay
 /// may come from a high load, which elections would only raise.
 const STUCK_TIMEOUTS: u32 = 8;
+
+/// A disk hangs if one write of the log takes this many election timeouts. With the default options, this
+/// is `write_stall_max`.
+const HANGING_TIMEOUTS: u32 = 10;
 
 /// Starts both tasks. They end after [`Routes::stop`].
 pub(super) fn start(parts: &Arc<Parts>, runtime: &Arc<dyn Runtime>) {
@@ -47,7 +52,9 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
             }
         }
         let is_stuck = now.saturating_sub(probed_at) >= timeout.saturating_mul(STUCK_TIMEOUTS);
-        host.contacts.beat_all(timeout, is_stuck);
+        let disk_hangs = parts.log.busy_for(now) >= timeout.saturating_mul(HANGING_TIMEOUTS);
+        parts.routes.disk_hangs.store(disk_hangs, Ordering::Relaxed);
+        host.contacts.beat_all(timeout, is_stuck || disk_hangs);
         drop(parts);
         runtime.sleep(interval).await;
     }

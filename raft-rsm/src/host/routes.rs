@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
@@ -20,6 +21,8 @@ pub(super) struct Routes {
     pub(super) host: Arc<HostParts>,
     /// Takes the sender and the group of each packet for which no replica runs.
     pub(super) undelivered: Mutex<Option<mpsc::Sender<(NodeId, GroupId)>>>,
+    /// While the disk hangs, the replicas send nothing. The heartbeats of a leader would prevent an election.
+    pub(super) disk_hangs: AtomicBool,
     is_stopped: Arc<Watch<bool>>,
     /// The listed hosts, and all others that a configuration has named since the start. They have no
     /// incarnations, because each replica has its own.
@@ -45,6 +48,7 @@ impl Routes {
             host: HostParts::new(Contacts::new(own, Arc::clone(&transport), runtime)),
             transport,
             undelivered: Mutex::default(),
+            disk_hangs: AtomicBool::new(false),
             is_stopped: Arc::default(),
             peers: Mutex::new(hosts.to_members()),
             receivers: Mutex::default(),
@@ -139,7 +143,9 @@ impl Transport for GroupTransport {
     }
 
     fn send(&self, packet: Packet) {
-        self.routes.transport.send_in_group(self.group, packet);
+        if !self.routes.disk_hangs.load(Ordering::Relaxed) {
+            self.routes.transport.send_in_group(self.group, packet);
+        }
     }
 
     fn host_link(&self) -> Option<Arc<HostLink>> {

@@ -78,6 +78,8 @@ pub(crate) struct SharedLog {
     dir: Weak<DataDir>,
     index: Mutex<Index>,
     usage: Mutex<Usage>,
+    /// When the task began the write or the check that it waits for.
+    busy_since: Mutex<Option<Duration>>,
     /// Why the log has stopped, if an error was the cause.
     failure: Arc<Watch<Option<String>>>,
 }
@@ -134,6 +136,7 @@ impl SharedLog {
             dir: Arc::downgrade(&dir),
             index: Mutex::new(replay.index),
             usage: Mutex::default(),
+            busy_since: Mutex::default(),
             failure: Arc::default(),
         };
         lock(&log.writer).iter_mut().try_for_each(|writer| writer.check(&log))?;
@@ -162,7 +165,10 @@ impl SharedLog {
                 check_at = runtime.now().saturating_add(CHECK_EACH);
             }
             let flush = move || log.flush(&mut lock(&log.writer), checks);
-            match blocking(runtime, "write", flush).await {
+            *lock(&self.busy_since) = Some(runtime.now());
+            let flushed = blocking(runtime, "write", flush).await;
+            *lock(&self.busy_since) = None;
+            match flushed {
                 Ok(Some(written)) => has_written = written,
                 _ if lock(&self.queue).is_closed => return,
                 // The disk is full, or the next flush finds that this one has panicked.
@@ -244,6 +250,11 @@ impl SharedLog {
 
     pub(crate) fn usage(&self) -> Usage {
         *lock(&self.usage)
+    }
+
+    /// Returns how long the log has waited for the disk. A full disk answers at once.
+    pub(crate) fn busy_for(&self, now: Duration) -> Duration {
+        lock(&self.busy_since).map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
     /// Returns the label of each group.

@@ -27,6 +27,9 @@ const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Zeroes ahead of the log save time only if they have room for this many records.
 const PREALLOCATE_RECORDS_MIN: u64 = 8;
 
+/// An idle log writes its sync marker again after this many checks. Only a write shows that a disk hangs.
+const IDLE_CHECKS_MAX: u32 = 10;
+
 pub(super) struct Request {
     pub(super) sections: Sections,
     /// Keeps the group from starting again while this change may still take effect.
@@ -81,6 +84,8 @@ pub(super) struct Writer {
     is_full: bool,
     /// Set during a flush. If a flush panics, it stays set.
     pub(super) is_busy: bool,
+    /// The number of checks since the last sync.
+    idle_checks: u32,
     usage: Usage,
     buffer: Vec<u8>,
     lock_file: Option<Arc<dyn File>>,
@@ -121,6 +126,7 @@ impl Writer {
             freed: None,
             is_full: false,
             is_busy: false,
+            idle_checks: 0,
             usage: Usage { live_bytes: replay.index.live_bytes, ..Usage::default() },
             buffer: Vec::new(),
             lock_file: env.fs.open(&dir.path.join(LOCK)).ok(),
@@ -139,7 +145,14 @@ impl Writer {
         // The moves need room for one segment.
         self.usage.room_bytes = self.reserve.room_bytes().saturating_sub(options.segment_bytes);
         self.publish(log);
-        Ok(())
+        self.idle_checks = (self.idle_checks + 1) % IDLE_CHECKS_MAX;
+        if self.idle_checks > 0 || self.usage.room_bytes == 0 {
+            return Ok(());
+        }
+        match self.marker.write(SyncMarker::of(self.next.sequence - 1)) {
+            Err(error) if may_repeat(&error) => Ok(()),
+            written => written.and_then(|()| self.marker.sync()),
+        }
     }
 
     fn publish(&mut self, log: &SharedLog) {
@@ -253,7 +266,7 @@ impl Writer {
         self.usage.room_bytes =
             self.usage.room_bytes.saturating_sub(header.end() - self.next.offset);
         self.next = Place { sequence: header.sequence + 1, offset: header.end(), ..self.next };
-        self.is_synced = true;
+        (self.is_synced, self.idle_checks) = (true, 0);
         if self.buffer.capacity() > BATCH_BYTES_MAX {
             self.buffer = Vec::new();
         }
