@@ -46,6 +46,20 @@ pub(super) async fn refuse_copy(
     Err(ServeError::Copied { id, incarnation, address })
 }
 
+/// Like [`refuse_copy`], for a host. Its groups may record several addresses.
+pub(crate) async fn refuse_copy_of_host(
+    own: Identity,
+    addresses: impl IntoIterator<Item = String>,
+    connector: &dyn Connector,
+) -> Result<(), ServeError> {
+    for address in addresses {
+        if connector.identify(&address, ANSWER_WAIT).await == Ok(own) {
+            return Err(ServeError::Copied { id: own.node, incarnation: own.incarnation, address });
+        }
+    }
+    Ok(())
+}
+
 fn latest(restored: &Restored) -> &Configuration {
     let Restored { snapshot, terms, configurations, start, .. } = restored;
     match (snapshot, configurations.last()) {

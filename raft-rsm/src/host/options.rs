@@ -16,6 +16,7 @@ use super::replica::{Factory, GroupOptions, Parts, factory};
 use super::routes::Routes;
 use super::server::Server;
 use super::{GroupId, Host, NO_NAME, Probe};
+use crate::cluster::copy::refuse_copy_of_host;
 use crate::cluster::sockets::{RuntimeKind, Sockets, retry_while_held};
 use crate::runtime::within;
 use crate::storage::fs::{FileSystem, StdFileSystem};
@@ -33,6 +34,9 @@ const GROUPS_MAX: usize = 250_000;
 
 /// The most replicas that read their data at the same time.
 const STARTING_MAX: usize = 64;
+
+/// The pause before a start tries again on a full disk.
+const OPEN_AGAIN: Duration = Duration::from_millis(500);
 
 /// Starts a [`Host`]. The same call serves for the first start and for all later ones.
 #[derive(Clone)]
@@ -148,7 +152,7 @@ impl HostOptions {
     ///
     /// # Errors
     /// The options are invalid, the port is in use, or the directory is missing, in use, damaged, or not
-    /// that of this host.
+    /// that of this host. Or it is a copy, and its original runs. On a full disk, the call waits for room.
     pub async fn serve(mut self) -> Result<Host, ServeError> {
         if let Some(tls) = &self.sockets.tls {
             tls.check_for_peers().map_err(|problem| ServeError::Certificate { problem })?;
@@ -190,9 +194,8 @@ impl HostOptions {
         };
         let machines = by_name(machines).map_err(StartError::Options)?;
         let env = Env::new(storage, Arc::clone(&fs), Arc::clone(&runtime));
-        let is_locked = |error: &_| matches!(error, StorageError::InUse { .. });
-        let open = || env.blocking("open storage", SharedLog::open);
-        let log = retry_while_held(&*runtime, is_locked, open).await?;
+        let log = open_log(&env).await?;
+        refuse_copy_of_host(log.identity, log.own_addresses(), &*ports.connector(None)).await?;
         let records = Groups::records(&log, &env.options.dir)?;
 
         let (identity, starting) = (log.identity, Permits::new(STARTING_MAX));
@@ -239,6 +242,23 @@ impl HostOptions {
         groups.all_tried().await;
         let _ = started.send(());
         Ok(host)
+    }
+}
+
+/// Waits while the disk is too full for a start.
+async fn open_log(env: &Env) -> Result<Arc<SharedLog>, StorageError> {
+    let is_locked = |error: &_| matches!(error, StorageError::InUse { .. });
+    let (open, mut has_warned) = (|| env.blocking("open storage", SharedLog::open), false);
+    loop {
+        match retry_while_held(&*env.runtime, is_locked, open).await {
+            Err(error) if error.is_full() => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(host = %env.options.node, %error, "waits for room on the disk");
+                }
+            }
+            opened => return opened,
+        }
+        env.runtime.sleep(OPEN_AGAIN).await;
     }
 }
 

@@ -26,7 +26,7 @@ mod segments;
 mod tests;
 mod writer;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::mem;
 use std::path::{Path, PathBuf};
@@ -262,6 +262,14 @@ impl SharedLog {
         let index = lock(&self.index);
         let bases = index.groups.iter().filter_map(|(id, group)| Some((*id, group.base.as_ref()?)));
         bases.map(|(id, base)| (id, base.label.clone())).collect()
+    }
+
+    /// Returns the addresses that the configurations of the groups record for this host.
+    pub(crate) fn own_addresses(&self) -> BTreeSet<String> {
+        let index = lock(&self.index);
+        let logs = index.groups.values().filter_map(|group| group.log());
+        let own = logs.filter_map(|log| log.state.configuration().member(self.identity.node));
+        BTreeSet::from_iter(own.map(|member| &member.address)).into_iter().cloned().collect()
     }
 
     /// Returns the folder that holds the folders of the groups.

@@ -373,6 +373,31 @@ fn host_refuses_a_directory_that_is_not_its_own() {
 }
 
 #[test]
+fn copy_of_a_directory_starts_only_without_its_original() {
+    let mut site = Site::new(1);
+    site.create(ONE, &[1]).unwrap();
+    site.add(ONE, 5);
+    site.stop(1);
+    fs::create_dir_all(site.path("copy/shared/log")).unwrap();
+    for folder in ["shared", "shared/log"] {
+        let files = fs::read_dir(site.path(1).join(folder)).unwrap().map(Result::unwrap);
+        for file in files.filter(|it| it.path().is_file()) {
+            fs::copy(file.path(), site.path("copy").join(folder).join(file.file_name())).unwrap();
+        }
+    }
+    site.start(1, |it| it);
+    let elsewhere = free_members(1).parse().unwrap();
+    let copy = HostOptions::new(CLUSTER, &elsewhere, NodeId(1), site.path("copy"))
+        .machine(|_| Sum::<0>(0));
+    assert_fails(block_on(copy.clone().serve()), "is a copy");
+
+    site.stop(1);
+    site.start(1, |_| copy);
+    site.client = connect_options(&elsewhere).connect_hosts();
+    assert_eq!(site.add(ONE, 1), 6);
+}
+
+#[test]
 fn groups_sleep_and_a_returning_host_catches_up_by_itself() {
     let (mut site, groups) = (Site::new(3), (0..12).map(GroupId));
     groups.clone().for_each(|group| site.create(group, &[1, 2, 3]).unwrap());
