@@ -323,6 +323,12 @@ pub trait Connector: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the host `node` has just answered that it has no replica of this connector's group.
+    #[doc(hidden)]
+    fn lacks_replica(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// Asks the node at `address`, `HOST:PORT`, for its identity. Waits for at most `deadline`. The
     /// node may belong to any cluster.
     ///

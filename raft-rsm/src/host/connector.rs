@@ -106,6 +106,10 @@ impl Connector for GroupConnector {
         }
     }
 
+    fn lacks_replica(&self, node: NodeId) -> bool {
+        lock(&self.without_replica).contains(&node)
+    }
+
     fn cluster_id(&self) -> Option<ClusterId> {
         self.hosts.connector.cluster_id()
     }

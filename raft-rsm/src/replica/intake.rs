@@ -33,6 +33,8 @@ pub(crate) enum Completion {
     FreeSpace(Option<u64>),
     /// The status of another node, or `None` if the node has not answered.
     PeerStatus(NodeId, Option<Box<Status>>),
+    /// A host was asked for a status, and has no replica of this group.
+    NoReplica(NodeId),
     /// The node must stop.
     Stop(StopReason),
 }

@@ -170,6 +170,11 @@ impl Driver {
                     peers.take_status(peer, status.map(|status| *status), state);
                 }
             }
+            Completion::NoReplica(host) => {
+                if let Some(peers) = &mut duties.peers {
+                    peers.take_no_replica(host, state);
+                }
+            }
             Completion::Stop(StopReason::Shutdown) => {
                 self.propose_all();
                 let preferred = self.duties.priorities.successor(&self.state);

@@ -193,7 +193,10 @@ impl Io {
     pub(super) fn ask_status(&self, peer: NodeId, timeout: Duration) {
         let Some(connector) = self.parts.connector.clone() else { return };
         self.calls.push(Box::pin(async move {
-            Completion::PeerStatus(peer, status_of(&*connector, peer, timeout).await.map(Box::new))
+            match status_of(&*connector, peer, timeout).await {
+                None if connector.lacks_replica(peer) => Completion::NoReplica(peer),
+                status => Completion::PeerStatus(peer, status.map(Box::new)),
+            }
         }));
     }
 

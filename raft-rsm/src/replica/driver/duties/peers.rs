@@ -109,6 +109,12 @@ impl Peers {
         }
     }
 
+    /// Takes the answer of a host that has no replica of this group.
+    pub(crate) fn take_no_replica(&mut self, host: NodeId, state: &mut State) {
+        self.check.unlist(host);
+        self.take_status(host, None, state);
+    }
+
     /// Returns whether the node may handle `packet`.
     pub(crate) fn admits(&mut self, packet: &Packet, state: &mut State) -> bool {
         if self.check.is_waiting() {

@@ -157,6 +157,11 @@ impl StartCheck {
         self.missing().into_iter().filter(|id| self.asked.contains_key(id)).collect()
     }
 
+    /// Stops waiting for `peer`, unless it is a member.
+    pub(super) fn unlist(&mut self, peer: NodeId) {
+        self.listed.retain(|id| *id != peer);
+    }
+
     pub(super) fn failed(&mut self, peer: NodeId) {
         if self.phase != Phase::Done {
             self.asked.entry(peer).or_insert(None);
