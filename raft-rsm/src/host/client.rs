@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use raft_core::{Configuration, EntryId, NodeId};
+use raft_core::{Configuration, EntryId, Member, NodeId};
 
 use super::connector::Hosts;
 use super::groups::ids;
@@ -195,6 +195,13 @@ impl HostClient {
                 }
             };
             let Answer::Joined(member) = answer else { return Err(no_host(*host)) };
+            if let Some(old) = replicas.get(host).filter(|it| is_left_over(it, &member, &known)) {
+                let at = self.committed_entry(id, &known.configuration).await?;
+                self.change(*host, id, Change::Delete { run: old.run, at }).await?;
+                return Err(GroupError::Unavailable(format!(
+                    "group {id}: host {host} has deleted an outdated replica, and needs a new one"
+                )));
+            }
             voters.push(member);
         }
         let target = Configuration::of_members(voters, [], []);
@@ -395,6 +402,17 @@ impl HostClient {
 
 /// The hosts that have not answered, each with the reason.
 type Silent = BTreeMap<NodeId, String>;
+
+/// Returns whether `replica` is no member any more, and may be unable to become one again. A replica that
+/// has missed its removal refuses a leader if it knows none of the current voters.
+fn is_left_over(replica: &GroupStatus, member: &Member, leader: &GroupStatus) -> bool {
+    let (Some(incarnation), members) = (member.incarnation, &leader.configuration) else {
+        return false;
+    };
+    let mut all = members.voters().iter().chain(members.outgoing()).chain(members.learners());
+    !all.any(|it| it.is(member.id, incarnation))
+        && (replica.problem.is_some() || replica.configuration.is_voter_as(member.id, incarnation))
+}
 
 fn no_host(host: NodeId) -> GroupError {
     GroupError::Refused(format!(
