@@ -12,6 +12,7 @@ use crate::identity::GroupId;
 const BEAT: u64 = 1;
 const PROMISE: u64 = 2;
 const NOTICE: u64 = 3;
+const TOMBSTONE: u64 = 4;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HostMessage {
@@ -19,6 +20,8 @@ pub(crate) enum HostMessage {
     Beat { hears: bool },
     /// `priority` is the [`crate::Options::priority`] of the sending replica.
     Signal { group: GroupId, signal: Signal, priority: u32 },
+    /// The group was destroyed. The stamp has no meaning.
+    Tombstone(GroupId),
 }
 
 impl HostMessage {
@@ -32,6 +35,7 @@ impl HostMessage {
                 (PROMISE, group.0)
             }
             HostMessage::Signal { group, signal: Signal::Notice, .. } => (NOTICE, group.0),
+            HostMessage::Tombstone(group) => (TOMBSTONE, group.0),
         };
         let status = SnapshotStatus::Continue { reception, offset: stamp.notices, held };
         Packet::SnapshotResponse(SnapshotResponse { from, to, transfer, status })
@@ -53,6 +57,7 @@ impl HostMessage {
                 (Signal::Promise(Term(*term)), u32::try_from(*priority).ok()?)
             }
             (NOTICE, _) => (Signal::Notice, 0),
+            (TOMBSTONE, _) => return Some((stamp, HostMessage::Tombstone(GroupId(*reception)))),
             _ => return None,
         };
         Some((stamp, HostMessage::Signal { group: GroupId(*reception), signal, priority }))
@@ -69,6 +74,7 @@ fn host_messages_have_their_documented_form() {
         (HostMessage::Beat { hears: true }, 1, 1, &[][..]),
         (promise, 2, 9, &[3, 4]),
         (HostMessage::Signal { group, signal: Signal::Notice, priority: 0 }, 3, 9, &[]),
+        (HostMessage::Tombstone(group), 4, 9, &[]),
     ] {
         let packet = |held| {
             let status = SnapshotStatus::Continue { reception, offset: 15, held };

@@ -10,6 +10,8 @@ use futures::channel::mpsc;
 use raft_core::{Member, NodeId};
 
 use super::GroupId;
+use super::tombstones::Arrival;
+use crate::codec::beat::HostMessage;
 use crate::sync::{Watch, Watcher, lock};
 use crate::transport::contacts::Contacts;
 use crate::transport::host_link::HostParts;
@@ -19,8 +21,7 @@ use crate::{Cluster, Runtime, TlsStatus, Transport};
 pub(super) struct Routes {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) host: Arc<HostParts>,
-    /// Takes the sender and the group of each packet for which no replica runs.
-    pub(super) undelivered: Mutex<Option<mpsc::Sender<(NodeId, GroupId)>>>,
+    pub(super) tombstones: Mutex<Option<mpsc::Sender<Arrival>>>,
     /// While the disk hangs, the replicas send nothing. The heartbeats of a leader would prevent an election.
     pub(super) disk_hangs: AtomicBool,
     is_stopped: Arc<Watch<bool>>,
@@ -47,7 +48,7 @@ impl Routes {
         Arc::new(Routes {
             host: HostParts::new(Contacts::new(own, Arc::clone(&transport), runtime)),
             transport,
-            undelivered: Mutex::default(),
+            tombstones: Mutex::default(),
             disk_hangs: AtomicBool::new(false),
             is_stopped: Arc::default(),
             peers: Mutex::new(hosts.to_members()),
@@ -84,6 +85,12 @@ impl Routes {
         lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.service))
     }
 
+    fn pass_on(&self, arrival: Arrival) {
+        if let Some(tombstones) = &mut *lock(&self.tombstones) {
+            let _ = tombstones.try_send(arrival);
+        }
+    }
+
     pub(super) fn remove(&self, group: GroupId) {
         let removed = lock(&self.receivers).remove(&group);
         drop(removed);
@@ -96,6 +103,9 @@ impl Inbox for Routes {
 
     fn deliver_in_group(&self, group: GroupId, packet: Packet) {
         if group == GroupId::HOST {
+            if let Some((_, HostMessage::Tombstone(group))) = HostMessage::decode(&packet) {
+                return self.pass_on(Arrival::Tombstone(packet.from(), group));
+            }
             return self.host.contacts.receive(&packet, |group, signal| {
                 let link = lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.link));
                 link.inspect(|link| link.deliver(signal));
@@ -104,8 +114,8 @@ impl Inbox for Routes {
         let inbox = lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.inbox));
         if let Some(inbox) = inbox {
             inbox.deliver(packet);
-        } else if let Some(undelivered) = &mut *lock(&self.undelivered) {
-            let _ = undelivered.try_send((packet.from(), group));
+        } else {
+            self.pass_on(Arrival::Packet(packet.from(), group));
         }
     }
 

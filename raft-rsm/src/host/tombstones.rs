@@ -1,45 +1,60 @@
 //! Deletes the replicas that have missed the destruction of their group.
 //!
-//! Such a replica sends packets to the other members. A host that remembers the destruction then repeats
-//! the operator's request at the sender. So the request reaches only members of the destroyed group.
+//! Such a replica sends packets to the other members. A host that remembers the destruction answers with
+//! a *tombstone*. Only the tombstone of a member counts, because another group may have had the same id.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::channel::mpsc;
 use futures::future::select;
 use futures::{FutureExt, StreamExt};
 use raft_core::NodeId;
+use raft_core::sleep::Contact;
 
 use super::groups::Groups;
-use super::protocol::{self, Change, Request};
+use super::protocol::Change;
 use super::{GroupError, GroupId};
 use crate::Runtime;
+use crate::codec::beat::HostMessage;
 use crate::sync::lock;
 
-/// The host ignores further packets without a receiver. Their senders repeat them.
+/// The host drops further arrivals. The next packet of the replica repeats them.
 const WAITING_MAX: usize = 1024;
-const CALLS_MAX: usize = 64;
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+const DELETING_MAX: usize = 64;
+
+pub(super) enum Arrival {
+    /// A packet for which no replica runs.
+    Packet(NodeId, GroupId),
+    Tombstone(NodeId, GroupId),
+}
 
 /// Starts the task. It ends with the routes.
 pub(super) fn start(groups: &Arc<Groups>, runtime: &dyn Runtime) {
-    let ((sender, packets), routes) = (mpsc::channel(WAITING_MAX), &groups.parts.routes);
-    *lock(&routes.undelivered) = Some(sender);
+    let ((sender, arrivals), routes) = (mpsc::channel(WAITING_MAX), &groups.parts.routes);
+    *lock(&routes.tombstones) = Some(sender);
     let groups = Arc::clone(groups);
-    let task = async move {
-        packets.for_each_concurrent(CALLS_MAX, |(from, group)| answer(&groups, from, group)).await;
-    };
+    let task =
+        async move { arrivals.for_each_concurrent(DELETING_MAX, |it| take(&groups, it)).await };
     runtime.spawn("tombstones", select(task.boxed(), routes.stopped().boxed()).map(drop).boxed());
 }
 
-async fn answer(groups: &Groups, from: NodeId, group: GroupId) {
-    if let Err(GroupError::Destroyed(_)) = groups.replica(group) {
-        let parts = &groups.parts;
-        let address = parts.routes.transport.address_of(from).map(|address| (from, address));
-        parts.hosts.of_group(group).learn(address.as_slice());
-        let request = protocol::encode(&Request::Change(group, Change::Destroy), &[]);
-        // If the call fails, the next packet causes another one.
-        let _ = parts.hosts.connector.call(from, request, ANSWER_WAIT).await;
+async fn take(groups: &Groups, arrival: Arrival) {
+    let host = groups.parts.identity.node;
+    match arrival {
+        Arrival::Packet(from, group) => {
+            if let Err(GroupError::Destroyed(_)) = groups.replica(group) {
+                let tombstone =
+                    HostMessage::Tombstone(group).encode(Contact::default().stamp(), host, from);
+                groups.parts.routes.transport.send_in_group(GroupId::HOST, tombstone);
+            }
+        }
+        Arrival::Tombstone(from, group) => {
+            if groups.replica(group).is_ok_and(|it| it.status().configuration.contains(from)) {
+                tracing::info!(%host, %group, %from, "deleting the replica of a destroyed group");
+                if let Err(error) = groups.change(group, Change::Destroy).await {
+                    tracing::warn!(%host, %group, %error, "cannot delete a replica");
+                }
+            }
+        }
     }
 }

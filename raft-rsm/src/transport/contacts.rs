@@ -117,6 +117,7 @@ impl Contacts {
         let before = (contact.stamp(), contact.hears());
         self.watch(from, contact, |contact| match message {
             HostMessage::Beat { hears } => contact.receive_beat(stamp, hears, now),
+            HostMessage::Tombstone(_) => {}
             HostMessage::Signal { group, signal, priority } => {
                 let is_valid = match signal {
                     Signal::Promise(_) => contact.receive_promise(stamp),
