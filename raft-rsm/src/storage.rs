@@ -69,6 +69,8 @@ pub use inspection::{DataFile, Inspection};
 pub use memory::MemoryStorage;
 #[cfg(feature = "redb")]
 pub use redb::RedbStorage;
+#[doc(hidden)]
+pub use shared::GroupStorage;
 pub(crate) use state_folder::StateFolder;
 
 use crate::codec::image::STUB_BYTES;
@@ -156,7 +158,7 @@ pub trait Storage: Send + Sync + 'static {
 
     /// Returns the part of a host's shared log, if this storage is one.
     #[doc(hidden)]
-    fn on_host(&self) -> Option<shared::GroupStorage> {
+    fn on_host(&self) -> Option<GroupStorage> {
         None
     }
 

@@ -2,9 +2,11 @@
 //!
 //! - `arguments.rs`: the options.
 //! - `show.rs`: prints reports, summaries and replay commands.
+//! - `hosts.rs`: the command `raft-sim hosts`.
 //! - `html.rs`: writes the timeline of a run to a file.
 
 mod arguments;
+mod hosts;
 mod html;
 mod show;
 
@@ -19,6 +21,8 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use raft_rsm::StateMachine;
 
 use self::arguments::{Arguments, Seeds};
+#[doc(hidden)]
+pub use self::hosts::run_hosts;
 pub use self::show::replay;
 use crate::plan::{Bounds, Plan};
 use crate::recorder::TraceTo;

@@ -20,7 +20,7 @@
 //!   same process as the node.
 
 mod automatic;
-mod changes;
+pub(crate) mod changes;
 mod choice;
 mod controls;
 mod databases;

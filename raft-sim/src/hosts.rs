@@ -1,66 +1,95 @@
-//! Hosts on the simulator's network and disks, and their faults. `HOST_SEEDS` sets the seeds of a test, and
-//! `HOST_TRACE` prints the faults. This module is for the tests of this workspace.
-
+//! Hosts on the simulator's network and disks. This module is for the tests of this workspace.
+//! `HOST_SEEDS` sets the seeds of a test, and `HOST_TRACE` prints the events.
+//!
+//! | file | job |
+//! |---|---|
+//! | this file | starts and crashes the hosts of a [`World`], and gives out clients |
+//! | `seeds.rs` | draws the settings, and runs ranges of seeds |
+//! | `faults.rs` | injects and ends the faults |
+//! | `watch.rs`, `ports.rs` | check the safety of Raft in each group |
+//! | `liveness.rs` | checks that groups recover without requests |
+//! | `story.rs`, `chain.rs` | the clients, the operators and the machine of `raft-sim hosts` |
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
-use std::collections::BTreeMap;
-use std::io::ErrorKind;
+mod chain;
+mod faults;
+mod liveness;
+mod ports;
+mod seeds;
+mod story;
+mod watch;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::Random;
-use crate::disk::{Disk, Operation};
-use crate::event::{Crash, Event, Listener, Site};
-use crate::executor::{Executor, ProcessId, Step, WORLD};
-use crate::network::{Conditions, Network};
-use crate::runtime::{Clock, ProcessRuntime, WorkTime};
-use async_trait::async_trait;
 use futures::FutureExt;
-use futures::future::{Either, select};
+use futures::future::{BoxFuture, Either, select};
 use raft_rsm::host::{GroupId, GroupStatus, Host, HostClient, HostOptions};
 use raft_rsm::raft_core::Lease;
-use raft_rsm::transport::{BindError, Connector};
-use raft_rsm::{ClientOptions, ClusterId, Identity, NodeId, Ports, Runtime, Transport};
+use raft_rsm::storage::fs::FileSystem;
+use raft_rsm::transport::Packet;
+use raft_rsm::{ClientOptions, ClusterId, NodeId, Runtime, with_causes};
 
-pub const FAULTS_END: Duration = Duration::from_secs(15);
+use self::ports::HostPorts;
+#[cfg(feature = "cli")]
+pub(crate) use self::seeds::sweep;
+pub use self::seeds::{Setup, run_seeds};
+pub use self::story::run_groups;
+use self::watch::{HostProbe, Watch};
+use crate::Random;
+use crate::disk::{Disk, Image};
+use crate::event::{Crash, Event, Listener};
+use crate::executor::{Executor, ProcessId, Step, WORLD};
+use crate::network::Network;
+use crate::runtime::{Clock, ProcessRuntime, WorkTime};
 
-const FAULTS: [&str; 11] = [
-    "crash",
-    "crash of all",
-    "crash in a write",
-    "pause",
-    "isolation",
-    "one-way link",
-    "closed connection",
-    "bad network",
-    "stuck disk",
-    "full disk",
-    "failed sync",
-];
+/// The group in the beats, promises and notices between hosts.
+pub const BEATS: GroupId = GroupId(u64::MAX);
+
+/// A machine may panic with this text. Any other panic is a violation.
+pub const PLANNED_PANIC: &str = "a planned panic";
 
 /// A host calls other hosts as the client with this number plus its id.
 const HOST_CLIENT: u64 = 1000;
 
-pub type AddMachines = Box<dyn Fn(HostOptions) -> HostOptions + Send + Sync>;
+const RUN_MAX: Duration = Duration::from_secs(450);
 
+pub type AddMachines = Box<dyn Fn(HostOptions, &World, NodeId) -> HostOptions + Send + Sync>;
 pub type Counts = BTreeMap<&'static str, u64>;
 
 pub struct World {
     pub ids: Vec<NodeId>,
-    pub loses_a_disk: bool,
+    pub network: Network,
+    pub disks: BTreeMap<NodeId, Disk>,
+    setup: Setup,
     add_machines: AddMachines,
     executor: Executor,
-    network: Network,
     random: Random,
-    disks: BTreeMap<NodeId, Disk>,
+    watch: Arc<Watch>,
+    /// A disk without faults.
+    backups: Arc<dyn FileSystem>,
     lives: Mutex<BTreeMap<NodeId, Life>>,
-    counts: Mutex<Counts>,
+    allows_old_versions: AtomicBool,
+    /// The hosts that need a restart when the current faults end.
+    restarts: Mutex<BTreeSet<NodeId>>,
+    /// The hosts that have the option `verify_start`.
+    verifying: Mutex<BTreeSet<NodeId>>,
+    /// The hosts that may lack replicas until an operator places the groups again.
+    lost_replicas: Mutex<BTreeSet<NodeId>>,
+    copy: Mutex<Option<Image>>,
+    /// When the last stuck disk continues.
+    stuck_until: Mutex<Duration>,
 }
 
 #[derive(Clone)]
 struct Life {
     process: ProcessId,
+    ports: HostPorts,
+    /// Whether the process offers only version 1 of its machines.
+    is_old: bool,
     /// `None` until the start has succeeded.
     host: Arc<Mutex<Option<Host>>>,
 }
@@ -71,173 +100,170 @@ impl Listener for Deaf {
     fn event(&self, _: Duration, _: Event) {}
 }
 
-struct HostPorts(Arc<dyn Transport>, Arc<dyn Connector>);
-
-#[async_trait]
-impl Ports for HostPorts {
-    fn connector(&self, _: Option<ClusterId>) -> Arc<dyn Connector> {
-        Arc::clone(&self.1)
-    }
-
-    async fn listen(&self, _: Identity) -> Result<Arc<dyn Transport>, BindError> {
-        Ok(Arc::clone(&self.0))
-    }
-}
-
 impl World {
-    /// Runs `story` on new hosts. Returns how often each kind of event has happened, or the first panic.
+    /// Runs `story` on new hosts. Returns how often each kind of event has happened, or the first violation.
     pub fn run<F: Future<Output = ()> + Send + 'static>(
-        seed: u64,
+        setup: Setup,
         add_machines: AddMachines,
         story: impl FnOnce(Arc<World>) -> F,
     ) -> Result<Counts, String> {
-        let mut random = Random::new(seed);
+        let world = Arc::new(World::new(setup, add_machines));
+        let result = world.drive(story(Arc::clone(&world)).boxed());
+        world.executor.clear();
+        world.network.clear();
+        world.watch.clear();
+        result.map_err(|problem| format!("at {:.3?}: {problem}", world.now()))
+    }
+
+    fn new(setup: Setup, add_machines: AddMachines) -> World {
+        let random = Random::new(setup.seed);
         let executor = Executor::new(random.fork("executor"));
-        let ids: Vec<_> = (1..=random.within(3..6)).map(NodeId).collect();
-        let world = Arc::new(World {
+        let ids: Vec<_> = (1..=setup.hosts).map(NodeId).collect();
+        let (lives, restarts, verifying, lost_replicas, copy, stuck_until) = Default::default();
+        World {
             network: Network::new(executor.clone(), random.fork("network"), Arc::new(Deaf)),
             disks: ids
                 .iter()
                 .map(|id| (*id, Disk::new(random.fork(&format!("disk {id}")))))
                 .collect(),
-            loses_a_disk: random.chance(0.5),
-            executor: executor.clone(),
+            watch: Arc::new(Watch::new(executor.clone(), setup.traces)),
+            backups: Disk::new(random.fork("backups")).mount(),
+            allows_old_versions: setup.upgrades.into(),
             ids,
-            random,
+            setup,
             add_machines,
-            lives: Mutex::default(),
-            counts: Mutex::default(),
-        });
-        world.ids.iter().for_each(|id| world.start(*id));
-        let (done, mut is_done) = futures::channel::oneshot::channel();
-        executor.spawn(
-            WORLD,
-            "story",
-            story(Arc::clone(&world)).map(|()| _ = done.send(())).boxed(),
-        );
-        let result = loop {
-            match executor.step() {
-                Step::Panicked { message, .. } => break Err(message),
-                _ if is_done.try_recv() == Ok(Some(())) => {
-                    break Ok(lock(&world.counts).clone());
-                }
-                Step::Ran { .. } | Step::Time if executor.now() < 30 * FAULTS_END => {}
-                Step::Ran { .. } | Step::Time | Step::Idle | Step::Livelock => {
-                    break Err("the run hangs".to_owned());
-                }
-            }
-            for (id, disk) in &world.disks {
-                disk.was_cut().into_iter().for_each(|crash| world.crash(*id, crash));
-            }
-        };
-        executor.clear();
-        world.network.clear();
-        result
+            executor,
+            random,
+            lives,
+            restarts,
+            verifying,
+            lost_replicas,
+            copy,
+            stuck_until,
+        }
     }
 
-    fn start(&self, id: NodeId) {
+    fn drive(&self, story: BoxFuture<'static, ()>) -> Result<Counts, String> {
+        self.trace(format_args!("{:?}", self.setup));
+        self.ids.iter().for_each(|id| self.start(*id));
+        let (done, mut is_done) = futures::channel::oneshot::channel();
+        self.executor.spawn(WORLD, "story", story.map(|()| _ = done.send(())).boxed());
+        while is_done.try_recv() != Ok(Some(())) {
+            match self.executor.step() {
+                Step::Time if self.now() < RUN_MAX => continue,
+                Step::Ran { name, .. } if matches!(&*name, "deliver" | "beats") => continue,
+                Step::Ran { process, .. } => self.after_step(process),
+                Step::Panicked { message, .. } if message.contains(PLANNED_PANIC) => {}
+                Step::Panicked { message, .. } => return Err(message),
+                Step::Time | Step::Idle | Step::Livelock => return Err("the run hangs".to_owned()),
+            }
+            lock(&self.watch.violation).take().map_or(Ok(()), Err)?;
+        }
+        let first = format!("/shared/log/{:020}", 1);
+        for disk in self.disks.values() {
+            if !disk.files().iter().any(|it| it.to_string_lossy().starts_with(&first)) {
+                self.count("logs with freed segments");
+            }
+        }
+        let mut counts = lock(&self.watch.counts).clone();
+        counts.extend([
+            ("steps", self.executor.steps()),
+            ("seconds of virtual time", self.now().as_secs()),
+        ]);
+        Ok(counts)
+    }
+
+    fn after_step(&self, process: ProcessId) {
+        let found = lock(&self.lives).iter().find(|it| it.1.process == process).map(|it| *it.0);
+        let Some(id) = found else { return };
+        self.watch.look(id);
+        self.disks[&id].was_cut().into_iter().for_each(|crash| self.crash(id, crash));
+    }
+
+    /// Starts a host that does not run.
+    pub fn start(&self, id: NodeId) {
         let (process, disk) = (self.executor.process(), self.disks[&id].clone());
-        let (fs, executor) = (disk.mount(), self.executor.clone());
+        let (fs, executor, name) = (disk.mount(), self.executor.clone(), format!("{process:?}"));
         let runtime = self.runtime(
             process,
-            &format!("{process:?}"),
+            &name,
             Arc::new(move |name| disk.work_time(executor.now(), name)),
         );
-        let list: Vec<_> = self.ids.iter().map(|id| format!("{id}=host{id}:1")).collect();
-        let options = HostOptions::new(ClusterId(1), &list.join(",").parse().unwrap(), id, "/")
-            .options(|group, options| {
-                (options.snapshot_log_bytes, options.snapshot_chunk_bytes) = (500, 256);
-                options.core.limits.kept_entries_max = 2;
-                options.core.lease = (group.0 >= 2).then_some(Lease { clock_drift_ppm: 1000 });
+        let is_old = self.allows_old_versions.load(Ordering::Relaxed)
+            && self.random(&name).fork("version").chance(if self.now().is_zero() {
+                0.7
+            } else {
+                0.2
             });
-        let options = (self.add_machines)(options);
-        let connector = self.network.connector_to(HOST_CLIENT + id.0, &self.ids);
-        let ports = HostPorts(self.network.transport(id, process), connector);
-        let life = Life { process, host: Arc::default() };
+        let options = (self.add_machines)(self.options(id, is_old), self, id);
+        let ports = HostPorts {
+            transport: self.network.transport(id, process),
+            connector: self.network.connector_to(HOST_CLIENT + id.0, &self.ids),
+            watch: Arc::clone(&self.watch),
+            inbox: Arc::default(),
+        };
+        let life = Life { process, ports, is_old, host: Arc::default() };
         lock(&self.lives).insert(id, life.clone());
         let serve = async move {
-            let started = options.serve_on(fs, &ports, runtime).await;
-            *lock(&life.host) = started.ok();
+            let watch = &life.ports.watch;
+            match options.serve_on(fs, &life.ports, runtime).await {
+                Ok(host) => *lock(&life.host) = Some(host),
+                Err(error) if lock(&watch.failing).contains(&id) => {
+                    watch.trace(format_args!("host {id}: {error}"))
+                }
+                Err(error) => {
+                    watch.violate(format!("host {id} does not start: {}", with_causes(&error)))
+                }
+            }
         };
         self.executor.spawn(process, "start", serve.boxed());
     }
 
-    fn crash(&self, id: NodeId, crash: Crash) {
+    fn options(&self, id: NodeId, is_old: bool) -> HostOptions {
+        let list: Vec<_> = self.ids.iter().map(|id| format!("{id}=host{id}:1")).collect();
+        let (log_bytes, verifies) =
+            (self.setup.snapshot_log_bytes, lock(&self.verifying).contains(&id));
+        HostOptions::new(ClusterId(1), &list.join(",").parse().unwrap(), id, "/")
+            .segment_bytes(self.setup.segment_bytes)
+            .probe(Arc::new(self.probe(id)))
+            .options(move |group, options| {
+                (options.snapshot_log_bytes, options.snapshot_chunk_bytes) = (log_bytes, 256);
+                options.core.limits.kept_entries_max = 2;
+                options.core.lease = (group.0 >= 2).then_some(Lease { clock_drift_ppm: 1000 });
+                options.version_max = if is_old { 1 } else { u32::MAX };
+                options.verify_start = verifies;
+            })
+    }
+
+    fn probe(&self, host: NodeId) -> HostProbe {
+        let (watch, backups) = (Arc::clone(&self.watch), Arc::clone(&self.backups));
+        HostProbe { watch, host, disk: self.disks[&host].clone(), backups }
+    }
+
+    pub fn crash(&self, id: NodeId, crash: Crash) {
         let Some(life) = lock(&self.lives).remove(&id) else { return };
         self.disks[&id].end_life(crash);
         self.network.end_life(id, crash);
         self.executor.kill(life.process);
+        self.watch.crashed(id, crash);
     }
 
-    /// Lets up to three faults overlap at a time, and ends all of them.
-    pub async fn faults(&self) {
-        let mut random = self.random("faults");
-        // An early loss hits the creation of the groups.
-        let until = *random.choose(&[Duration::from_millis(100), FAULTS_END]);
-        let mut loss_at =
-            Some(random.duration(&(Duration::ZERO..until))).filter(|_| self.loses_a_disk);
-        self.pause(&mut random, 60).await;
-        while self.now() < FAULTS_END {
-            if loss_at.take_if(|at| *at <= self.now()).is_some() {
-                let id = *random.choose(&self.ids);
-                self.trace(format_args!("lost disk: host {id}"));
-                self.count("lost disk");
-                self.crash(id, Crash::PowerLost);
-                self.disks[&id].wipe();
-                self.start(id);
-            }
-            let mut restarts = Vec::new();
-            for _ in 0..=random.index(3) {
-                restarts.extend(self.fault(&mut random));
-                self.pause(&mut random, 800).await;
-            }
-            self.heal(&restarts);
-            self.pause(&mut random, 2500).await;
-        }
+    fn restart(&self, id: NodeId, crash: Crash) {
+        self.crash(id, crash);
+        self.start(id);
     }
 
-    /// Begins a fault. Returns the host if it needs a restart afterwards.
-    fn fault(&self, random: &mut Random) -> Option<NodeId> {
-        let (kind, id, other) =
-            (*random.choose(&FAULTS), *random.choose(&self.ids), *random.choose(&self.ids));
-        let (crash, disk) = (*random.choose(&[Crash::Killed, Crash::PowerLost]), &self.disks[&id]);
-        self.trace(format_args!("{kind}: host {id}"));
-        self.count(kind);
-        match kind {
-            "crash" => self.crash(id, crash),
-            "crash of all" => self.ids.iter().for_each(|id| self.crash(*id, crash)),
-            "crash in a write" => disk.cut_within_work(random.index(60).try_into().unwrap(), crash),
-            "pause" => _ = self.life(id).map(|life| self.executor.pause(life.process)),
-            "isolation" => [Site::Node(id), Site::Client(HOST_CLIENT + id.0)]
-                .into_iter()
-                .for_each(|it| self.network.isolate(it)),
-            "one-way link" => self.network.cut(Site::Node(id), Site::Node(other)),
-            "closed connection" => self.network.close_connection(Site::Node(id), Site::Node(other)),
-            "bad network" => {
-                self.network.set_conditions(Conditions::unreliable().with_long_reordering())
-            }
-            "stuck disk" => disk.set_stuck_until(Some(self.now() + Duration::from_secs(2))),
-            "full disk" => disk.set_full(true),
-            _ => disk.fail_next(Operation::Sync, 1, ErrorKind::Other),
-        }
-        ["failed sync", "crash in a write"].contains(&kind).then_some(id)
+    /// From now on, `passes` may change each packet, and returns whether it is sent.
+    pub fn filter_packets(
+        &self,
+        passes: impl FnMut(GroupId, &mut Packet) -> bool + Send + 'static,
+    ) {
+        *lock(&self.watch.filter) = Some(Box::new(passes));
     }
 
-    fn heal(&self, restarts: &[NodeId]) {
-        self.trace(format_args!("the faults end"));
-        self.network.heal();
-        self.network.set_conditions(Conditions::reliable());
-        for (id, disk) in &self.disks {
-            disk.heal();
-            if restarts.contains(id) || self.host(*id).is_none() {
-                self.crash(*id, Crash::Killed);
-                disk.end_life(Crash::Killed);
-            }
-            match self.life(*id) {
-                Some(life) => _ = self.executor.resume(life.process),
-                None => self.start(*id),
-            }
-        }
+    /// Returns whether the clients, the operators and [`World::faults`] must continue.
+    pub fn is_busy(&self) -> bool {
+        self.now() < self.setup.busy_for
     }
 
     fn life(&self, id: NodeId) -> Option<Life> {
@@ -310,7 +336,7 @@ impl World {
 
     /// Drops `work` after a random time, as the crash of its caller would.
     pub async fn briefly<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let mut random = self.random(&self.executor.steps().to_string());
+        let mut random = self.random_now();
         let millis_max = *random.choose(&[40, 3000, 3000]);
         match select(pin!(work), pin!(self.pause(&mut random, millis_max))).await {
             Either::Left((result, _)) => Some(result),
@@ -318,46 +344,19 @@ impl World {
         }
     }
 
-    pub async fn until(&self, group: GroupId, what: &str, condition: impl Fn() -> bool) {
-        let ends_at = self.now() + Duration::from_secs(15);
-        while !condition() {
-            assert!(self.now() < ends_at, "group {group} lacks {what}: {:?}", self.replicas(group));
-            self.sleep(Duration::from_millis(50)).await;
-        }
+    fn random_now(&self) -> Random {
+        self.random(&self.executor.steps().to_string())
     }
 
     pub fn count(&self, kind: &'static str) {
-        *lock(&self.counts).entry(kind).or_default() += 1;
+        self.watch.count(kind);
     }
 
-    pub fn trace(&self, line: std::fmt::Arguments<'_>) {
-        if std::env::var_os("HOST_TRACE").is_some() {
-            println!("{:?} {line}", self.now());
-        }
+    fn trace(&self, line: std::fmt::Arguments<'_>) {
+        self.watch.trace(line);
     }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Runs all seeds. Panics if one fails, or if no run has counted some fault or some kind of `work`.
-pub fn run_seeds(work: &[&'static str], run: impl Fn(u64) -> Result<Counts, String>) {
-    let seeds = std::env::var("HOST_SEEDS").unwrap_or_else(|_| "0..24".to_owned());
-    let (first, end) = seeds.split_once("..").unwrap();
-    let (mut counts, mut failed) = (BTreeMap::<_, u64>::new(), Vec::new());
-    let seeds = first.parse().unwrap()..end.parse().unwrap();
-    for seed in seeds.clone() {
-        match run(seed) {
-            Ok(run) => run.into_iter().for_each(|(kind, n)| *counts.entry(kind).or_default() += n),
-            Err(problem) => failed.push(format!("seed {seed}: {problem}")),
-        }
-    }
-    println!("{counts:?}");
-    assert!(failed.is_empty(), "{}", failed.join("\n"));
-    for kind in
-        FAULTS.iter().chain(&["lost disk"]).chain(work).filter(|_| seeds.end - seeds.start >= 24)
-    {
-        assert!(counts.contains_key(kind), "no run had: {kind}");
-    }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::future::{join_all, join3};
 use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
-use raft_sim::hosts::{FAULTS_END, World, run_seeds};
+use raft_sim::hosts::{Setup, World, run_seeds};
 use shard_example::{Clerk, Store, add_machines};
 use test_support::{Process, Ran, free_members};
 
@@ -71,7 +71,7 @@ async fn use_keys(world: &World, number: u64, seen: &Mutex<Vec<Seen>>) {
         Store::new(world.client(number)),
         world.client_runtime(&format!("clerk {number}")),
     );
-    for count in (0..).take_while(|_: &u32| world.now() < FAULTS_END) {
+    for count in (0..).take_while(|_: &u32| world.is_busy()) {
         world.pause(&mut random, 60).await;
         let (key, text) = (random.index(KEYS), format!("{number}.{count},"));
         let lengths =
@@ -102,7 +102,7 @@ async fn operate(world: &World, number: u64) {
     let (hosts, mut random) = (world.client(number), world.random(&format!("operator {number}")));
     let store = Store::new(hosts.clone());
     while store.init(&hosts_of(world, 0)).await.is_err() {}
-    while world.now() < FAULTS_END {
+    while world.is_busy() {
         // An id cannot return after it has left, so the ids grow.
         let group = GroupId(world.now().as_secs() / 2 + random.within(1..4));
         let kind = *random.choose(&["join", "join", "leave", "place"]);
@@ -149,6 +149,6 @@ async fn story(world: Arc<World>) {
 #[test]
 fn simulated_store_is_linearizable_while_shards_move() {
     run_seeds(&["answers", "join", "leave", "place"], |seed| {
-        World::run(seed, Box::new(add_machines), story)
+        World::run(Setup::draw(seed), Box::new(|host, _, _| add_machines(host)), story)
     });
 }

@@ -6,6 +6,9 @@ use super::GroupId;
 use crate::storage::fs::FileSystem;
 use crate::{Incarnation, Status, StopReason, Storage};
 
+/// Passes the status of a replica to a function, without a copy.
+type ReadStatus = Box<dyn Fn(&mut dyn FnMut(&Status)) + Send + Sync>;
+
 /// The host calls a probe at each start and stop of a replica. It holds no lock meanwhile.
 #[doc(hidden)]
 pub trait Probe: Send + Sync + 'static {
@@ -18,7 +21,7 @@ pub trait Probe: Send + Sync + 'static {
     ) -> Arc<dyn Storage>;
 
     /// The replica is about to take its first step. `status` never wakes it.
-    fn started(&self, group: GroupId, status: Box<dyn Fn() -> Status + Send + Sync>);
+    fn started(&self, group: GroupId, status: ReadStatus);
 
     /// The replica has stopped.
     fn stopped(&self, group: GroupId, reason: &StopReason);

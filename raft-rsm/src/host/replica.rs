@@ -210,7 +210,7 @@ async fn run<M: StateMachine>(
     };
     if let Some(probe) = &parts.probe {
         let raft = raft.clone();
-        probe.started(replica.group, Box::new(move || raft.status()));
+        probe.started(replica.group, Box::new(move |read| raft.read_status(read)));
     }
     {
         let mut state = lock(&replica.state);

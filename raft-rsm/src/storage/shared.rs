@@ -39,7 +39,7 @@ use futures::channel::oneshot;
 use raft_core::Configuration;
 
 pub(crate) use self::copies::EXPORT;
-pub(crate) use self::group::GroupStorage;
+pub use self::group::GroupStorage;
 use self::index::{Index, Log, base};
 use self::record::{BYTES_MAX, Change, Sections};
 use self::replay::Replay;

@@ -162,7 +162,7 @@ impl Arguments {
     }
 }
 
-fn parse_range(text: &str) -> Result<Range<u64>, String> {
+pub(super) fn parse_range(text: &str) -> Result<Range<u64>, String> {
     let problem = || format!("--seeds {text}: expected FROM..TO, as in 0..1000");
     let (from, to) = text.split_once("..").ok_or_else(problem)?;
     let parse = |number: &str| number.trim().parse::<u64>().map_err(|_| problem());

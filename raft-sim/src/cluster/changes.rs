@@ -9,7 +9,7 @@ use crate::executor::ProcessId;
 
 /// The part of a node's status that was last reported to the listener.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Seen {
+pub(crate) struct Seen {
     role: Option<(Role, Term, Option<NodeId>)>,
     commit: LogIndex,
     applied: LogIndex,
@@ -19,7 +19,7 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    fn of(status: &Status) -> Seen {
+    pub(crate) fn of(status: &Status) -> Seen {
         Seen {
             role: Some((status.role, status.term, status.leader)),
             commit: status.commit,
@@ -27,6 +27,46 @@ impl Seen {
             last: status.last,
             log_bytes: status.log_bytes,
             transferring: status.transferring,
+        }
+    }
+
+    /// Reports how `status` differs from this earlier one.
+    pub(crate) fn changes(self, status: &Status, mut emit: impl FnMut(Event)) {
+        let (node, before, now) = (status.id, self, Seen::of(status));
+        if before == now {
+            return;
+        }
+        if before.role != now.role {
+            let old = before.role.map(|(role, term, _)| (role, term));
+            let changed = match status.role {
+                Role::Leader => old != Some((Role::Leader, status.term)),
+                Role::Candidate => old != Some((Role::Candidate, status.term)),
+                Role::Follower | Role::PreCandidate => {
+                    old.map(|(role, _)| role) != Some(status.role)
+                }
+            };
+            emit(Event::Role {
+                node,
+                role: status.role,
+                term: status.term,
+                leader: status.leader,
+                last: status.last,
+                changed,
+            });
+        }
+        // Without the second condition, the checkers would miss a compaction after the last entry.
+        if (before.commit, before.applied, before.last) != (now.commit, now.applied, now.last)
+            || now.log_bytes < before.log_bytes
+        {
+            emit(Event::Progress {
+                node,
+                commit: now.commit,
+                applied: now.applied,
+                last: now.last,
+                log_bytes: status.log_bytes,
+                tail_bytes: status.tail_bytes,
+                image_bytes: status.snapshot_bytes,
+            });
         }
     }
 }
@@ -48,7 +88,7 @@ impl<M: StateMachine> Cluster<M> {
         }
         drop(nodes);
         self.saw_version(&status);
-        self.emit_changes(id, before, now, &status);
+        before.changes(&status, |event| self.emit(event));
         if is_configured {
             self.emit_configuration(id, &status);
         }
@@ -56,44 +96,6 @@ impl<M: StateMachine> Cluster<M> {
             self.emit_transfer(&status, to, was_asked);
         }
         Some((replica, status.running))
-    }
-
-    fn emit_changes(&self, node: NodeId, before: Seen, now: Seen, status: &Status) {
-        if before == now {
-            return;
-        }
-        if before.role != now.role {
-            let old = before.role.map(|(role, term, _)| (role, term));
-            let changed = match status.role {
-                Role::Leader => old != Some((Role::Leader, status.term)),
-                Role::Candidate => old != Some((Role::Candidate, status.term)),
-                Role::Follower | Role::PreCandidate => {
-                    old.map(|(role, _)| role) != Some(status.role)
-                }
-            };
-            self.emit(Event::Role {
-                node,
-                role: status.role,
-                term: status.term,
-                leader: status.leader,
-                last: status.last,
-                changed,
-            });
-        }
-        // Without the second condition, the checkers would miss a compaction after the last entry.
-        if (before.commit, before.applied, before.last) != (now.commit, now.applied, now.last)
-            || now.log_bytes < before.log_bytes
-        {
-            self.emit(Event::Progress {
-                node,
-                commit: now.commit,
-                applied: now.applied,
-                last: now.last,
-                log_bytes: status.log_bytes,
-                tail_bytes: status.tail_bytes,
-                image_bytes: status.snapshot_bytes,
-            });
-        }
     }
 
     fn emit_configuration(&self, node: NodeId, status: &Status) {

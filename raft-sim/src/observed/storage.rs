@@ -19,6 +19,8 @@ use crate::event::{Digest, EntrySummary, Event};
 pub struct ObservedStorage {
     inner: Arc<dyn Storage>,
     observer: Observer,
+    /// Whether the checkers have not seen the writes of the stored entries.
+    is_unknown: bool,
 }
 
 struct ObservedWriter {
@@ -31,7 +33,12 @@ impl ObservedStorage {
     /// Wraps `inner`.
     #[must_use]
     pub fn new(inner: Arc<dyn Storage>, observer: Observer) -> ObservedStorage {
-        ObservedStorage { inner, observer }
+        ObservedStorage { inner, observer, is_unknown: false }
+    }
+
+    /// If `is_unknown` is set, the start reports all stored entries, as after a repair.
+    pub(crate) fn with_unknown_log(self, is_unknown: bool) -> ObservedStorage {
+        ObservedStorage { is_unknown, ..self }
     }
 
     /// Reports the entries with which a new log was created, as if the node had written them.
@@ -100,7 +107,7 @@ impl Storage for ObservedStorage {
 
     async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
         let (restored, lost) = self.inner.load_partial().await?;
-        if let Some(lost) = lost {
+        if let Some(lost) = lost.or(self.is_unknown.then_some(EntryId::ZERO)) {
             let (node, start) = (self.observer.node, restored.start.last);
             let kept = self.inner.read(start.index.next(), restored.terms.last().index, usize::MAX);
             let entries = kept.await?.iter().flatten().map(Self::summary).collect();
@@ -143,6 +150,10 @@ impl Storage for ObservedStorage {
 
     fn data_dir(&self) -> Option<(Arc<dyn FileSystem>, PathBuf)> {
         self.inner.data_dir()
+    }
+
+    fn on_host(&self) -> Option<raft_rsm::storage::GroupStorage> {
+        self.inner.on_host()
     }
 
     fn create_snapshot(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotWriter>, StorageError> {

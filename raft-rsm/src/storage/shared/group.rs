@@ -20,7 +20,7 @@ use crate::codec::entry_codec::decode_entry;
 use crate::runtime::blocking;
 use crate::sync::lock;
 
-/// The data of one group on a host. Users cannot name this type.
+/// The data of one group on a host. Only the simulator names this type, to pass it through a wrapper.
 #[derive(Clone)]
 pub struct GroupStorage {
     pub(super) log: Arc<SharedLog>,

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use raft_rsm::host::GroupId;
+use raft_rsm::raft_core::LogIndex;
 use raft_rsm::{Context, SnapshotView, StateMachine};
 
 /// The number of commands, and the last one.
@@ -13,6 +14,9 @@ pub(super) type State = (usize, u64);
 pub(super) struct Chain {
     pub(super) group: GroupId,
     pub(super) state: State,
+    /// A snapshot has this many further bytes.
+    pub(super) padding_bytes: usize,
+    pub(super) never_blocks: bool,
     pub(super) checks: Arc<Checks>,
 }
 
@@ -26,12 +30,24 @@ impl StateMachine for Chain {
         Some("chain")
     }
 
-    fn never_blocks(&self) -> bool {
-        self.group.0 % 2 == 1
+    fn version() -> u32 {
+        2
     }
 
-    fn apply(&mut self, _: &Context, command: u64) -> State {
-        self.checks.applies(self.group, self.state, command);
+    fn since(command: &u64) -> u32 {
+        if command % 8 == 7 { 2 } else { 1 }
+    }
+
+    fn never_blocks(&self) -> bool {
+        self.never_blocks
+    }
+
+    fn apply(&mut self, context: &Context, command: u64) -> State {
+        assert!(
+            context.version() >= Chain::since(&command),
+            "command {command} comes before its version"
+        );
+        self.checks.applies(self.group, self.state, context.index, command);
         self.state = (self.state.0 + 1, command);
         self.state
     }
@@ -41,11 +57,12 @@ impl StateMachine for Chain {
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        raft_rsm::snapshot_of(&self.state)
+        raft_rsm::snapshot_of(&(self.state, " ".repeat(self.padding_bytes)))
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        raft_rsm::restore_into(&mut self.state, image)
+        let mut padded = (self.state, String::new());
+        raft_rsm::restore_into(&mut padded, image).map(|()| self.state = padded.0)
     }
 }
 
@@ -55,6 +72,10 @@ pub(super) struct Checks(Mutex<BTreeMap<GroupId, History>>);
 #[derive(Default)]
 struct History {
     commands: Vec<u64>,
+    /// The entry of each command that a replica has applied.
+    indexes: Vec<LogIndex>,
+    /// The commands of the group from whose backup this one was restored. A snapshot has the first of them.
+    inherited: Vec<u64>,
     /// The commands whose callers were told that they have no effect.
     refused: BTreeSet<u64>,
     /// The greatest number of commands in an answer so far.
@@ -72,15 +93,31 @@ impl Checks {
         check(self.0.lock().unwrap_or_else(|it| it.into_inner()).entry(group).or_default())
     }
 
-    fn applies(&self, group: GroupId, before: State, command: u64) {
+    fn applies(&self, group: GroupId, before: State, index: LogIndex, command: u64) {
         self.of(group, |history| {
+            if history.indexes.is_empty() {
+                let in_snapshot = history.inherited.get(history.commands.len()..before.0);
+                history.commands.extend(in_snapshot.unwrap_or_default());
+            }
             if before.0 == history.commands.len() {
                 assert!(!history.commands.contains(&command), "group {group} repeats {command}");
                 assert!(!history.refused.contains(&command), "group {group} has refused {command}");
                 history.commands.push(command);
+                history.indexes.push(index);
             }
             let is_same = history.has(before) && history.has((before.0 + 1, command));
             assert!(is_same, "group {group} has two histories after {before:?}");
+        });
+    }
+
+    /// `group` begins with a backup of `source`, which must have all commands up to the entry `durable`.
+    pub(super) fn inherit(&self, group: GroupId, source: GroupId, durable: LogIndex) {
+        let (inherited, acknowledged) = self.of(source, |it| {
+            (it.commands.clone(), it.indexes.partition_point(|index| *index <= durable))
+        });
+        let commands = inherited[..acknowledged].to_vec();
+        self.of(group, |it| {
+            *it = History { commands, inherited, acknowledged, ..History::default() }
         });
     }
 

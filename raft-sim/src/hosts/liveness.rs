@@ -1,0 +1,145 @@
+//! Checks that groups elect a leader, catch up and sleep again. No check sends a request or wakes a replica.
+
+use std::time::Duration;
+
+use raft_rsm::host::GroupId;
+use raft_rsm::raft_core::Role;
+use raft_rsm::{NodeId, Status};
+
+use super::watch::Totals;
+use super::{World, lock};
+
+/// A repair can wait 15 seconds for its next attempt, and a hanging disk shows within 6 seconds.
+const SETTLES_WITHIN: Duration = Duration::from_secs(25);
+
+impl World {
+    /// Waits until `check` passes. Panics with its error after the time `within`.
+    pub async fn until(&self, within: Duration, check: impl Fn() -> Result<(), String>) {
+        let ends_at = self.now() + within;
+        while let Err(problem) = check() {
+            assert!(self.now() < ends_at, "{problem}");
+            self.sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    /// Waits until each group has a leader, has caught up and sleeps, without the hosts in `down`.
+    pub async fn settle(&self, groups: &[GroupId], down: &[NodeId]) {
+        let within = if down.is_empty() { SETTLES_WITHIN } else { Duration::from_secs(10) };
+        let ends_at = self.now() + within;
+        for id in groups {
+            let explain = |problem| format!("group {id} {problem}{}", self.describe(*id));
+            while let Err(problem) = self.is_settled(*id, down) {
+                assert!(self.now() < ends_at, "{}", explain(problem));
+                self.sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+
+    /// Returns the status of the leader with the latest term.
+    pub fn leader(&self, id: GroupId) -> Option<Status> {
+        self.watch
+            .statuses(id)
+            .into_values()
+            .filter(|it| it.role == Role::Leader)
+            .max_by_key(|it| it.term)
+    }
+
+    fn is_settled(&self, id: GroupId, down: &[NodeId]) -> Result<(), String> {
+        if let Some(host) =
+            self.ids.iter().find(|it| !down.contains(it) && self.host(**it).is_none())
+        {
+            return Err(format!("waits for the start of host {host}"));
+        }
+        let statuses = self.watch.statuses(id);
+        let leaders =
+            statuses.values().filter(|it| it.role == Role::Leader && !down.contains(&it.id));
+        let leader = leaders.max_by_key(|it| it.term).ok_or("has no leader without a request")?;
+        let (members, mut all_run) = (leader.configuration.members(), true);
+        let members = || members.iter().filter(|it| !down.contains(&it.id));
+        for member in members() {
+            let host = member.id;
+            match statuses.get(&host).filter(|it| member.is(host, it.incarnation)) {
+                Some(it)
+                    if (it.leader, it.last, it.applied)
+                        == (Some(leader.id), leader.last, leader.last.index) => {}
+                // An interrupted move can leave a learner whose replica is deleted.
+                None if !leader.configuration.is_voter(host)
+                    || lock(&self.lost_replicas).contains(&host) =>
+                {
+                    all_run = false
+                }
+                Some(_) | None => return Err(format!("does not catch up on host {host}")),
+            }
+        }
+        // A leader keeps trying to reach a missing replica.
+        if all_run {
+            if down.is_empty() && leader.version.max(1) < leader.version_known {
+                return Err("does not raise its version".to_owned());
+            }
+            let replicas = self.replicas(id);
+            if let Some(member) = members().find(|it| !replicas[&it.id].asleep) {
+                return Err(format!("does not sleep on host {}", member.id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for a time without elections, heartbeats and entries.
+    pub async fn await_no_messages(&self, groups: &[GroupId]) {
+        self.await_none(groups, Duration::from_millis(400), SETTLES_WITHIN, |it| it.messages).await;
+    }
+
+    /// Waits for a time without any packet. A preferred voter that has often failed sends offers for minutes.
+    pub async fn await_no_packets(&self, groups: &[GroupId]) {
+        self.await_none(groups, Duration::from_secs(2), Duration::from_secs(300), |it| it.packets)
+            .await;
+    }
+
+    async fn await_none(
+        &self,
+        groups: &[GroupId],
+        time: Duration,
+        within: Duration,
+        count: fn(Totals) -> u64,
+    ) {
+        let (mut groups, ends_at) = (groups.to_vec(), self.now() + within);
+        while let Some(id) = groups.first() {
+            assert!(self.now() < ends_at, "group {id} keeps sending{}", self.describe(*id));
+            let before: Vec<_> =
+                groups.drain(..).map(|id| (id, count(self.watch.totals(id)))).collect();
+            self.sleep(time).await;
+            groups.extend(
+                before.iter().filter(|(id, n)| count(self.watch.totals(*id)) > *n).map(|it| it.0),
+            );
+        }
+    }
+
+    /// Returns a line for each replica of the group.
+    pub(super) fn describe(&self, id: GroupId) -> String {
+        let (statuses, mut text) = (self.watch.statuses(id), String::new());
+        for (host, replica) in self.replicas(id) {
+            text += &format!(
+                "\n  host {host}: asleep {}, problem {:?}",
+                replica.asleep, replica.problem
+            );
+            if let Some(Status {
+                role,
+                term,
+                leader,
+                last,
+                applied,
+                lost,
+                incarnation,
+                configuration,
+                ..
+            }) = statuses.get(&host)
+            {
+                text += &format!(
+                    ", {role:?} in term {term}, leader {leader:?}, last {last}, applied {applied}"
+                );
+                text += &format!(", lost {lost:?}, {incarnation:?}, {configuration:?}");
+            }
+        }
+        text
+    }
+}

@@ -1,0 +1,108 @@
+//! Draws the settings of a run, and runs ranges of seeds.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroUsize;
+use std::ops::Range;
+use std::sync::Mutex;
+use std::thread;
+use std::time::Duration;
+
+use raft_rsm::NodeId;
+
+use super::faults::{FAULTS, LOSSES};
+use super::{Counts, lock};
+use crate::Random;
+
+/// The seeds of a test. They must draw each kind of fault.
+const SEEDS: u64 = 40;
+
+/// The settings of a run.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Setup {
+    pub seed: u64,
+    pub hosts: u64,
+    /// The only host that may lose data. If there is one, each of its groups needs three voters.
+    pub unreliable: Option<NodeId>,
+    /// Whether hosts may start with version 1 of their machines.
+    pub upgrades: bool,
+    pub segment_bytes: u64,
+    pub snapshot_log_bytes: u64,
+    /// How long the clients and the operators work.
+    pub busy_for: Duration,
+    pub traces: bool,
+}
+
+impl Setup {
+    /// Returns the settings for a story that injects its own faults.
+    pub fn plain(hosts: u64) -> Setup {
+        Setup {
+            seed: 0,
+            hosts,
+            unreliable: None,
+            upgrades: false,
+            segment_bytes: 16 * 1024,
+            snapshot_log_bytes: 500,
+            busy_for: Duration::ZERO,
+            traces: std::env::var_os("HOST_TRACE").is_some(),
+        }
+    }
+
+    pub fn draw(seed: u64) -> Setup {
+        let mut random = Random::new(seed).fork("setup");
+        let hosts = random.within(3..6);
+        Setup {
+            seed,
+            unreliable: Some(NodeId(1 + random.within(0..hosts))).filter(|_| random.chance(0.6)),
+            upgrades: random.chance(0.3),
+            segment_bytes: 1024 * random.choose(&[4, 4, 16, 64]),
+            snapshot_log_bytes: *random.choose(&[200, 500, 500, 5000]),
+            busy_for: Duration::from_secs(*random.choose(&[2, 2, 3, 3, 4, 4, 7, 15])),
+            ..Setup::plain(hosts)
+        }
+    }
+}
+
+/// Runs the seeds on `jobs` threads, or on all cores. Passes each violation to `report` at once. Returns
+/// the counts of the other runs, and the failed seeds.
+pub(crate) fn sweep(
+    seeds: Range<u64>,
+    jobs: Option<NonZeroUsize>,
+    run: &(dyn Fn(u64) -> Result<Counts, String> + Sync),
+    report: &(dyn Fn(&str) + Sync),
+) -> (Counts, BTreeSet<u64>) {
+    let jobs = jobs.or(thread::available_parallelism().ok()).map_or(1, usize::from);
+    let threads = seeds.clone().take(jobs);
+    let (seeds, counts, failed) =
+        (Mutex::new(seeds), Mutex::new(Counts::new()), Mutex::new(BTreeSet::new()));
+    let work = || {
+        for seed in std::iter::from_fn(|| lock(&seeds).next()) {
+            match run(seed) {
+                Ok(run) => run
+                    .into_iter()
+                    .for_each(|(kind, n)| *lock(&counts).entry(kind).or_default() += n),
+                Err(problem) => {
+                    report(&format!("seed {seed}: {problem}"));
+                    lock(&failed).insert(seed);
+                }
+            }
+        }
+    };
+    thread::scope(|scope| threads.for_each(|_| drop(scope.spawn(work))));
+    (counts.into_inner().unwrap(), failed.into_inner().unwrap())
+}
+
+/// Runs the seeds of a test. Panics if one fails, or if no run has counted some fault or some kind of `work`.
+pub fn run_seeds(work: &[&'static str], run: impl Fn(u64) -> Result<Counts, String> + Sync) {
+    let seeds = std::env::var("HOST_SEEDS").map_or(0..SEEDS, |text| {
+        let (first, end) = text.split_once("..").unwrap();
+        first.parse().unwrap()..end.parse().unwrap()
+    });
+    let (counts, failed) = sweep(seeds.clone(), None, &run, &|line| println!("{line}"));
+    println!("{counts:?}");
+    assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
+    let faults = FAULTS.iter().map(|it| it.0).chain(LOSSES.iter().map(|it| it.0));
+    for kind in faults.chain(work.iter().copied()).filter(|_| seeds.end - seeds.start >= SEEDS) {
+        assert!(counts.contains_key(kind), "no run had: {kind}");
+    }
+}

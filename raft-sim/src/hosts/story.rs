@@ -1,0 +1,296 @@
+//! The run of one seed. First clients and operators work under faults. Then faults hit the sleeping groups.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+
+use futures::future::{join_all, join4};
+use raft_rsm::host::{GroupError, GroupId, HostClient, HostOptions};
+use raft_rsm::{Consistency, NodeId};
+
+use super::chain::{Chain, Checks};
+use super::{Counts, Setup, World, lock};
+use crate::Random;
+use crate::observed::{Folder, ObservedMachine};
+
+type Machine = ObservedMachine<Chain>;
+
+const GROUPS: [GroupId; 4] = [GroupId(0), GroupId(1), GroupId(2), GroupId(u64::MAX - 1)];
+const DESTROYED: GroupId = GROUPS[1];
+const RESTORED: GroupId = GroupId(3);
+
+/// Runs the story of a seed. A test of the checkers can `plant` an error before it begins.
+pub fn run_groups(setup: Setup, plant: fn(&World)) -> Result<Counts, String> {
+    let checks = Arc::<Checks>::default();
+    let shared = Arc::clone(&checks);
+    let add =
+        move |options, world: &World, host| add_machine(options, world, host, Arc::clone(&shared));
+    World::run(setup, Box::new(add), |world| async move {
+        plant(&world);
+        Story { world: &world, checks: &checks, client: world.patient_client() }.run().await;
+    })
+}
+
+/// Each group draws the size of its state, and whether it has a database.
+fn add_machine(
+    options: HostOptions,
+    world: &World,
+    host: NodeId,
+    checks: Arc<Checks>,
+) -> HostOptions {
+    let (probe, random) = (world.probe(host), world.random("machines"));
+    options.machine(move |group| {
+        let (mut random, checks) = (random.fork(&group.to_string()), Arc::clone(&checks));
+        let (padding_bytes, never_blocks) = (*random.choose(&[0, 0, 1500]), random.chance(0.5));
+        let new = move || Chain {
+            group,
+            state: (0, 0),
+            padding_bytes,
+            never_blocks,
+            checks: Arc::clone(&checks),
+        };
+        let machine = Machine::new(Arc::new(Mutex::new(new())), probe.observer(group));
+        match random.chance(0.3) {
+            true => machine.with_folder(Folder::new(
+                probe.disk.clone(),
+                Arc::new(new),
+                None,
+                random.chance(0.5),
+            )),
+            false => machine,
+        }
+    })
+}
+
+struct Story<'a> {
+    world: &'a World,
+    checks: &'a Checks,
+    client: HostClient,
+}
+
+impl Story<'_> {
+    async fn run(&self) {
+        let Story { world, client, .. } = self;
+        let random = &mut world.random("the end");
+        let users = join_all((0..4).map(|number| self.use_groups(number)));
+        let operators = join_all((4..random.within(5..8)).map(|number| self.operate(number)));
+        let (.., is_restored) = join4(users, operators, world.faults(), self.restore()).await;
+
+        let is_kept = |id: &GroupId| *id != DESTROYED && (*id != RESTORED || is_restored);
+        let (groups, destroyed): (Vec<_>, Vec<_>) =
+            GROUPS.into_iter().chain([RESTORED]).partition(is_kept);
+        for id in destroyed {
+            client.destroy(id).await.unwrap();
+            assert_eq!(self.create(client, id).await, Err(GroupError::Destroyed(id)));
+            world.assert_only_on(id, &[]);
+        }
+        // This completes an interrupted creation. It sends no request to a replica.
+        for id in groups.iter().filter(|id| **id != RESTORED) {
+            self.create(client, *id).await.unwrap();
+        }
+        world.settle(&groups, &[]).await;
+        self.place_all(&groups).await;
+        world.await_no_messages(&groups).await;
+        self.outages(&groups, random).await;
+        world.round_of_faults(random).await;
+        world.await_disks().await;
+        world.settle(&groups, &[]).await;
+        self.place_all(&groups).await;
+        self.compare_states(&groups).await;
+        if random.chance(0.03) {
+            world.await_no_packets(&groups).await;
+            world.count("runs that end without any packet of a group");
+        }
+    }
+
+    /// Takes one or two hosts out. The groups that keep a majority must recover without them.
+    async fn outages(&self, groups: &[GroupId], random: &mut Random) {
+        let (world, mut down) = (self.world, Vec::new());
+        for _ in 0..=random.index(2) {
+            down.push(world.outage(random));
+            world.pause(random, 600).await;
+        }
+        let has_majority = |id: &GroupId| {
+            let voters = self.hosts_of(*id, "last");
+            voters.iter().filter(|it| !down.contains(it)).count() * 2 > voters.len()
+        };
+        let available: Vec<_> = groups.iter().copied().filter(has_majority).collect();
+        world.settle(&available, &down).await;
+        for id in available {
+            world.count("groups that recover during an outage");
+            if random.chance(0.5) {
+                self.append(id, u64::MAX - 1).await;
+            }
+        }
+        world.heal();
+        world.settle(groups, &[]).await;
+    }
+
+    async fn place_all(&self, groups: &[GroupId]) {
+        let world = self.world;
+        let place = |id: GroupId| async move {
+            let hosts = self.hosts_of(id, "last");
+            let placed = self.client.place(id, &hosts).await;
+            placed.unwrap_or_else(|error| panic!("{hosts:?}: {error}{}", world.describe(id)));
+            world.assert_only_on(id, &hosts);
+        };
+        join_all(groups.iter().copied().map(place)).await;
+        lock(&world.lost_replicas).clear();
+        world.settle(groups, &[]).await;
+    }
+
+    async fn append(&self, id: GroupId, command: u64) {
+        let (group, before) = (self.client.group::<Machine>(id), self.checks.acknowledged(id));
+        let state = group.propose_once(&command.to_le_bytes(), &command).await;
+        let state =
+            state.unwrap_or_else(|error| panic!("group {id}: {error}{}", self.world.describe(id)));
+        self.checks.proposed(id, before, command, Ok(state));
+    }
+
+    async fn compare_states(&self, groups: &[GroupId]) {
+        join_all(groups.iter().map(|id| self.append(*id, u64::MAX))).await;
+        self.world.settle(groups, &[]).await;
+        for id in groups {
+            let (group, state) =
+                (self.client.group::<Machine>(*id), (self.checks.acknowledged(*id), u64::MAX));
+            for host in self.hosts_of(*id, "last") {
+                assert_eq!(group.query_at(host, &()).await, Ok(state), "group {id} on host {host}");
+            }
+        }
+    }
+
+    /// Appends unique commands to all groups, and reads them. With long pauses, the groups sleep in between.
+    async fn use_groups(&self, number: u64) {
+        let Story { world, checks, .. } = self;
+        let (hosts, mut random) = (world.client(number), world.random(&format!("user {number}")));
+        let clients = GROUPS.map(|id| (id, hosts.group::<Machine>(id)));
+        let pause_millis_max = *world.random("load").choose(&[60, 100, 200, 800]);
+        for command in (number << 32..).take_while(|_| world.is_busy()) {
+            world.pause(&mut random, pause_millis_max).await;
+            let ((id, client), name) = (random.choose(&clients), command.to_le_bytes());
+            let before = checks.acknowledged(*id);
+            let local =
+                world.host(*random.choose(&world.ids)).and_then(|it| it.group::<Machine>(*id).ok());
+            let result = match (random.index(5), local) {
+                (0, _) => {
+                    let consistency =
+                        *random.choose(&[Consistency::Linearizable, Consistency::Lease]);
+                    if let Ok(state) = client.query_with(&(), consistency).await {
+                        checks.read(*id, before, state);
+                        world.count("reads");
+                    }
+                    continue;
+                }
+                (1, Some(raft)) => {
+                    world.count("commands through a replica");
+                    let forwarded = world.briefly(raft.forwarding().propose(command)).await;
+                    forwarded.map_or(Err(true), |it| it.map_err(|error| error.may_take_effect()))
+                }
+                (2, _) => client.propose(&command).await.map_err(|error| error.may_take_effect()),
+                (3, _) if number == 0 => {
+                    world.count("commands in sessions");
+                    client
+                        .session()
+                        .propose(&command)
+                        .await
+                        .map_err(|error| error.may_take_effect())
+                }
+                _ => client
+                    .propose_once(&name, &command)
+                    .await
+                    .map_err(|error| error.may_take_effect()),
+            };
+            world.count(if result.is_ok() { "answered commands" } else { "failed commands" });
+            checks.proposed(*id, before, command, result);
+        }
+    }
+
+    /// Several operators work at the same time, and some of their calls are dropped halfway.
+    async fn operate(&self, number: u64) {
+        const KINDS: [&str; 8] =
+            ["create", "create", "place", "place", "place", "drain", "destroy", "transfer"];
+        let world = self.world;
+        let (client, mut random) =
+            (world.client(number), world.random(&format!("operator {number}")));
+        join_all(GROUPS.map(|id| world.briefly(self.create(&client, id)))).await;
+        while world.is_busy() {
+            world.pause(&mut random, 700).await;
+            let (id, hosts, kind) =
+                (*random.choose(&GROUPS), self.draw_hosts(&mut random), *random.choose(&KINDS));
+            let operation = async {
+                match kind {
+                    "create" => Some(self.create(&client, id).await),
+                    "place" => Some(client.place(id, &hosts).await),
+                    "drain" => Some(client.drain(&hosts[..1]).await),
+                    "transfer" => client
+                        .group::<Machine>(id)
+                        .transfer_leadership(None)
+                        .await
+                        .ok()
+                        .map(|_| Ok(())),
+                    _ if id == DESTROYED => Some(client.destroy(id).await),
+                    _ => None,
+                }
+            };
+            let result = world.briefly(operation).await.flatten();
+            world.trace(format_args!("{kind} {id} {hosts:?}: {result:?}"));
+            if result == Some(Ok(())) {
+                world.count(kind);
+            }
+        }
+    }
+
+    /// Takes backups, and restores the first one as a new group. Returns whether that has succeeded.
+    async fn restore(&self) -> bool {
+        let (world, mut random) = (self.world, self.world.random("backups"));
+        let client = world.client(10);
+        for attempt in (0_u32..).take_while(|_| world.is_busy()) {
+            world.pause(&mut random, 4000).await;
+            let (id, from, to) =
+                (*random.choose(&GROUPS), *random.choose(&world.ids), *random.choose(&world.ids));
+            let (path, starts) =
+                (PathBuf::from(format!("/{attempt}")), world.watch.totals(id).starts);
+            let Some(source) = world.watch.statuses(id).remove(&from) else { continue };
+            let group = client.group::<Machine>(id);
+            let backup = world
+                .briefly(group.back_up_through_memory(from, Arc::clone(&world.backups), &path))
+                .await;
+            world.trace(format_args!(
+                "backup of {id} from host {from}: {:?}",
+                backup.as_ref().map(|it| it.as_ref().err())
+            ));
+            // After a start, the backup may come from another replica with a shorter log.
+            if !matches!(backup, Some(Ok(_))) || world.watch.totals(id).starts > starts {
+                continue;
+            }
+            world.count("backup");
+            // The new group has only one voter.
+            let Some(host) = world.host(to).filter(|_| world.setup.unreliable != Some(to)) else {
+                continue;
+            };
+            self.checks.inherit(RESTORED, id, source.applied.min(source.durable));
+            let restored = world.briefly(host.restore::<Machine>(RESTORED, &path)).await;
+            world.trace(format_args!("restore on host {to}: {restored:?}"));
+            let is_restored = restored == Some(Ok(()));
+            world.count(if is_restored { "restore" } else { "failed restores" });
+            return is_restored;
+        }
+        false
+    }
+
+    async fn create(&self, client: &HostClient, id: GroupId) -> Result<(), GroupError> {
+        client.create::<Machine>(id, &self.hosts_of(id, "first")).await
+    }
+
+    fn hosts_of(&self, id: GroupId, when: &str) -> Vec<NodeId> {
+        self.draw_hosts(&mut self.world.random(&format!("{when} hosts of {id}")))
+    }
+
+    fn draw_hosts(&self, random: &mut Random) -> Vec<NodeId> {
+        let mut hosts = self.world.ids.clone();
+        random.shuffle(&mut hosts);
+        let least = if self.world.setup.unreliable.is_some() { 3 } else { 1 };
+        hosts.truncate(least.max(*random.choose(&[1, 1, 2, 2, 3, 3, 3, 5])));
+        hosts.sort();
+        hosts
+    }
+}

@@ -1,0 +1,255 @@
+//! Gives each group its own [checkers](crate::checkers), and reports the events of its replicas to them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raft_rsm::host::{GroupId, Probe};
+use raft_rsm::storage::fs::FileSystem;
+use raft_rsm::transport::Packet;
+use raft_rsm::{Incarnation, NodeId, Status, StopReason, Storage};
+
+use super::{BEATS, Counts, lock};
+use crate::checkers::{
+    Checker, Durability, ElectionSafety, LeaderAppendOnly, LeaderCompleteness, LogMatching, View,
+};
+use crate::cluster::changes::Seen;
+use crate::disk::Disk;
+use crate::event::{Crash, Digest, Event, Listener, ParcelId};
+use crate::executor::Executor;
+use crate::network::describe;
+use crate::observed::{DATABASE_FAILED, ObservedStorage, Observer};
+
+type ReadStatus = Box<dyn Fn(&mut dyn FnMut(&Status)) + Send + Sync>;
+type Filter = Box<dyn FnMut(GroupId, &mut Packet) -> bool + Send>;
+
+pub(super) struct Watch {
+    executor: Executor,
+    traces: bool,
+    groups: Mutex<BTreeMap<GroupId, Group>>,
+    /// The hosts whose disks may return errors until their next start.
+    pub(super) failing: Mutex<BTreeSet<NodeId>>,
+    pub(super) filter: Mutex<Option<Filter>>,
+    pub(super) counts: Mutex<Counts>,
+    pub(super) violation: Mutex<Option<String>>,
+}
+
+struct Group {
+    view: View,
+    checkers: [Box<dyn Checker>; 5],
+    /// The replica of each host whose writes the view has.
+    incarnations: BTreeMap<NodeId, Incarnation>,
+    running: BTreeMap<NodeId, (ReadStatus, Seen)>,
+    totals: Totals,
+}
+
+#[derive(Copy, Clone, Default)]
+pub(super) struct Totals {
+    pub(super) starts: u64,
+    pub(super) packets: u64,
+    /// The packets that belong to Raft. The offers of a voter with a higher priority do not.
+    pub(super) messages: u64,
+}
+
+impl Default for Group {
+    fn default() -> Group {
+        let (view, incarnations, running, totals) = Default::default();
+        let checkers: [Box<dyn Checker>; 5] = [
+            Box::new(ElectionSafety::default()),
+            Box::new(LeaderAppendOnly::default()),
+            Box::new(LogMatching::default()),
+            Box::new(LeaderCompleteness),
+            Box::new(Durability::default()),
+        ];
+        Group { view, checkers, incarnations, running, totals }
+    }
+}
+
+impl Watch {
+    pub(super) fn new(executor: Executor, traces: bool) -> Watch {
+        let (groups, failing, filter, counts, violation) = Default::default();
+        Watch { executor, traces, groups, failing, filter, counts, violation }
+    }
+
+    pub(super) fn violate(&self, problem: String) {
+        lock(&self.violation).get_or_insert(problem);
+    }
+
+    pub(super) fn count(&self, kind: &'static str) {
+        *lock(&self.counts).entry(kind).or_default() += 1;
+    }
+
+    pub(super) fn trace(&self, line: std::fmt::Arguments<'_>) {
+        if self.traces {
+            let _ = writeln!(std::io::stdout(), "{:.4} {line}", self.executor.now().as_secs_f64());
+        }
+    }
+
+    fn with<T>(&self, id: GroupId, work: impl FnOnce(&mut Group) -> T) -> T {
+        work(lock(&self.groups).entry(id).or_default())
+    }
+
+    fn check(&self, id: GroupId, group: &mut Group, event: &Event) {
+        if self.traces
+            && let Event::Sent { packet, .. } = event
+        {
+            self.trace(format_args!(
+                "group {id}: {} to {}: {}",
+                packet.from(),
+                packet.to(),
+                describe(packet)
+            ));
+        } else {
+            self.trace(format_args!("group {id}: {event:?}"));
+        }
+        let now = self.executor.now();
+        for checker in &mut group.checkers {
+            if let Err(problem) = checker.observe(now, &group.view, event) {
+                self.violate(format!("group {id}: {}: {problem}", checker.name()));
+            }
+        }
+        group.view.apply(event);
+    }
+
+    pub(super) fn sent(&self, id: GroupId, packet: &Packet) {
+        if id != BEATS {
+            self.with(id, |group| {
+                group.totals.packets += 1;
+                group.totals.messages += u64::from(matches!(packet, Packet::Raft(_)));
+                let (parcel, packet) = (ParcelId(group.totals.packets), Arc::new(packet.clone()));
+                self.check(id, group, &Event::Sent { parcel, packet, bytes: 0, digest: Digest(0) });
+            });
+        }
+    }
+
+    /// Reports the changes in the statuses of all replicas of a host.
+    pub(super) fn look(&self, host: NodeId) {
+        lock(&self.groups).iter_mut().for_each(|(id, group)| self.look_at(*id, group, host));
+    }
+
+    fn look_at(&self, id: GroupId, group: &mut Group, host: NodeId) {
+        let Some((read, seen)) = group.running.get_mut(&host) else { return };
+        let mut events = Vec::new();
+        read(&mut |status| {
+            std::mem::replace(seen, Seen::of(status)).changes(status, |it| events.push(it))
+        });
+        events.iter().for_each(|event| self.check(id, group, event));
+    }
+
+    pub(super) fn crashed(&self, node: NodeId, crash: Crash) {
+        for (id, group) in lock(&self.groups).iter_mut() {
+            if group.running.remove(&node).is_some() {
+                self.check(*id, group, &Event::Crashed { node, crash });
+            }
+        }
+    }
+
+    /// The checkers no longer expect the writes and the votes of this host.
+    pub(super) fn rolled_back(&self, node: NodeId) {
+        for (id, group) in lock(&self.groups).iter_mut() {
+            group.incarnations.remove(&node);
+            self.check(*id, group, &Event::OldCopy { node, is_restored: true });
+        }
+    }
+
+    /// Returns the statuses of the running replicas of a group.
+    pub(super) fn statuses(&self, id: GroupId) -> BTreeMap<NodeId, Status> {
+        let mut all = BTreeMap::new();
+        let mut add = |status: &Status| drop(all.insert(status.id, status.clone()));
+        self.with(id, |group| group.running.values().for_each(|(read, _)| read(&mut add)));
+        all
+    }
+
+    pub(super) fn totals(&self, id: GroupId) -> Totals {
+        self.with(id, |group| group.totals)
+    }
+
+    /// Drops the handles of the replicas, which refer to this value.
+    pub(super) fn clear(&self) {
+        let dropped = (std::mem::take(&mut *lock(&self.groups)), lock(&self.filter).take());
+        drop(dropped);
+    }
+}
+
+/// Watches the replicas of one process.
+#[derive(Clone)]
+pub(super) struct HostProbe {
+    pub(super) watch: Arc<Watch>,
+    pub(super) host: NodeId,
+    pub(super) disk: Disk,
+    pub(super) backups: Arc<dyn FileSystem>,
+}
+
+impl HostProbe {
+    pub(super) fn observer(&self, id: GroupId) -> Observer {
+        let (watch, host) = (Arc::clone(&self.watch), self.host);
+        let look = Arc::new(move || watch.with(id, |group| watch.look_at(id, group, host)));
+        let listener = Arc::new(ReplicaListener(self.clone(), id));
+        Observer::new(host, self.watch.executor.clone(), listener, look, Arc::default())
+    }
+}
+
+impl Probe for HostProbe {
+    fn storage(
+        &self,
+        id: GroupId,
+        incarnation: Incarnation,
+        storage: Arc<dyn Storage>,
+    ) -> Arc<dyn Storage> {
+        let is_new = self.watch.with(id, |group| {
+            group.totals.starts += 1;
+            let is_new = group.incarnations.insert(self.host, incarnation) != Some(incarnation);
+            if is_new {
+                self.watch.check(id, group, &Event::Wiped { node: self.host });
+            }
+            is_new
+        });
+        Arc::new(ObservedStorage::new(storage, self.observer(id)).with_unknown_log(is_new))
+    }
+
+    fn started(&self, id: GroupId, status: ReadStatus) {
+        self.watch.with(id, |group| group.running.insert(self.host, (status, Seen::default())));
+    }
+
+    fn stopped(&self, id: GroupId, reason: &StopReason) {
+        let (watch, node, text) = (&self.watch, self.host, reason.to_string());
+        let was_asked = *reason == StopReason::Shutdown;
+        let is_of_disk =
+            matches!(reason, StopReason::Storage { .. }) || text.contains(DATABASE_FAILED);
+        let is_expected = was_asked
+            || (is_of_disk && lock(&watch.failing).contains(&node))
+            || text.contains("this node offers only version 1")
+            || text.contains(super::PLANNED_PANIC);
+        if !is_expected {
+            watch.violate(format!("group {id} has stopped on host {node}: {text}"));
+        }
+        watch.with(id, |group| {
+            watch.check(id, group, &Event::Stopped { node, reason: reason.clone(), was_asked });
+            group.running.remove(&node)
+        });
+    }
+
+    fn backups(&self) -> Arc<dyn FileSystem> {
+        Arc::clone(&self.backups)
+    }
+}
+
+struct ReplicaListener(HostProbe, GroupId);
+
+impl Listener for ReplicaListener {
+    fn event(&self, _: Duration, event: Event) {
+        let ReplicaListener(HostProbe { watch, disk, .. }, id) = self;
+        if let Event::SnapshotStored { last, .. } = event {
+            let path =
+                format!("/groups/{id}/snapshots/{:020}-{:020}.snapshot", last.index.0, last.term.0);
+            let is_file = disk.read_file(path.as_ref()).is_some();
+            watch.count(if is_file { "snapshots in files" } else { "snapshots in the log" });
+        } else if let Event::StateSaving { .. } = event {
+            watch.count("commits of databases");
+        } else if matches!(event, Event::Repairing { lost, .. } if lost.index.0 > 0) {
+            watch.count("starts under repair");
+        }
+        watch.with(*id, |group| watch.check(*id, group, &event));
+    }
+}
