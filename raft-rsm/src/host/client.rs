@@ -183,6 +183,9 @@ impl HostClient {
         let mut voters = Vec::new();
         for host in hosts {
             let voter = known.configuration.voters().iter().find(|voter| voter.id == *host);
+            if voter.is_some() && !replicas.contains_key(host) && !silent.contains_key(host) {
+                self.start_founder(*host, leader, &known).await?;
+            }
             let answer = match voter.filter(|_| silent.contains_key(host)) {
                 Some(voter) => Answer::Joined(voter.clone()),
                 None => {
@@ -219,6 +222,31 @@ impl HostClient {
         hosts.iter().find_map(|host| silent.get(host)).map_or(Ok(()), |problem| {
             Err(GroupError::Unavailable(format!("group {id} has the wanted voters, but {problem}")))
         })
+    }
+
+    /// Completes an interrupted creation on `host`. Another replica there would take the place of this voter,
+    /// without which the group may lack a majority.
+    async fn start_founder(
+        &self,
+        host: NodeId,
+        leader: NodeId,
+        known: &GroupStatus,
+    ) -> Result<(), GroupError> {
+        let (id, machine) = (known.id, known.machine.clone());
+        let reserve =
+            Change::Reserve { machine: machine.clone(), hosts: ids(&known.configuration) };
+        let first = match self.change(leader, id, reserve.clone()).await {
+            Ok(Answer::Reserved(reservation)) => reservation.first,
+            // The group has changed its hosts.
+            Ok(_) | Err(GroupError::Refused(_)) => None,
+            Err(error) => return Err(error),
+        };
+        if let Some(first) = first
+            && let Answer::Reserved(own) = self.change(host, id, reserve).await?
+        {
+            self.change(host, id, Change::Bootstrap { machine, first, token: own.token }).await?;
+        }
+        Ok(())
     }
 
     /// Returns a committed entry at which `configuration` is in force.
