@@ -167,12 +167,16 @@ impl Driver {
             Completion::FreeSpace(bytes) => duties.disk_space.measured(bytes, state),
             Completion::PeerStatus(peer, status) => {
                 if let Some(peers) = &mut duties.peers {
+                    if self.on_host.is_some() && status.is_some() {
+                        peers.host_answered(peer, true);
+                    }
                     peers.take_status(peer, status.map(|status| *status), state);
                 }
             }
             Completion::NoReplica(host) => {
                 if let Some(peers) = &mut duties.peers {
-                    peers.take_no_replica(host, state);
+                    peers.host_answered(host, false);
+                    peers.take_status(host, None, state);
                 }
             }
             Completion::Stop(StopReason::Shutdown) => {

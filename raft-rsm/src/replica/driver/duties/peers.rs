@@ -109,10 +109,9 @@ impl Peers {
         }
     }
 
-    /// Takes the answer of a host that has no replica of this group.
-    pub(crate) fn take_no_replica(&mut self, host: NodeId, state: &mut State) {
-        self.check.unlist(host);
-        self.take_status(host, None, state);
+    /// On a host, this precedes [`Peers::take_status`] if the other host has answered.
+    pub(crate) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
+        self.check.host_answered(host, has_replica);
     }
 
     /// Returns whether the node may handle `packet`.

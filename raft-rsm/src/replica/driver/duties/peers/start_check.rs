@@ -43,6 +43,8 @@ pub(super) struct StartCheck {
     strangers: BTreeSet<NodeId>,
     /// The nodes whose first call has ended. The value is the incarnation that has answered, if any.
     asked: BTreeMap<NodeId, Option<Incarnation>>,
+    /// The hosts that have answered a replica on a host, and whether they have a replica of its group.
+    hosts: BTreeMap<NodeId, bool>,
     /// Whether a call has ended since the last [`StartCheck::advance`].
     has_news: bool,
     /// The nodes to ask. [`StartCheck::advance`] computes this field and the next two.
@@ -96,6 +98,7 @@ impl StartCheck {
             witnesses: BTreeMap::new(),
             strangers: BTreeSet::new(),
             asked: BTreeMap::new(),
+            hosts: BTreeMap::new(),
             has_news: true,
             unanswered: Vec::new(),
             vote_limit: (EntryId::ZERO, LogIndex::ZERO),
@@ -157,9 +160,10 @@ impl StartCheck {
         self.missing().into_iter().filter(|id| self.asked.contains_key(id)).collect()
     }
 
-    /// Stops waiting for `peer`, unless it is a member.
-    pub(super) fn unlist(&mut self, peer: NodeId) {
-        self.listed.retain(|id| *id != peer);
+    pub(super) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
+        if self.is_verifying() && self.targets().contains(&host) {
+            self.hosts.insert(host, has_replica);
+        }
     }
 
     pub(super) fn failed(&mut self, peer: NodeId) {
@@ -310,7 +314,7 @@ impl StartCheck {
             return self
                 .targets()
                 .into_iter()
-                .filter(|id| !self.witnesses.contains_key(id))
+                .filter(|id| !self.witnesses.contains_key(id) && self.hosts.get(id) != Some(&false))
                 .collect();
         }
         let is_missing = |member: &&Member| {
@@ -322,7 +326,11 @@ impl StartCheck {
                 // incarnation counts, because a learner that catches up may have such an old log
                 // that it looks like a node of another cluster.
                 false => {
-                    member.incarnation.is_none_or(|it| self.answered_by(member.id) == Some(it))
+                    // Any other answer of a host shows that the learner is deleted, or newer than this start.
+                    self.hosts.contains_key(&member.id)
+                        || member
+                            .incarnation
+                            .is_none_or(|it| self.answered_by(member.id) == Some(it))
                 }
             };
             member.id != self.own
