@@ -122,7 +122,7 @@ impl World {
 
     /// Lets up to three faults overlap with the consequences of a loss of data, and ends them.
     pub(super) async fn round_of_faults(&self, random: &mut Random) {
-        if let Some(id) = self.setup.unreliable {
+        if let Some(id) = self.setup.unreliable.filter(|it| self.watch.tolerates_loss_of(*it)) {
             let (kind, lose) = LOSSES[*random.choose(&[0, 1, 2, 2, 2, 3, 3, 3])];
             if kind != "old copy" || lock(&self.copy).is_some() {
                 self.report(kind, id);

@@ -64,7 +64,8 @@ impl World {
                         == (Some(leader.id), leader.last, leader.last.index) => {}
                 // An interrupted move can leave a learner whose replica is deleted.
                 None if !leader.configuration.is_voter(host)
-                    || lock(&self.lost_replicas).contains(&host) =>
+                    || lock(&self.lost_replicas).contains(&host)
+                    || self.watch.missing_founders(id).contains(&host) =>
                 {
                     all_run = false
                 }

@@ -220,6 +220,12 @@ impl Story<'_> {
                 match kind {
                     "create" => Some(self.create(&client, id).await),
                     "place" => Some(client.place(id, &hosts).await),
+                    "drain"
+                        if world.setup.unreliable.is_some()
+                            && hosts[0] == self.restoring_host() =>
+                    {
+                        Some(client.drain(&hosts[1..2]).await)
+                    }
                     "drain" => Some(client.drain(&hosts[..1]).await),
                     "transfer" => client
                         .group::<Machine>(id)
@@ -246,7 +252,7 @@ impl Story<'_> {
         for attempt in (0_u32..).take_while(|_| world.is_busy()) {
             world.pause(&mut random, 4000).await;
             let (id, from, to) =
-                (*random.choose(&GROUPS), *random.choose(&world.ids), *random.choose(&world.ids));
+                (*random.choose(&GROUPS), *random.choose(&world.ids), self.restoring_host());
             let (path, starts) =
                 (PathBuf::from(format!("/{attempt}")), world.watch.totals(id).starts);
             let Some(source) = world.watch.statuses(id).remove(&from) else { continue };
@@ -263,8 +269,7 @@ impl Story<'_> {
                 continue;
             }
             world.count("backup");
-            // The new group has only one voter.
-            let Some(host) = world.host(to).filter(|_| world.setup.unreliable != Some(to)) else {
+            let Some(host) = world.host(to) else {
                 continue;
             };
             self.checks.inherit(RESTORED, id, source.applied.min(source.durable));
@@ -275,6 +280,11 @@ impl Story<'_> {
             return is_restored;
         }
         false
+    }
+
+    /// The restored group has only one voter, so it must stay away from the host that loses data.
+    fn restoring_host(&self) -> NodeId {
+        NodeId(if self.world.setup.unreliable == Some(NodeId(2)) { 3 } else { 2 })
     }
 
     async fn create(&self, client: &HostClient, id: GroupId) -> Result<(), GroupError> {

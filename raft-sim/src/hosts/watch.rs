@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raft_rsm::host::{GroupId, Probe};
+use raft_rsm::raft_core::{Configuration, Role};
 use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::transport::Packet;
 use raft_rsm::{Incarnation, NodeId, Status, StopReason, Storage};
@@ -41,6 +42,9 @@ struct Group {
     /// The replica of each host whose writes the view has.
     incarnations: BTreeMap<NodeId, Incarnation>,
     running: BTreeMap<NodeId, (ReadStatus, Seen)>,
+    started: BTreeSet<Incarnation>,
+    /// The configuration of the first leader, and that of the leader that has last made progress.
+    configurations: Option<(Configuration, Configuration)>,
     totals: Totals,
 }
 
@@ -54,7 +58,7 @@ pub(super) struct Totals {
 
 impl Default for Group {
     fn default() -> Group {
-        let (view, incarnations, running, totals) = Default::default();
+        let (view, incarnations, running, started, configurations, totals) = Default::default();
         let checkers: [Box<dyn Checker>; 5] = [
             Box::new(ElectionSafety::default()),
             Box::new(LeaderAppendOnly::default()),
@@ -62,7 +66,21 @@ impl Default for Group {
             Box::new(LeaderCompleteness),
             Box::new(Durability::default()),
         ];
-        Group { view, checkers, incarnations, running, totals }
+        Group { view, checkers, incarnations, running, started, configurations, totals }
+    }
+}
+
+impl Group {
+    /// Returns the hosts of the voters that an interrupted creation has not started, if the group has
+    /// changed its hosts since. Only a further move replaces them.
+    fn missing_founders(&self) -> Vec<NodeId> {
+        let latest =
+            self.configurations.iter().filter(|(first, latest)| first.voters() != latest.voters());
+        let voters = latest.flat_map(|(_, it)| it.voters().iter().chain(it.outgoing()));
+        voters
+            .filter(|it| it.incarnation.is_some_and(|it| !self.started.contains(&it)))
+            .map(|it| it.id)
+            .collect()
     }
 }
 
@@ -132,7 +150,11 @@ impl Watch {
         let Some((read, seen)) = group.running.get_mut(&host) else { return };
         let mut events = Vec::new();
         read(&mut |status| {
-            std::mem::replace(seen, Seen::of(status)).changes(status, |it| events.push(it))
+            std::mem::replace(seen, Seen::of(status)).changes(status, |it| events.push(it));
+            if status.role == Role::Leader && !events.is_empty() {
+                let latest = || status.configuration.clone();
+                group.configurations.get_or_insert_with(|| (latest(), latest())).1 = latest();
+            }
         });
         events.iter().for_each(|event| self.check(id, group, event));
     }
@@ -159,6 +181,15 @@ impl Watch {
         let mut add = |status: &Status| drop(all.insert(status.id, status.clone()));
         self.with(id, |group| group.running.values().for_each(|(read, _)| read(&mut add)));
         all
+    }
+
+    pub(super) fn missing_founders(&self, id: GroupId) -> Vec<NodeId> {
+        self.with(id, |group| group.missing_founders())
+    }
+
+    /// Returns whether no group lacks a voter on another host.
+    pub(super) fn tolerates_loss_of(&self, host: NodeId) -> bool {
+        lock(&self.groups).values().flat_map(Group::missing_founders).all(|it| it == host)
     }
 
     pub(super) fn totals(&self, id: GroupId) -> Totals {
@@ -199,7 +230,8 @@ impl Probe for HostProbe {
     ) -> Arc<dyn Storage> {
         let is_new = self.watch.with(id, |group| {
             group.totals.starts += 1;
-            let is_new = group.incarnations.insert(self.host, incarnation) != Some(incarnation);
+            let is_new = group.incarnations.get(&self.host) != Some(&incarnation);
+            group.started.insert(incarnation);
             if is_new {
                 self.watch.check(id, group, &Event::Wiped { node: self.host });
             }
@@ -209,7 +241,10 @@ impl Probe for HostProbe {
     }
 
     fn started(&self, id: GroupId, status: ReadStatus) {
-        self.watch.with(id, |group| group.running.insert(self.host, (status, Seen::default())));
+        self.watch.with(id, |group| {
+            status(&mut |it| _ = group.incarnations.insert(self.host, it.incarnation));
+            group.running.insert(self.host, (status, Seen::default()))
+        });
     }
 
     fn stopped(&self, id: GroupId, reason: &StopReason) {

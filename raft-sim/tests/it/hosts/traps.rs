@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use raft_rsm::host::{GroupError, GroupId};
-use raft_rsm::raft_core::Term;
+use raft_rsm::raft_core::{Configuration, Member, Term};
 use raft_rsm::transport::Packet;
 use raft_rsm::{Context, NodeId, SnapshotView, StateMachine};
 use raft_sim::disk::Speed;
@@ -358,6 +358,48 @@ fn dead_lagging_or_full_host_gets_no_leadership() {
             assert!(
                 leaders(world, groups).iter().zip(preferred).all(|(now, first)| now.0 == first.0)
             );
+        })
+    });
+}
+
+#[test]
+fn move_completes_an_interrupted_creation() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            let (client, id, last) = (world.client(0), GroupId(0), NodeId(3));
+            world.disks[&last].set_stuck_until(Some(world.now() + 60 * SECOND));
+            client.create::<Count>(id, &world.ids).await.unwrap_err();
+            world.crash(last, Crash::Killed);
+            world.heal();
+            await_leader(world, id).await;
+            world.assert_only_on(id, &world.ids[..2]);
+            let first = world.leader(id).unwrap().configuration;
+            world.patient_client().place(id, &world.ids).await.unwrap();
+            world.settle(&[id], &[]).await;
+            assert_eq!(world.leader(id).unwrap().configuration, first);
+        })
+    });
+}
+
+#[test]
+fn learner_without_a_replica_blocks_no_verified_start() {
+    with_groups(4, 1, |world, groups| {
+        Box::pin(async move {
+            let learner = Member::of_incarnation(NodeId(4), raft_rsm::Incarnation(7), "host4:1");
+            let voters = world.leader(groups[0]).unwrap().configuration.voters().to_vec();
+            let change =
+                raft_rsm::MembershipChange::To(Configuration::of_members(voters, [], [learner]));
+            world
+                .patient_client()
+                .group::<Count>(groups[0])
+                .change_membership(&change, 10 * SECOND)
+                .await
+                .unwrap();
+            world.copy_disk(ONE);
+            write(world, groups, 1).await;
+            world.roll_back(ONE, true);
+            world.settle(groups, &[]).await;
+            assert_eq!(world.leader(groups[0]).unwrap().configuration.learners().len(), 1);
         })
     });
 }
