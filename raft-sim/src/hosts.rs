@@ -221,8 +221,8 @@ impl World {
 
     fn options(&self, id: NodeId, is_old: bool) -> HostOptions {
         let list: Vec<_> = self.ids.iter().map(|id| format!("{id}=host{id}:1")).collect();
-        let (log_bytes, verifies) =
-            (self.setup.snapshot_log_bytes, lock(&self.verifying).contains(&id));
+        let Setup { snapshot_log_bytes: log_bytes, batch_delay_max, .. } = self.setup;
+        let verifies = lock(&self.verifying).contains(&id);
         HostOptions::new(ClusterId(1), &list.join(",").parse().unwrap(), id, "/")
             .segment_bytes(self.setup.segment_bytes)
             .probe(Arc::new(self.probe(id)))
@@ -231,7 +231,7 @@ impl World {
                 options.core.limits.kept_entries_max = 2;
                 options.core.lease = (group.0 >= 2).then_some(Lease { clock_drift_ppm: 1000 });
                 options.version_max = if is_old { 1 } else { u32::MAX };
-                options.verify_start = verifies;
+                (options.verify_start, options.batch_delay_max) = (verifies, batch_delay_max);
             })
     }
 

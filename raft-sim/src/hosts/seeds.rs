@@ -28,6 +28,7 @@ pub struct Setup {
     pub upgrades: bool,
     pub segment_bytes: u64,
     pub snapshot_log_bytes: u64,
+    pub batch_delay_max: Duration,
     /// How long the clients and the operators work.
     pub busy_for: Duration,
     pub traces: bool,
@@ -43,6 +44,7 @@ impl Setup {
             upgrades: false,
             segment_bytes: 16 * 1024,
             snapshot_log_bytes: 500,
+            batch_delay_max: Duration::from_millis(2),
             busy_for: Duration::ZERO,
             traces: std::env::var_os("HOST_TRACE").is_some(),
         }
@@ -58,6 +60,7 @@ impl Setup {
             segment_bytes: 1024 * random.choose(&[4, 4, 16, 64]),
             snapshot_log_bytes: *random.choose(&[200, 500, 500, 5000]),
             busy_for: Duration::from_secs(*random.choose(&[2, 2, 3, 3, 4, 4, 7, 15])),
+            batch_delay_max: Duration::from_millis(*random.choose(&[2, 2, 2, 20, 150])),
             ..Setup::plain(hosts)
         }
     }

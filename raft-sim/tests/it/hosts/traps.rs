@@ -62,6 +62,7 @@ fn with_groups(
         |world| async move {
             let (client, groups) =
                 (world.patient_client(), Vec::from_iter((0..count).map(GroupId)));
+            world.sleep(SECOND).await;
             let created =
                 join_all(groups.iter().map(|id| client.create::<Count>(*id, &world.ids[..3])))
                     .await;
