@@ -177,6 +177,12 @@ impl World {
                 None => self.restart(*id, any_crash(&mut self.random_now())),
             }
         }
+        self.restart_stopped_restores();
+    }
+
+    pub(super) fn restart_stopped_restores(&self) {
+        let hosts = std::mem::take(&mut *lock(&self.watch.stopped_restores));
+        hosts.into_iter().for_each(|id| self.restart(id, Crash::Killed));
     }
 
     pub(super) async fn await_disks(&self) {

@@ -30,6 +30,8 @@ impl World {
             let explain = |problem| format!("group {id} {problem}{}", self.describe(*id));
             while let Err(problem) = self.is_settled(*id, down) {
                 assert!(self.now() < ends_at, "{}", explain(problem));
+                // The stop of a replica can outlast the fault.
+                self.restart_stopped_restores();
                 self.sleep(Duration::from_millis(100)).await;
             }
         }

@@ -1,7 +1,7 @@
 //! Gives each group its own [checkers](crate::checkers), and reports the events of its replicas to them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,6 +31,8 @@ pub(super) struct Watch {
     groups: Mutex<BTreeMap<GroupId, Group>>,
     /// The hosts whose disks may return errors until their next start.
     pub(super) failing: Mutex<BTreeSet<NodeId>>,
+    /// The hosts on which a full disk has stopped a database during `restore`, as the manual says.
+    pub(super) stopped_restores: Mutex<BTreeSet<NodeId>>,
     pub(super) filter: Mutex<Option<Filter>>,
     pub(super) counts: Mutex<Counts>,
     pub(super) violation: Mutex<Option<String>>,
@@ -86,8 +88,8 @@ impl Group {
 
 impl Watch {
     pub(super) fn new(executor: Executor, traces: bool) -> Watch {
-        let (groups, failing, filter, counts, violation) = Default::default();
-        Watch { executor, traces, groups, failing, filter, counts, violation }
+        let (groups, failing, stopped_restores, filter, counts, violation) = Default::default();
+        Watch { executor, traces, groups, failing, stopped_restores, filter, counts, violation }
     }
 
     pub(super) fn violate(&self, problem: String) {
@@ -252,7 +254,12 @@ impl Probe for HostProbe {
         let was_asked = *reason == StopReason::Shutdown;
         let is_of_disk =
             matches!(reason, StopReason::Storage { .. }) || text.contains(DATABASE_FAILED);
+        let restores = |it: &Status| it.snapshot.is_some_and(|last| it.applied < last.index);
+        let lacks_room = text.contains(&format!("{DATABASE_FAILED}: {}", ErrorKind::StorageFull))
+            && watch.statuses(id).get(&node).is_some_and(restores);
+        lock(&watch.stopped_restores).extend(lacks_room.then_some(node));
         let is_expected = was_asked
+            || lacks_room
             || (is_of_disk && lock(&watch.failing).contains(&node))
             || text.contains("this node offers only version 1")
             || text.contains(super::PLANNED_PANIC);
