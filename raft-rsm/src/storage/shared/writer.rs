@@ -136,15 +136,13 @@ impl Writer {
 
     /// Fails if an operator has removed or replaced a file. Otherwise measures the free space.
     pub(super) fn check(&mut self, log: &SharedLog) -> Result<(), StorageError> {
-        let Env { fs, options, .. } = &log.env;
+        let fs = &log.env.fs;
         file_check::data_dir(&**fs, &self.dir, self.lock_file.as_deref())?;
         self.marker.check()?;
         let path = log.segments.path(self.segment);
         file_check::unchanged(&path, self.file.is_at(&path))?;
         file_check::unchanged(&path, self.file.len_bytes().map(|it| it >= self.next.offset))?;
-        // The moves need room for one segment.
-        self.usage.room_bytes = self.reserve.room_bytes().saturating_sub(options.segment_bytes);
-        self.publish(log);
+        self.measure_room(log);
         self.idle_checks = (self.idle_checks + 1) % IDLE_CHECKS_MAX;
         if self.idle_checks > 0 || self.usage.room_bytes == 0 {
             return Ok(());
@@ -155,8 +153,18 @@ impl Writer {
         }
     }
 
-    fn publish(&mut self, log: &SharedLog) {
+    fn measure_room(&mut self, log: &SharedLog) {
+        // The moves need room for one segment.
+        self.usage.room_bytes =
+            self.reserve.room_bytes().saturating_sub(log.env.options.segment_bytes);
         self.usage.bytes = self.lengths.values().sum();
+        self.publish(log);
+    }
+
+    fn publish(&mut self, log: &SharedLog) {
+        let before = mem::replace(&mut self.usage.bytes, self.lengths.values().sum());
+        let growth = self.usage.bytes.saturating_sub(before);
+        self.usage.room_bytes = self.usage.room_bytes.saturating_sub(growth);
         *lock(&log.usage) = self.usage;
     }
 
@@ -194,7 +202,7 @@ impl Writer {
         if let Some(segment) = self.freed.take() {
             log.segments.remove(segment)?;
             self.lengths.remove(&segment);
-            self.publish(log);
+            self.measure_room(log);
         }
         Ok(Some(true))
     }
@@ -263,8 +271,6 @@ impl Writer {
         synced
             .map_err(|error| StorageError::io("sync", &log.segments.path(self.segment))(error))?;
         self.usage.syncs += 1;
-        self.usage.room_bytes =
-            self.usage.room_bytes.saturating_sub(header.end() - self.next.offset);
         self.next = Place { sequence: header.sequence + 1, offset: header.end(), ..self.next };
         (self.is_synced, self.idle_checks) = (true, 0);
         if self.buffer.capacity() > BATCH_BYTES_MAX {

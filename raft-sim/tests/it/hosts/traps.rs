@@ -241,7 +241,10 @@ fn freeing_segments_does_not_fill_a_small_disk() {
         Box::pin(async move {
             // The commands alone take more than this.
             world.disks.values().for_each(|disk| disk.set_capacity_bytes(Some(112 * 1024)));
+            world.sleep(SECOND).await;
+            let began = world.now();
             write(world, &groups[..2], 250).await;
+            assert!(world.now() - began < 3 * SECOND, "the commands have waited for room");
             world.settle(groups, &[]).await;
             assert!(world.disks.values().all(|disk| disk.counters().full == 0));
         })
