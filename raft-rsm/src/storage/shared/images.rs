@@ -76,9 +76,9 @@ impl Writer {
 
     fn continue_in_file(&mut self) -> io::Result<()> {
         let (env, dir) = (&self.storage.log.env, self.storage.snapshots_dir());
-        create_dirs(&*env.fs, &dir).map_err(|error| match error {
-            StorageError::Io { source, .. } if error.is_full() => source,
-            error => io::Error::other(error),
+        create_dirs(&*env.fs, &dir).map_err(|error| match error.is_full() {
+            true => io::Error::new(io::ErrorKind::StorageFull, error),
+            false => io::Error::other(error),
         })?;
         let path = dir.join(format!("{}.tmp", env.runtime.random()));
         let is_received = self.storage.with(|_, log| !log.state.terms.contains(self.meta.last));
