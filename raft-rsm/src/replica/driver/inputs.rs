@@ -222,7 +222,13 @@ impl Driver {
         if is_of_follower && state.leads() && term == state.node.term() && state.is_member(from) {
             state.clock.heard(term, state.now);
             duties.tick_entries.heard(from, state);
-            self.on_host.iter_mut().for_each(|on_host| on_host.answered(from, state.now));
+            if let Some(on_host) = &mut self.on_host {
+                // Promises name only the host. A new replica there must not count for a lost voter.
+                let members = state.node.configuration();
+                if members.is_voter_as(from, incarnation) || !members.is_voter(from) {
+                    on_host.answered(from, state.now);
+                }
+            }
         }
         let is_of_leader =
             matches!(envelope.message, Message::AppendEntries { .. } | Message::Heartbeat { .. });
