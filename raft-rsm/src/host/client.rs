@@ -115,12 +115,13 @@ impl HostClient {
         machine: &str,
         hosts: &[NodeId],
     ) -> Result<(), GroupError> {
-        let mut reserved = Vec::new();
+        let (mut reserved, mut has_moved) = (Vec::new(), false);
         for host in hosts {
             let reserve = Change::Reserve { machine: machine.to_owned(), hosts: hosts.to_vec() };
             match self.change(*host, id, reserve).await? {
                 Answer::Reserved(reservation) => reserved.push(reservation),
-                Answer::Moved => return Ok(()),
+                // The group may still need a founder that an interrupted call has not started.
+                Answer::Moved => has_moved = true,
                 Answer::Done | Answer::Statuses(_) | Answer::Joined(_) | Answer::Host(_) => {
                     return Err(no_host(*host));
                 }
@@ -128,14 +129,16 @@ impl HostClient {
         }
         let first = match reserved.iter().find_map(|it| it.first.clone()) {
             Some(stored) => stored,
+            None if has_moved => return Ok(()),
             None => {
                 self.refuse_used_id(id, hosts).await?;
                 Configuration::of_members(reserved.iter().map(|it| it.member.clone()), [], [])
             }
         };
-        for (host, reservation) in hosts.iter().zip(reserved) {
+        for reservation in reserved {
             let (machine, first, token) = (machine.to_owned(), first.clone(), reservation.token);
-            self.change(*host, id, Change::Bootstrap { machine, first, token }).await?;
+            self.change(reservation.member.id, id, Change::Bootstrap { machine, first, token })
+                .await?;
         }
         Ok(())
     }

@@ -366,17 +366,43 @@ fn dead_lagging_or_full_host_gets_no_leadership() {
     });
 }
 
+async fn create_on_two_of_three(world: &World) -> GroupId {
+    let (client, id, last) = (world.client(0), GroupId(0), NodeId(3));
+    world.disks[&last].set_stuck_until(Some(world.now() + 60 * SECOND));
+    client.create::<Count>(id, &world.ids).await.unwrap_err();
+    world.crash(last, Crash::Killed);
+    world.heal();
+    await_leader(world, id).await;
+    world.assert_only_on(id, &world.ids[..2]);
+    id
+}
+
+#[test]
+fn creation_can_be_completed_after_a_loss_and_a_failed_move() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            let id = create_on_two_of_three(world).await;
+            let follower = NodeId(3 - world.leader(id).unwrap().id.0);
+            [follower, NodeId(3)].into_iter().for_each(|host| world.crash(host, Crash::Killed));
+            world.disks[&follower].wipe();
+            world.start(follower);
+            world.sleep(SECOND / 50).await;
+            world.client(0).place(id, &world.ids).await.unwrap_err();
+            world.assert_only_on(id, &world.ids[..2]);
+            world.sleep(6 * SECOND).await;
+            assert!(world.leader(id).is_none(), "the new replica is no voter");
+            world.heal();
+            world.patient_client().create::<Count>(id, &world.ids).await.unwrap();
+            world.patient_client().place(id, &world.ids).await.unwrap();
+        })
+    });
+}
+
 #[test]
 fn move_completes_an_interrupted_creation() {
     with_groups(3, 0, |world, _| {
         Box::pin(async move {
-            let (client, id, last) = (world.client(0), GroupId(0), NodeId(3));
-            world.disks[&last].set_stuck_until(Some(world.now() + 60 * SECOND));
-            client.create::<Count>(id, &world.ids).await.unwrap_err();
-            world.crash(last, Crash::Killed);
-            world.heal();
-            await_leader(world, id).await;
-            world.assert_only_on(id, &world.ids[..2]);
+            let id = create_on_two_of_three(world).await;
             let first = world.leader(id).unwrap().configuration;
             world.patient_client().place(id, &world.ids).await.unwrap();
             world.settle(&[id], &[]).await;
