@@ -26,6 +26,7 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 
 use super::advice::JOIN_AGAIN;
 use super::fs::{FileSystem, Lock, StdFileSystem, empty_if_missing, read_up_to};
+use super::shared::SHARED;
 use super::{Env, FileStorageOptions, StorageError, incomplete};
 use crate::identity::{ClusterId, Identity, Incarnation};
 
@@ -38,7 +39,9 @@ pub(super) const DAMAGED: &str = "damaged";
 
 /// The file that holds the identity. A directory with this file is the data directory of a node.
 pub(crate) const IDENTITY: &str = "identity";
-pub(super) const NO_IDENTITY: &str =
+const OF_HOST: &str = "it has the folder 'shared' of a host of many groups, and is no data directory of a \
+                       single node; check the path, or start the host and back up a group";
+const NO_IDENTITY: &str =
     "this is not a data directory, there is no file 'identity' in it; check the path";
 const IDENTITY_TEMPORARY: &str = "identity.tmp";
 pub(super) const LOCK: &str = "lock";
@@ -268,6 +271,11 @@ pub(super) fn has_node_files(names: &[String]) -> bool {
     has(IDENTITY) || (!has(IDENTITY_TEMPORARY) && (has(SYNC_MARKER) || (has(LOG) && has(LOCK))))
 }
 
+/// Says why a directory with the files `names` is not that of a node.
+pub(super) fn no_identity(names: &[String]) -> &'static str {
+    if names.iter().any(|name| name == SHARED) { OF_HOST } else { NO_IDENTITY }
+}
+
 /// The error for a directory that holds the files `names`, but no identity.
 fn without_identity(path: &Path, names: &[String]) -> StorageError {
     if incomplete::is_marked(names) {
@@ -288,7 +296,7 @@ fn without_identity(path: &Path, names: &[String]) -> StorageError {
             "the file 'identity' of this data directory is missing; put it back, or {JOIN_AGAIN}"
         )
     } else {
-        NO_IDENTITY.to_owned()
+        no_identity(names).to_owned()
     };
     StorageError::refused(path, problem)
 }
@@ -335,6 +343,9 @@ pub(super) fn refuse_unknown(
                 && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS, SYNC_MARKER, FILE_LIST]
                     .contains(&name.as_str()))
     };
+    if names.iter().any(|name| name == SHARED) {
+        return Err(StorageError::refused(path, OF_HOST));
+    }
     if let Some(foreign) = names.iter().find(|name| !ours(name)) {
         let problem = format!(
             "it holds {}; a data directory is created in an empty directory or a new one",

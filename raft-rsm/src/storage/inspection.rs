@@ -93,7 +93,7 @@ impl Inspection {
             return Err(incomplete::refusal(dir));
         }
         if !names.iter().any(|name| name == IDENTITY) {
-            let mut problem = data_dir::NO_IDENTITY.to_owned();
+            let mut problem = data_dir::no_identity(&names).to_owned();
             // Other programs copy a backup without the marker.
             if names.iter().any(|name| name == LOG) {
                 problem += "; if it is a backup, the copy is incomplete, so make it again";

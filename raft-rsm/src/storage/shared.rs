@@ -55,7 +55,7 @@ use crate::sync::{Watch, Watcher, lock};
 use crate::{Quoted, with_causes};
 
 /// The folders in the directory of a host. A group has a folder only for a large snapshot or a database.
-const SHARED: &str = "shared";
+pub(super) const SHARED: &str = "shared";
 const GROUPS: &str = "groups";
 
 /// The time between two checks of the files and the free space.
