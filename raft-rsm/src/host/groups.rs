@@ -34,7 +34,8 @@ const STOPPING_MAX: usize = 1000;
 
 pub(super) struct Groups {
     pub(super) parts: Arc<Parts>,
-    groups_max: usize,
+    pub(super) groups_max: usize,
+    pub(super) latest_count: super::status::LatestCount,
     slots: Mutex<BTreeMap<GroupId, Slot>>,
     turns: [futures::lock::Mutex<()>; TURNS],
     /// It changes only while `slots` is locked, so no replica starts afterwards.
@@ -52,9 +53,17 @@ enum Slot {
 
 impl Groups {
     pub(super) fn new(parts: Parts, groups_max: usize) -> Groups {
-        let (slots, is_stopping, tokens) = Default::default();
+        let (slots, is_stopping, tokens, latest_count) = Default::default();
         let turns = std::array::from_fn(|_| ().into());
-        Groups { parts: Arc::new(parts), groups_max, slots, turns, is_stopping, tokens }
+        Groups {
+            parts: Arc::new(parts),
+            groups_max,
+            latest_count,
+            slots,
+            turns,
+            is_stopping,
+            tokens,
+        }
     }
 
     pub(super) fn records(
@@ -211,7 +220,11 @@ impl Groups {
     }
 
     /// Returns the replica of the group, or checks that this host can take one.
-    fn admit(&self, group: GroupId, machine: &str) -> Result<Option<Arc<Replica>>, GroupError> {
+    pub(super) fn admit(
+        &self,
+        group: GroupId,
+        machine: &str,
+    ) -> Result<Option<Arc<Replica>>, GroupError> {
         let host = self.parts.identity.node;
         match self.replica(group) {
             Ok(replica) if replica.stored.machine == machine => Ok(Some(replica)),

@@ -67,7 +67,7 @@ impl Parts {
 }
 
 pub(super) struct Replica {
-    group: GroupId,
+    pub(super) group: GroupId,
     pub(super) stored: Stored,
     pub(super) run: u64,
     state: Mutex<State>,
@@ -156,6 +156,8 @@ impl Replica {
             configuration: Default::default(),
             asleep: state.raft.as_ref().is_some_and(|raft| raft.is_asleep()),
             problem: state.problem.clone(),
+            warning: None,
+            is_voter: false,
             origin: self.stored.origin,
             run: self.run,
             term: Default::default(),
@@ -167,10 +169,22 @@ impl Replica {
             status.configuration.clone_from(&it.configuration);
             let waits_for = it.waits_for.as_ref().map(|text| format!("it waits for {text}"));
             status.problem = status.problem.take().or(waits_for);
+            status.warning = super::status::warning(it).map(str::to_owned);
+            status.is_voter = super::status::is_voter(it);
             (status.term, status.last, status.commit) = (it.term, it.last, it.commit);
         };
         state.raft.iter().for_each(|raft| raft.read_status(&mut copy));
         status
+    }
+
+    /// Shows `read` the status, if there is one, and whether the replica sleeps. Returns whether it runs.
+    pub(super) fn look(&self, read: &mut dyn FnMut(&Status, bool)) -> bool {
+        let state = lock(&self.state);
+        if let Some(raft) = &state.raft {
+            let is_asleep = raft.is_asleep();
+            raft.read_status(&mut |status| read(status, is_asleep));
+        }
+        state.problem.is_none()
     }
 
     fn cannot_start(&self, problem: String) {

@@ -150,7 +150,7 @@ pub trait File: fmt::Debug + Send + Sync + 'static {
 pub trait Lock: fmt::Debug + Send + Sync + 'static {}
 
 /// Reads until `data` is full or the file ends. Returns the number of bytes that were read.
-pub(super) fn read_up_to(file: &dyn File, data: &mut [u8], offset: u64) -> io::Result<usize> {
+pub(crate) fn read_up_to(file: &dyn File, data: &mut [u8], offset: u64) -> io::Result<usize> {
     let mut done = 0;
     while done < data.len() {
         match file.read_at(&mut data[done..], offset + done as u64)? {
