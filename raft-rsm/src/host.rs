@@ -16,6 +16,7 @@
 // | `record.rs` | what the host stores about each group that it has, or had |
 // | `tombstones.rs` | deletes the replicas that have missed the destruction of their group |
 // | `status.rs` | the totals of the host |
+// | `upload.rs` | receives a backup from a client |
 // | `protocol.rs` | the requests to a host |
 // | `client.rs` | combines these requests into the operations on a group |
 // | `probe.rs` | lets the simulator watch the replicas |
@@ -35,6 +36,7 @@ mod routes;
 mod server;
 mod status;
 mod tombstones;
+mod upload;
 
 use std::fmt;
 use std::path::Path;
@@ -74,10 +76,35 @@ impl Host {
         self.0.list(GroupId(0), usize::MAX)
     }
 
-    /// Returns the totals of this host. It wakes no replica.
+    /// Returns the totals of this host. It wakes no replica. It may have to count the replicas, so
+    /// async code should call it on a thread that may block.
     #[must_use]
     pub fn status(&self) -> HostStatus {
         HostStatus::of(&self.0)
+    }
+
+    /// Completes when the host has stopped. If its log has failed, the result is the reason, and the
+    /// caller should call [`Host::shutdown`].
+    pub async fn stopped(&self) -> Option<String> {
+        self.0.parts.log.failure().await
+    }
+
+    /// Returns a client with the connections and the certificate of this host.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn client(&self) -> HostClient {
+        let (parts, options) = (&self.0.parts, ClientOptions::default());
+        HostClient::new(
+            Arc::clone(&parts.hosts.connector),
+            Arc::clone(parts.lane(GroupId(0))),
+            options,
+        )
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn transport_counters(&self) -> Option<crate::transport::TransportCounters> {
+        self.0.parts.routes.transport.connection_counters()
     }
 
     /// Creates a group from the directory `backup`, which is a backup of a group or of a cluster of
@@ -93,10 +120,8 @@ impl Host {
         backup: &Path,
     ) -> Result<(), GroupError> {
         let (groups, machine, backup) = (Arc::clone(&self.0), name_of::<M>()?, backup.to_owned());
-        let (lane, connector) = (self.0.parts.lane(id), Arc::clone(&self.0.parts.hosts.connector));
-        HostClient::new(connector, Arc::clone(lane), ClientOptions::default())
-            .refuse_used_id(id, &[])
-            .await?;
+        let lane = self.0.parts.lane(id);
+        self.client().refuse_used_id(id, &[]).await?;
         // The caller may drop this future, but a change must not end halfway.
         let (sender, result) = futures::channel::oneshot::channel();
         lane.spawn(
@@ -139,12 +164,18 @@ pub struct GroupStatus {
     pub asleep: bool,
     /// Why the replica does not run, or what it waits for.
     pub problem: Option<String>,
+    /// Why a running replica needs attention, for example because it knows no leader.
+    pub warning: Option<String>,
+    /// Whether `configuration` names this replica as a voter, and not an earlier one of its host.
+    pub is_voter: bool,
+    /// The last entry of its log.
+    pub last: EntryId,
+    /// The index of the last entry that it knows to be committed.
+    pub commit: LogIndex,
     /// See `record::Stored`.
     origin: u64,
     /// A random number that changes each time the host starts this replica.
     run: u64,
-    last: EntryId,
-    commit: LogIndex,
 }
 
 /// Why an operation on a group has failed. An operation of a [`HostClient`] may be partly done after

@@ -7,6 +7,9 @@
 //! So if two attempts pass the first host with different configurations, the later one has made all
 //! reservations of the earlier one invalid.
 
+mod drain;
+mod restore;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
@@ -16,7 +19,6 @@ use futures::future::join_all;
 use raft_core::{Configuration, EntryId, Member, NodeId};
 
 use super::connector::Hosts;
-use super::groups::ids;
 use super::protocol::{self, Answer, Change, LISTED_MAX, Outcome, Request};
 use super::{GroupError, GroupId, GroupStatus, HostStatus, name_of};
 use crate::transport::Connector;
@@ -73,16 +75,38 @@ impl HostClient {
     /// # Errors
     /// The host does not answer.
     pub async fn groups(&self, host: NodeId) -> Result<Vec<GroupStatus>, GroupError> {
-        let (mut all, mut next) = (Vec::new(), Some(0));
+        let mut all = Vec::new();
+        self.visit_groups(host, false, |it| all.push(it)).await.map(|()| all)
+    }
+
+    /// Returns the listed hosts, and those that the client has learned from groups.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hosts(&self) -> Vec<NodeId> {
+        self.hosts.connector.nodes()
+    }
+
+    /// Like [`HostClient::groups`], without the memory for all statuses. `repeats` says whether a request
+    /// is repeated until the deadline.
+    #[doc(hidden)]
+    pub async fn visit_groups(
+        &self,
+        host: NodeId,
+        repeats: bool,
+        mut visit: impl FnMut(GroupStatus),
+    ) -> Result<(), GroupError> {
+        let mut next = Some(0);
         while let Some(from) = next {
-            let page = self.statuses(host, Request::List(GroupId(from))).await?;
+            let ask = || self.statuses(host, Request::List(GroupId(from)));
+            // A host that has sent the first page runs, so a late answer must not end the list.
+            let page = if repeats || from > 0 { self.repeat(ask).await? } else { ask().await? };
             next = page
                 .get(LISTED_MAX - 1)
                 .and_then(|last| last.id.0.checked_add(1))
                 .filter(|it| *it > from);
-            all.extend(page);
+            page.into_iter().for_each(&mut visit);
         }
-        Ok(all)
+        Ok(())
     }
 
     /// Returns the result of [`super::Host::status`] on this host.
@@ -105,7 +129,18 @@ impl HostClient {
         id: GroupId,
         hosts: &[NodeId],
     ) -> Result<(), GroupError> {
-        let (machine, hosts) = (name_of::<M>()?, self.sorted(hosts)?);
+        self.create_named(id, name_of::<M>()?, hosts).await
+    }
+
+    /// Like [`HostClient::create`], for a program that knows only the name of the machine.
+    #[doc(hidden)]
+    pub async fn create_named(
+        &self,
+        id: GroupId,
+        machine: &str,
+        hosts: &[NodeId],
+    ) -> Result<(), GroupError> {
+        let hosts = self.sorted(hosts)?;
         self.repeat(|| self.try_create(id, machine, &hosts)).await
     }
 
@@ -273,56 +308,6 @@ impl HostClient {
         }
     }
 
-    /// Moves all groups away from these hosts, which need not run. Each replica goes to the other host with
-    /// the fewest replicas. So name all hosts that must stay empty. The deadline applies to each group.
-    ///
-    /// The call cannot find a group whose hosts are all down.
-    ///
-    /// # Errors
-    /// The first error, after all groups were tried: one of the other hosts does not answer, a group has no
-    /// leader, or too few hosts remain for its voters.
-    pub async fn drain(&self, hosts: &[NodeId]) -> Result<(), GroupError> {
-        let (mut counts, mut affected, mut result) = (BTreeMap::new(), BTreeSet::new(), Ok(()));
-        for host in self.sorted(&self.hosts.listed)? {
-            if hosts.contains(&host) {
-                affected.extend(self.groups(host).await.into_iter().flatten().map(|it| it.id));
-                continue;
-            }
-            match self.repeat(|| self.groups(host)).await {
-                Ok(mut groups) => {
-                    counts.insert(host, groups.len());
-                    groups.retain(|it| hosts.iter().any(|host| it.configuration.contains(*host)));
-                    affected.extend(groups.into_iter().map(|it| it.id));
-                }
-                Err(error) => result = result.and(Err(error)),
-            }
-        }
-        for id in affected {
-            result = result.and(self.move_away(id, hosts, &mut counts).await);
-        }
-        result
-    }
-
-    async fn move_away(
-        &self,
-        id: GroupId,
-        hosts: &[NodeId],
-        counts: &mut BTreeMap<NodeId, usize>,
-    ) -> Result<(), GroupError> {
-        let (leader, replicas, _) = self.repeat(|| self.leader(id)).await?;
-        let mut voters = ids(&replicas[&leader].configuration);
-        while let Some(at) = voters.iter().position(|voter| hosts.contains(voter)) {
-            let free = counts.iter_mut().filter(|(other, _)| !voters.contains(other));
-            // An interrupted call may have started a replica already.
-            let best = free.min_by_key(|(other, count)| (!replicas.contains_key(other), **count));
-            let (other, count) = best.ok_or_else(|| {
-                GroupError::Refused(format!("no other host can take group {id}; add a host"))
-            })?;
-            (voters[at], *count) = (*other, *count + 1);
-        }
-        self.place(id, &voters).await
-    }
-
     /// Deletes a group with all its data. Each host remembers the id for ever, and refuses it.
     ///
     /// # Errors
@@ -401,7 +386,11 @@ impl HostClient {
         }
     }
 
-    async fn describe(&self, host: NodeId, id: GroupId) -> Result<GroupStatus, GroupError> {
+    /// Returns the state of the replica of a group on this host. It does not wake the replica.
+    ///
+    /// # Errors
+    /// The host does not answer, or has no replica of the group.
+    pub async fn describe(&self, host: NodeId, id: GroupId) -> Result<GroupStatus, GroupError> {
         self.statuses(host, Request::Describe(id)).await?.pop().ok_or(GroupError::Unknown(id))
     }
 

@@ -28,6 +28,17 @@ pub(super) enum Request {
     Change(GroupId, Change),
     /// Asks for the totals of the host.
     Status,
+    /// Sends a part of a backup, for a new group of the named machine.
+    Upload(GroupId, String, Upload),
+}
+
+/// The steps of a restore. `names` lead from the top of the backup to a folder or a file.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Upload {
+    Begin { bytes: u64 },
+    Folder { names: Vec<String> },
+    Chunk { names: Vec<String>, offset: u64, data: Bytes },
+    Finish,
 }
 
 /// The steps of the operations in `client.rs`. Each step may arrive late or twice.

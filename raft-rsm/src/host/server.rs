@@ -1,20 +1,24 @@
 //! Passes the requests of clients to the replicas of a host, and answers those for the host itself.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::FutureExt;
 
 use super::groups::Groups;
-use super::protocol::{self, Answer, Change, LISTED_MAX, Outcome, Request};
-use super::{GroupError, GroupId, HostStatus, NO_NAME};
+use super::protocol::{self, Answer, LISTED_MAX, Outcome, Request};
+use super::{GroupError, GroupId, HostStatus, NO_NAME, upload};
 use crate::codec::protocol::{Failure, encode_response, is_for_machine, split_service};
+use crate::sync::lock;
 use crate::transport::{Reply, Service};
 use crate::{Access, Principal};
 
 /// The most changes of groups that wait for their turn.
 const CHANGES_MAX: usize = 1024;
+
+/// The most requests that wait for the totals of the host.
+const STATUS_REQUESTS_MAX: usize = 1024;
 
 const NO_GROUP: &str = "this is a host of many groups, and the request names none of them or is too \
                         new; use `ConnectOptions::connect_hosts`";
@@ -22,11 +26,12 @@ const NO_GROUP: &str = "this is a host of many groups, and the request names non
 pub(super) struct Server {
     groups: Arc<Groups>,
     changes: Arc<AtomicUsize>,
+    status_requests: Arc<Mutex<Vec<Reply>>>,
 }
 
 impl Server {
     pub(super) fn new(groups: Arc<Groups>) -> Server {
-        Server { groups, changes: Arc::default() }
+        Server { groups, changes: Arc::default(), status_requests: Arc::default() }
     }
 
     /// `pass` gives a request to a replica. The result is that of [`Service::call_as`].
@@ -47,7 +52,7 @@ impl Server {
             Request::Replica(_) | Request::Describe(_) | Request::List(_) | Request::Status => {
                 Access::Read
             }
-            Request::Change(..) => Access::Operator,
+            Request::Change(..) | Request::Upload(..) => Access::Operator,
         };
         if let Some(Err(problem)) = client.map(|client| client.require(access)) {
             answer(reply, &Err(GroupError::Refused(problem.clone())));
@@ -72,13 +77,48 @@ impl Server {
             Request::List(from) => {
                 answer(reply, &Ok(Answer::Statuses(groups.list(from, LISTED_MAX))))
             }
-            Request::Status => answer(reply, &Ok(Answer::Host(HostStatus::of(groups).into()))),
-            Request::Change(group, change) => self.change(group, change, reply),
+            Request::Status => self.status(reply),
+            Request::Change(group, change) => self
+                .change(group, reply, |groups| async move { groups.change(group, change).await }),
+            Request::Upload(group, machine, step) => {
+                self.change(group, reply, |groups| async move {
+                    upload::take(&groups, group, &machine, step).await
+                })
+            }
         }
         Ok(())
     }
 
-    fn change(&self, group: GroupId, change: Change, reply: Reply) {
+    /// Counts on another thread, because the thread of the connections also sends the beats.
+    fn status(&self, reply: Reply) {
+        let mut waiting = lock(&self.status_requests);
+        if waiting.len() >= STATUS_REQUESTS_MAX {
+            drop(waiting);
+            return answer(
+                reply,
+                &Err(self.groups.unavailable("too many clients ask for its status")),
+            );
+        }
+        waiting.push(reply);
+        if waiting.len() > 1 {
+            return;
+        }
+        drop(waiting);
+        let (groups, waiting) = (Arc::clone(&self.groups), Arc::clone(&self.status_requests));
+        let count = move || {
+            let status = Ok(Answer::Host(HostStatus::of(&groups).into()));
+            let replies = std::mem::take(&mut *lock(&waiting));
+            replies.into_iter().for_each(|reply| answer(reply, &status));
+        };
+        self.groups.parts.lane(GroupId(0)).spawn_blocking("status", Box::new(count));
+    }
+
+    fn change<F: Future<Output = Outcome> + Send + 'static>(
+        &self,
+        group: GroupId,
+        reply: Reply,
+        change: impl FnOnce(Arc<Groups>) -> F,
+    ) {
         let (groups, changes) = (Arc::clone(&self.groups), Arc::clone(&self.changes));
         if changes.fetch_add(1, Ordering::Relaxed) >= CHANGES_MAX {
             changes.fetch_sub(1, Ordering::Relaxed);
@@ -87,8 +127,9 @@ impl Server {
                 &Err(groups.unavailable("too many changes of groups are pending")),
             );
         }
+        let changed = change(groups);
         let task = async move {
-            answer(reply, &groups.change(group, change).await);
+            answer(reply, &changed.await);
             changes.fetch_sub(1, Ordering::Relaxed);
         };
         self.groups.parts.lane(group).spawn("change", task.boxed());

@@ -1,0 +1,101 @@
+//! Sends a backup to a host, which creates a group from it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use raft_core::NodeId;
+
+use super::HostClient;
+use crate::host::protocol::{Request, Upload};
+use crate::host::{GroupError, GroupId};
+use crate::runtime::blocking;
+use crate::storage::Inspection;
+use crate::storage::fs::{FileSystem, ReadOnly};
+use crate::with_causes;
+
+const CHUNK_BYTES: usize = 1024 * 1024;
+
+/// How long a host may take to verify and to copy a backup that it has received.
+const FINISH_WITHIN: Duration = Duration::from_secs(60 * 60);
+
+/// The names on the way from the backup to a file or a folder, and the length of a file.
+type Item = (Vec<String>, Option<u64>);
+
+impl HostClient {
+    /// Like [`crate::host::Host::restore`] on `host`, with a backup on this machine. `machine` is the
+    /// [`crate::StateMachine::service_name`]. `progress` gets the bytes that were sent, and the bytes in
+    /// all. For a while, the host needs room for three copies of the backup.
+    ///
+    /// # Errors
+    /// Those of [`crate::host::Host::restore`], or the host does not answer. After an error, repeat the
+    /// call only with the same host, because the group may exist there.
+    pub async fn restore(
+        &self,
+        id: GroupId,
+        machine: &str,
+        host: NodeId,
+        backup: &Path,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<(), GroupError> {
+        self.sorted(&[host])?;
+        self.refuse_used_id(id, &[]).await?;
+        let items = self.read(backup.to_owned(), items).await?;
+        let (mut sent, bytes) = (0, items.iter().filter_map(|(_, bytes)| *bytes).sum());
+        let request = |step| Request::Upload(id, machine.to_owned(), step);
+        let send = |step: Upload| {
+            self.repeat(move || self.ask(host, request(step.clone()), self.options.deadline))
+        };
+        send(Upload::Begin { bytes }).await?;
+        for (names, length) in items {
+            let Some(length) = length else {
+                send(Upload::Folder { names }).await?;
+                continue;
+            };
+            // An empty file needs a request too.
+            for offset in (0..length.max(1)).step_by(CHUNK_BYTES) {
+                let path = backup.join(PathBuf::from_iter(&names));
+                let data = self.read(path, move |path| chunk(path, offset)).await?;
+                sent += data.len() as u64;
+                send(Upload::Chunk { names: names.clone(), offset, data: data.into() }).await?;
+                progress(sent, bytes);
+            }
+        }
+        self.ask(host, request(Upload::Finish), FINISH_WITHIN).await.map(drop)
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        path: PathBuf,
+        read: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, GroupError> {
+        let result = blocking(&*self.runtime, "backup", move || read(&path)).await;
+        result.unwrap_or_else(|lost| Err(io::Error::other(lost))).map_err(|error| {
+            GroupError::Refused(format!("cannot read the backup: {}", with_causes(&error)))
+        })
+    }
+}
+
+/// Verifies a backup, and returns its contents. A folder precedes its files.
+fn items(backup: &Path) -> io::Result<Vec<Item>> {
+    Inspection::of(backup)
+        .and_then(|it| it.damage.map_or(Ok(()), Err))
+        .map_err(io::Error::other)?;
+    let (mut items, mut folders) = (Vec::new(), vec![Vec::new()]);
+    while let Some(folder) = folders.pop() {
+        let dir = backup.join(PathBuf::from_iter(&folder));
+        for name in ReadOnly.list(&dir)?.into_iter().filter(|name| name != "lost+found") {
+            let (found, names) = (dir.join(&name).metadata()?, [&folder[..], &[name]].concat());
+            folders.extend(found.is_dir().then(|| names.clone()));
+            items.push((names, found.is_file().then_some(found.len())));
+        }
+    }
+    Ok(items)
+}
+
+fn chunk(path: &Path, offset: u64) -> io::Result<Vec<u8>> {
+    let mut data = vec![0; CHUNK_BYTES];
+    let length = crate::storage::fs::read_up_to(&*ReadOnly.open(path)?, &mut data, offset)?;
+    data.truncate(length);
+    Ok(data)
+}
