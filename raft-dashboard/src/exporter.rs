@@ -1,5 +1,6 @@
-//! Writes metrics in the text format 0.0.4 of Prometheus. `replica` lists the metrics of a replica.
+//! Writes metrics in the text format 0.0.4 of Prometheus. `replica` and `host` list the metrics.
 
+mod host;
 mod replica;
 
 use std::fmt::{self, Display, Write};

@@ -3,7 +3,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use raft_rsm::{CatchUp, NodeId, Role, Status};
+use raft_rsm::{CatchUp, NodeId, Role, Status, TlsStatus};
 
 /// A certificate gets a warning if it expires within this many hours.
 const EXPIRY_WARNING_HOURS: u64 = 14 * 24;
@@ -73,8 +73,12 @@ pub fn stall_warnings(status: &Status) -> impl Iterator<Item = (NodeId, String)>
 /// in front of it.
 #[must_use]
 pub fn tls_warnings(status: &Status) -> Vec<String> {
+    warnings_of_tls(status.tls.as_ref())
+}
+
+pub(crate) fn warnings_of_tls(tls: Option<&TlsStatus>) -> Vec<String> {
     let mut warnings = Vec::new();
-    let Some(tls) = &status.tls else { return warnings };
+    let Some(tls) = tls else { return warnings };
     if tls.accepts_plain {
         warnings.push(format!(
             "accepts connections without TLS, and has {} now",

@@ -14,6 +14,8 @@
 mod cluster;
 mod exporter;
 #[doc(hidden)]
+pub mod hosts;
+#[doc(hidden)]
 pub mod labels;
 mod page;
 #[cfg(test)]
@@ -24,8 +26,13 @@ mod tests;
 use std::future::ready;
 
 use axum::Router;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
+use raft_rsm::host::Host;
 use raft_rsm::{Client, Raft, StateMachine};
+use serde_json::json;
 
 pub use self::exporter::Exporter;
 pub use self::page::Page;
@@ -41,4 +48,25 @@ pub fn router<M: StateMachine, S: Clone + Send + Sync + 'static>(
 ) -> Router<S> {
     let (page, raft) = (Page::of_cluster(raft, client), raft.clone());
     page.router().route("/metrics", get(move || ready(Exporter::of_replica(&raft))))
+}
+
+/// Like [`router`], for a host of many groups. The further route `/v1/groups/{id}` returns the state of
+/// one group as JSON. No route wakes a group.
+///
+/// # Panics
+/// The caller is not on a tokio runtime.
+pub fn host_router<S: Clone + Send + Sync + 'static>(host: &Host) -> Router<S> {
+    let (page, client, host) = (Page::of_host(host), host.client(), host.clone());
+    let group = |Path(id): Path<String>| async move {
+        let (status, body) = match hosts::Group::get(&client, &id).await {
+            Ok(group) => (StatusCode::OK, group),
+            Err((status, code, text)) => {
+                (status, json!({ "error": { "code": code, "message": text } }))
+            }
+        };
+        (status, [(CONTENT_TYPE, "application/json")], body.to_string())
+    };
+    page.router()
+        .route("/v1/groups/{id}", get(group))
+        .route("/metrics", get(|| async move { Exporter::of_host(&host).await }))
 }

@@ -125,7 +125,7 @@ fn of_refusals(text: &mut Exporter, status: &Status) {
 }
 
 /// Adds the TLS metrics. Without TLS, only the first of them has a value.
-fn of_tls(text: &mut Exporter, tls: Option<&TlsStatus>) {
+pub(super) fn of_tls(text: &mut Exporter, tls: Option<&TlsStatus>) {
     let is_required = tls.is_some_and(|tls| !tls.accepts_plain);
     text.single(
         "raft_tls_required",
@@ -162,7 +162,7 @@ fn of_work(text: &mut Exporter, metrics: &Metrics) {
     text.histograms("raft_log_write_seconds", help, [(NO_LABELS, &metrics.write_latencies)]);
 }
 
-fn of_transport(text: &mut Exporter, counters: Option<TransportCounters>) {
+pub(super) fn of_transport(text: &mut Exporter, counters: Option<TransportCounters>) {
     let bytes = counters.iter().flat_map(|of| [("in", of.bytes_in), ("out", of.bytes_out)]);
     let bytes = bytes.map(|(direction, count)| ([("direction", direction)], count));
     text.family("raft_transport_bytes_total", "counter", "Bytes on the node's connections.", bytes);

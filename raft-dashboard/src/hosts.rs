@@ -1,0 +1,181 @@
+//! The state of hosts and of their groups. The page `hosts.html`, the routes and the commands of
+//! `raft-service` share it. No question in this module wakes a group.
+
+mod group;
+mod samples;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::join_all;
+use raft_rsm::NodeId;
+use raft_rsm::host::{GroupError, Host, HostClient, HostStatus};
+use serde_json::{Value, json};
+
+pub use self::group::{Group, replica_json, trouble};
+use crate::labels::warnings_of_tls;
+
+/// A host gets a warning if its disk has less room.
+const ROOM_WARNING_BYTES: u64 = 64 * 1024 * 1024;
+
+/// Calls [`Host::status`] on a thread that may block.
+pub async fn own_status(host: &Host) -> HostStatus {
+    let moved = host.clone();
+    // The task fails only while the runtime shuts down.
+    tokio::task::spawn_blocking(move || moved.status()).await.unwrap_or_else(|_| host.status())
+}
+
+/// Returns the number of groups that the host leads.
+#[must_use]
+pub fn leads(status: &HostStatus) -> usize {
+    status.leaders.get(&status.id).copied().unwrap_or(0)
+}
+
+/// Returns the number of the host's replicas that know no leader.
+#[must_use]
+pub fn without_leader(status: &HostStatus) -> usize {
+    status.replicas.saturating_sub(sum(status.leaders.values().copied()))
+}
+
+/// Returns the number of the host's replicas that have a problem or a warning.
+#[must_use]
+pub fn need_attention(status: &HostStatus) -> usize {
+    sum([status.problems, status.warnings])
+}
+
+/// The numbers come from other processes, so their sum could overflow.
+fn sum(numbers: impl IntoIterator<Item = usize>) -> usize {
+    numbers.into_iter().fold(0, usize::saturating_add)
+}
+
+/// Returns a text such as `1 group` or `2 groups`.
+#[must_use]
+pub fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Returns the totals of a host that has answered.
+#[must_use]
+pub fn host_json(status: &HostStatus) -> Value {
+    json!({
+        "id": status.id,
+        "reachable": true,
+        "address": status.address,
+        "cluster": status.cluster.to_string(),
+        "machines": status.machines,
+        "replicas": status.replicas,
+        "replicas_max": status.replicas_max,
+        "leads": leads(status),
+        "asleep": status.asleep,
+        "without_leader": without_leader(status),
+        "without_contact": status.without_contact,
+        "need_attention": need_attention(status),
+        "attention": Value::from_iter(status.attention.iter().map(|it| replica_json(status.id, it))),
+        "failure": status.failure,
+        "log_bytes": status.log_bytes,
+        "log_live_bytes": status.log_live_bytes,
+        "log_syncs": status.log_syncs,
+        "room_bytes": status.room_bytes,
+        "tls": status.tls,
+    })
+}
+
+/// The answers of all hosts to a question for their totals.
+#[derive(Debug)]
+pub struct Survey(pub BTreeMap<NodeId, Result<HostStatus, GroupError>>);
+
+impl Survey {
+    /// Asks all hosts that the client knows.
+    pub async fn of(client: &HostClient) -> Survey {
+        let ask = |host| async move { (host, client.status(host).await) };
+        Survey(join_all(client.hosts().into_iter().map(ask)).await.into_iter().collect())
+    }
+
+    /// Returns the hosts that have answered.
+    pub fn statuses(&self) -> impl Iterator<Item = &HostStatus> {
+        self.0.values().flatten()
+    }
+
+    /// Adds up a figure of the hosts that have answered.
+    pub fn total(&self, figure: impl Fn(&HostStatus) -> usize) -> usize {
+        sum(self.statuses().map(figure))
+    }
+
+    /// Returns a warning if the hosts belong to several clusters.
+    #[must_use]
+    pub fn mixed_clusters(&self) -> Option<String> {
+        let first = self.statuses().next()?;
+        let other = self.statuses().find(|it| it.cluster != first.cluster)?;
+        Some(format!(
+            "host {} belongs to cluster {}, but host {} to cluster {}; correct --cluster, or the \
+             --cluster-id of that host",
+            first.id, first.cluster, other.id, other.cluster
+        ))
+    }
+
+    /// Returns the troubles of whole hosts.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.mixed_clusters());
+        let named = self.statuses().flat_map(|it| it.voters.keys().chain(it.leaders.keys()));
+        for id in BTreeSet::from_iter(named.chain(self.0.keys())) {
+            let voters = self.total(|it| it.voters.get(id).copied().unwrap_or(0));
+            let texts = match self.0.get(id) {
+                Some(Ok(status)) => self.warnings_of(status, voters),
+                Some(Err(error)) if voters == 0 => vec![format!("gives no status: {error}")],
+                Some(Err(error)) => vec![format!(
+                    "gives no status, and is a voter of {}; start it, or `drain` it: {error}",
+                    counted(voters, "group")
+                )],
+                None => vec!["has replicas, but is not listed; add it to --cluster".to_owned()],
+            };
+            warnings.extend(texts.iter().map(|text| format!("host {id} {text}")));
+        }
+        warnings
+    }
+
+    fn warnings_of(&self, status: &HostStatus, voters: usize) -> Vec<String> {
+        let mut texts = Vec::new();
+        if let Some(failure) = &status.failure {
+            texts.push(format!("has stopped; check its disk, and restart it: {failure}"));
+        }
+        if voters > status.replicas {
+            texts.push(format!(
+                "is a voter of {}, but has {}; if it has lost its disk, run `group repair`",
+                counted(voters, "group"),
+                counted(status.replicas, "replica")
+            ));
+        }
+        let runs = |other: &&NodeId| matches!(self.0.get(other), Some(Ok(_)));
+        for other in status.without_contact.iter().filter(runs) {
+            texts.push(format!(
+                "has no contact with host {other}; check the network and their logs"
+            ));
+        }
+        if status.room_bytes < ROOM_WARNING_BYTES {
+            texts.push("has a full or nearly full disk; free some space".to_owned());
+        }
+        if status.replicas >= status.replicas_max {
+            texts.push("takes no further groups; raise --groups-max, or add a host".to_owned());
+        }
+        texts.extend(warnings_of_tls(status.tls.as_ref()));
+        texts
+    }
+
+    /// Returns the hosts, their totals and the warnings.
+    #[must_use]
+    pub fn json(&self) -> Value {
+        let hosts = self.0.iter().map(|(id, answer)| match answer {
+            Ok(status) => host_json(status),
+            Err(error) => json!({ "id": id, "reachable": false, "error": error.to_string() }),
+        });
+        json!({
+            "hosts": Value::from_iter(hosts),
+            "groups_with_leader": self.total(leads),
+            "replicas": self.total(|it| it.replicas),
+            "asleep": self.total(|it| it.asleep),
+            "without_leader": self.total(without_leader),
+            "need_attention": self.total(need_attention),
+            "warnings": self.warnings(),
+        })
+    }
+}

@@ -1,0 +1,125 @@
+//! The state of one group on all hosts.
+
+use std::collections::BTreeMap;
+
+use axum::http::StatusCode;
+use futures::future::join_all;
+use raft_rsm::NodeId;
+use raft_rsm::host::{GroupError, GroupId, GroupStatus, HostClient};
+use serde_json::{Value, json};
+
+/// The answers of all hosts about one group. At least one host has a replica.
+#[derive(Debug)]
+pub struct Group {
+    /// The answer of each host.
+    pub answers: BTreeMap<NodeId, Result<GroupStatus, GroupError>>,
+    /// The status of the leader, or else of the most up-to-date replica.
+    pub freshest: GroupStatus,
+    /// The host of the leader, if it has answered.
+    pub leader: Option<NodeId>,
+}
+
+impl Group {
+    /// Asks all hosts that the client knows. Fails if none of them shows a replica.
+    pub async fn of(client: &HostClient, id: GroupId) -> Result<Group, GroupError> {
+        let ask = |host| async move { (host, client.describe(host, id).await) };
+        let answers = BTreeMap::from_iter(join_all(client.hosts().into_iter().map(ask)).await);
+        let replicas = answers.iter().filter_map(|(host, it)| Some((*host, it.as_ref().ok()?)));
+        let found = replicas.max_by_key(|(host, it)| (it.term, it.leader == Some(*host), it.last));
+        if let Some((host, freshest)) = found {
+            let (leader, freshest) = (freshest.leader.filter(|it| *it == host), freshest.clone());
+            return Ok(Group { answers, freshest, leader });
+        }
+        let errors = answers.into_values().filter_map(Result::err);
+        let rank = |it: &_| (*it == GroupError::Destroyed(id), *it != GroupError::Unknown(id));
+        Err(match errors.max_by_key(rank) {
+            Some(GroupError::Unavailable(why)) => {
+                GroupError::Unavailable(format!("no host that answers has group {id}: {why}"))
+            }
+            error => error.unwrap_or(GroupError::Unknown(id)),
+        })
+    }
+
+    /// Answers `GET /v1/groups/{id}`. An error has the status, the code and the message.
+    pub async fn get(
+        client: &HostClient,
+        id: &str,
+    ) -> Result<Value, (StatusCode, &'static str, String)> {
+        let bad = "the id of a group is a number below 2^64";
+        let id = id.parse().map_err(|_| (StatusCode::BAD_REQUEST, "bad-group", bad.to_owned()))?;
+        let (status, code, error) = match Group::of(client, GroupId(id)).await {
+            Ok(group) => return Ok(group.json()),
+            Err(error @ GroupError::Unknown(_)) => (StatusCode::NOT_FOUND, "no-group", error),
+            Err(error @ GroupError::Destroyed(_)) => (StatusCode::GONE, "destroyed", error),
+            Err(error) => (StatusCode::SERVICE_UNAVAILABLE, "no-answer", error),
+        };
+        Err((status, code, error.to_string()))
+    }
+
+    /// Returns the replicas that have answered, with their hosts.
+    pub fn replicas(&self) -> impl Iterator<Item = (NodeId, &GroupStatus)> {
+        self.answers.iter().filter_map(|(host, it)| Some((*host, it.as_ref().ok()?)))
+    }
+
+    /// Returns the hosts of the voters.
+    #[must_use]
+    pub fn voters(&self) -> Vec<NodeId> {
+        self.freshest.configuration.voters().iter().map(|voter| voter.id).collect()
+    }
+
+    /// Returns a warning for each voter that has shown no replica.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let warning = |host| {
+            let text = match self.answers.get(&host) {
+                Some(Ok(_)) => return None,
+                Some(Err(GroupError::Unknown(_))) => {
+                    "has no replica; run `group repair`".to_owned()
+                }
+                Some(Err(GroupError::Destroyed(_))) => {
+                    "has destroyed the group; repeat `group destroy`".to_owned()
+                }
+                Some(Err(error)) => format!("gives no status: {error}"),
+                None => "is not listed; add it to --cluster".to_owned(),
+            };
+            Some(format!("host {host} is a voter, but {text}"))
+        };
+        self.voters().into_iter().filter_map(warning).collect()
+    }
+
+    /// Returns the group with its replicas and warnings.
+    #[must_use]
+    pub fn json(&self) -> Value {
+        json!({
+            "group": self.freshest.id,
+            "machine": self.freshest.machine,
+            "leader": self.leader,
+            "voters": self.voters(),
+            "replicas": Value::from_iter(self.replicas().map(|(host, it)| replica_json(host, it))),
+            "warnings": self.warnings(),
+        })
+    }
+}
+
+/// Returns why a replica needs attention.
+#[must_use]
+pub fn trouble(status: &GroupStatus) -> Option<&str> {
+    status.problem.as_deref().or(status.warning.as_deref())
+}
+
+/// Returns the state of the replica on `host`.
+#[must_use]
+pub fn replica_json(host: NodeId, status: &GroupStatus) -> Value {
+    json!({
+        "group": status.id,
+        "host": host,
+        "machine": status.machine,
+        "leader": status.leader,
+        "voter": status.is_voter,
+        "asleep": status.asleep,
+        "term": status.term.0,
+        "commit": status.commit.0,
+        "last": { "term": status.last.term.0, "index": status.last.index.0 },
+        "attention": trouble(status),
+    })
+}
