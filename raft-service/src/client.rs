@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use raft_rsm::host::HostClient;
 use raft_rsm::transport::Tls;
 use raft_rsm::{Addresses, Client, ClusterId, ConnectOptions, NodeId, StateMachine};
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -42,6 +43,17 @@ impl ClientArgs {
     /// The certificate of `--tls` cannot be read.
     pub fn connect<M: StateMachine>(&self) -> Result<Client<M>, Failure> {
         Ok(for_command(self.target.options()?, self.timeout).connect())
+    }
+
+    /// Like [`ClientArgs::connect`], for the hosts of [`crate::Service::host`].
+    ///
+    /// # Errors
+    /// `--cluster` lacks the ids of the hosts, or the certificate of `--tls` cannot be read.
+    pub fn connect_hosts(&self) -> Result<HostClient, Failure> {
+        if self.target.cluster.cluster().is_none() {
+            return Err(Failure::environment("--cluster must list all hosts as ID=HOST:PORT"));
+        }
+        Ok(for_command(self.target.options()?, self.timeout).connect_hosts())
     }
 
     /// Like [`ClientArgs::connect`], for a service whose requests are all small. The client waits at

@@ -4,6 +4,7 @@ use std::fmt;
 use std::process::ExitCode;
 
 use raft_rsm::ClientError;
+use raft_rsm::host::GroupError;
 use serde_json::{Value, json};
 
 use crate::node::starting::StartArgs;
@@ -81,9 +82,17 @@ pub(crate) fn with_hint(message: &str) -> String {
     let hints = [
         ("this node requires TLS", "; set --tls or RAFT_TLS to the folder of a certificate"),
         ("does not start with a frame header", "; is this the HTTP port? Use the port of Raft"),
+        (
+            "host of many groups",
+            "; hosts have the commands `hosts`, `group` and `drain` of raftctl",
+        ),
+        ("is a single node", "; for single nodes, use `raftctl status`"),
+        ("belongs to a single node", "; see `raftctl group restore --help`"),
     ];
     let hints = hints.into_iter().filter(|(sign, _)| message.contains(sign));
-    hints.fold(message.to_owned(), |message, (_, hint)| message + hint)
+    let reworded = (message.replace("; use `ConnectOptions::connect_hosts`", ""))
+        .replace("`HostOptions::groups_max`", "--groups-max");
+    hints.fold(reworded, |message, (_, hint)| message + hint)
 }
 
 /// A request that the cluster has refused becomes [`Failure::refused`], and any other error
@@ -95,6 +104,14 @@ impl From<ClientError> for Failure {
             ClientError::NotAdmitted { .. } | ClientError::TooLarge { .. } | ClientError::NameTaken
         );
         if is_refused { Failure::refused(error) } else { Failure::environment(error) }
+    }
+}
+
+/// [`GroupError::Unavailable`] becomes [`Failure::environment`], and any other error [`Failure::refused`].
+impl From<GroupError> for Failure {
+    fn from(error: GroupError) -> Failure {
+        let is_temporary = matches!(error, GroupError::Unavailable(_));
+        if is_temporary { Failure::environment(error) } else { Failure::refused(error) }
     }
 }
 

@@ -52,6 +52,7 @@
 // | `error`, `json`, `events` | the forms of errors, of JSON and of streams |
 // | `machine`, `subscriptions` | the handlers of commands, queries and subscriptions |
 // | `probes`, `metrics`, `status` | report the state of the node |
+// | `host` | the routes of a host of many groups |
 //
 // The hidden modules are public for the examples of this workspace. They may change in any release.
 
@@ -71,6 +72,7 @@ mod guard;
 pub mod head;
 #[doc(hidden)]
 pub mod held;
+mod host;
 #[doc(hidden)]
 pub mod json;
 #[doc(hidden)]

@@ -53,6 +53,7 @@
 //! |---|---|
 //! | HTTP routes, work of the leader, other [`Options`](raft_rsm::Options) | [`Node`], [`http`], [`guide::recipes`] |
 //! | a version, subcommands, options of `node` | [`Service`], [`ClientArgs`], [`units`] |
+//! | many groups in one process | [`Service::host`] |
 //!
 //! # Commands
 //!

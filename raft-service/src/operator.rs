@@ -8,12 +8,14 @@
 //! | `inspect`, `backup`, `recover` | read, copy and revive data directories |
 //! | `bucket`, `upload` | backups in object stores |
 //! | `certs`, `token` | create credentials |
+//! | `hosts` | show and change hosts of many groups |
 
 mod add;
 mod backup;
 #[cfg_attr(not(feature = "cloud"), path = "operator/no_bucket.rs")]
 mod bucket;
 mod certs;
+pub(crate) mod hosts;
 mod inspect;
 mod leave;
 mod members;

@@ -10,11 +10,14 @@ use clap::{ArgMatches, Args, Command, FromArgMatches, Subcommand};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use raft_rsm::StateMachine;
+use raft_rsm::host::HostOptions;
 
 use crate::command_line::{matches, named, program};
 use crate::failure::Failure;
 use crate::machine_commands::MachineCommand;
+use crate::node::host;
 use crate::operator::VerifiedCopy;
+use crate::operator::hosts::HostCommand;
 use crate::output::print_json_error;
 use crate::stdio::{finish, usage};
 use crate::{Node, NodeArgs, OperatorCommand};
@@ -29,6 +32,19 @@ A cluster of three nodes on one machine (run each node in its own terminal):
   {program} status
 
 Without TLS, any program that reaches a node has all rights: see `{program} certs --help`.
+
+";
+
+const EXAMPLE_OF_HOSTS: &str = "\
+Three hosts on one machine (run each host in its own terminal):
+  export RAFT_CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103 RAFT_CLUSTER_ID=6f1c02d49be37a55
+  mkdir host1 host2 host3
+  {program} host --id 1 --data host1
+  {program} host --id 2 --data host2
+  {program} host --id 3 --data host3
+  {program} hosts
+
+Without TLS, any program that reaches a host has all rights: see `{program} certs --help`.
 
 ";
 
@@ -72,6 +88,7 @@ pub struct Service {
     name: &'static str,
     version: Option<&'static str>,
     about: &'static str,
+    example: &'static str,
     groups: Vec<Group>,
 }
 
@@ -149,14 +166,58 @@ impl Service {
         let node = Group { commands: vec![command], start: Box::new(start), has_json_errors: true };
         let operator = group(async |command: OperatorCommand| command.run_with_copy(copy()).await);
         let groups = vec![node, group(MachineCommand::run::<M>), operator];
-        Service { about: "A replicated service: server and client", groups, ..Service::operator() }
+        Service {
+            about: "A replicated service: server and client",
+            example: EXAMPLE,
+            groups,
+            ..Service::named()
+        }
+    }
+
+    /// Returns the program of a [host of many groups](raft_rsm::host). Its command `host` calls
+    /// `configure`, which adds the state machines. An option on the command line overrides the changes of
+    /// [`HostOptions::options`] and [`HostOptions::groups_max`].
+    ///
+    /// The program also has the commands `hosts`, `group`, `drain`, `inspect`, `certs` and `token`. Add
+    /// those of its clients with [`Service::commands`] and [`crate::ClientArgs::connect_hosts`].
+    ///
+    /// ```no_run
+    /// # use raft_service::{Service, raft_rsm::StateMachine};
+    /// # fn run<Counter: StateMachine + Default, Queue: StateMachine + Default>() -> std::process::ExitCode {
+    /// Service::host(|host| host.machine(|_| Counter::default()).machine(|_| Queue::default())).run()
+    /// # }
+    /// ```
+    pub fn host(configure: impl FnOnce(HostOptions) -> HostOptions + 'static) -> Service {
+        let start = |matches: &ArgMatches, program: &Command| {
+            let matches = matches.subcommand_matches("host").unwrap_or(matches).clone();
+            let version = program.get_version().map(|it| (program.get_name().into(), it.into()));
+            Ok(host::run(matches, configure, version).boxed_local())
+        };
+        let host = Group {
+            commands: vec![host::command()],
+            start: Box::new(start),
+            has_json_errors: true,
+        };
+        let mut shared = group(OperatorCommand::run);
+        shared.commands.retain(|it| ["inspect", "certs", "token"].contains(&it.get_name()));
+        Service {
+            about: "A replicated service with many groups",
+            example: EXAMPLE_OF_HOSTS,
+            groups: vec![host, group(HostCommand::run), shared],
+            ..Service::named()
+        }
+    }
+
+    /// Returns a program without commands.
+    fn named() -> Service {
+        Service { name: program(), version: None, about: "", example: "", groups: Vec::new() }
     }
 
     /// Returns the program with only the operator's commands.
     #[doc(hidden)]
     pub fn operator() -> Service {
-        let groups = vec![group(OperatorCommand::run)];
-        Service { name: program(), version: None, about: "Operates a replicated service", groups }
+        let groups = vec![group(OperatorCommand::run), group(HostCommand::run)];
+        Service { about: "Operates a replicated service", groups, ..Service::named() }
     }
 
     /// Sets the name that is shown with the [version](Service::version). Default: the name of the
@@ -210,11 +271,10 @@ impl Service {
 
     fn command(&self) -> Command {
         let commands = self.groups.iter().flat_map(|group| group.commands.clone()).enumerate();
-        let example = if self.groups.iter().any(|group| group.has("node")) { EXAMPLE } else { "" };
         Command::new(self.name)
             .version(self.version)
             .about(self.about)
-            .after_help(named(example) + EXIT_CODES)
+            .after_help(named(self.example) + EXIT_CODES)
             .subcommand_required(true)
             .arg_required_else_help(true)
             .subcommands(commands.map(|(order, command)| command.display_order(order)))

@@ -121,7 +121,9 @@ fn is_of_node(file: &DeTable<'_>, program: &Command) -> bool {
         table.keys().any(|key| of_node.contains(&key.get_ref().replace('_', "-")))
     };
     let is_table_of_node = |name: &str, table| {
-        name == "node" || (program.find_subcommand(name).is_none() && has_key(table))
+        name == "node"
+            || name == "host"
+            || (program.find_subcommand(name).is_none() && has_key(table))
     };
     has_key(file)
         || file.iter().any(|(name, value)| {

@@ -11,18 +11,44 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use raft_rsm::Access;
+use raft_rsm::{Access, Principal};
 use tower_service::Service;
 
+use super::connections::Connections;
 use super::context::Context;
 use super::error::HttpError;
 use super::guard::{Peer, Rule};
-use super::metrics::InFlight;
-use super::origins::{forbid_embedding, is_browser};
+use super::metrics::{InFlight, Metrics};
+use super::origins::{Origins, forbid_embedding, is_browser};
 use super::server::Node;
 use super::{head, json, machine, subscriptions};
 
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
+
+/// The state of an HTTP port, whether it belongs to a node or to a host.
+pub(super) struct Port {
+    pub(super) connections: Arc<Connections>,
+    pub(super) metrics: Arc<Metrics>,
+    /// Whether the port also serves plain HTTP although it has TLS.
+    pub(super) accepts_plain: bool,
+    /// The origins whose web pages may use the port.
+    pub(super) origins: Origins,
+}
+
+impl Port {
+    /// Returns the client of a valid request, if it had to identify itself.
+    pub(super) fn admit(
+        &self,
+        peer: &Peer,
+        request: &Request,
+        rule: Rule,
+        is_browser: bool,
+    ) -> Result<Option<Principal>, HttpError> {
+        head::check(request)?;
+        self.origins.check(request, rule, peer.is_tls, is_browser)?;
+        self.connections.guard.check(peer, request, rule, self.accepts_plain)
+    }
+}
 
 /// The pattern of the route that a request matches, such as `/items/{item}`.
 pub(super) enum RouteName {
@@ -31,7 +57,11 @@ pub(super) enum RouteName {
 }
 
 impl RouteName {
-    fn as_str(&self) -> &str {
+    pub(super) fn of(request: &Request) -> RouteName {
+        request.extensions().get().cloned().map_or(RouteName::Fixed("other"), RouteName::Matched)
+    }
+
+    pub(super) fn as_str(&self) -> &str {
         match self {
             RouteName::Fixed(name) => name,
             RouteName::Matched(path) => path.as_str(),
@@ -50,28 +80,38 @@ pub(super) fn checked<F: Future<Output = Response> + Unpin>(
     request: Request,
     handle: &mut dyn FnMut(Arc<Context>, Request) -> F,
 ) -> impl Future<Output = Result<Response, Infallible>> + use<F> {
-    let in_flight = InFlight::begin(&node.metrics, request.method());
+    let in_flight = InFlight::begin(&node.port.metrics, request.method());
     let is_browser = is_browser(request.headers());
     let rule = rule(node, route.as_str(), request.method());
-    let handling = head::check(&request)
-        .and_then(|()| node.origins.check(&request, rule, peer.is_tls, is_browser))
-        .and_then(|()| node.connections.guard.check(&peer, &request, rule, node.accepts_plain))
+    let handling = node
+        .port
+        .admit(&peer, &request, rule, is_browser)
         .map(|principal| Context::new(Arc::clone(node), peer, principal, request.headers()))
         .map(|context| (handle(Arc::clone(&context), request), context));
     let mut handling = handling.map_err(Box::new);
     async move {
-        let mut response = match &mut handling {
+        let response = match &mut handling {
             Ok((response, context)) => json::finish(response.await, context),
             Err(error) => HttpError::clone(error).into_response(),
         };
-        if is_browser {
-            forbid_embedding(response.headers_mut());
-        }
-        // A cache that answered instead of the node would return old values.
-        response.headers_mut().insert(CACHE_CONTROL, NO_STORE);
-        in_flight.end(route.as_str(), response.status());
-        Ok(response)
+        Ok(finish(response, in_flight, &route, is_browser))
     }
+}
+
+/// Adds the headers that every response has, and counts the request.
+pub(super) fn finish(
+    mut response: Response,
+    in_flight: InFlight,
+    route: &RouteName,
+    is_browser: bool,
+) -> Response {
+    if is_browser {
+        forbid_embedding(response.headers_mut());
+    }
+    // A cache that answered instead of the node would return old values.
+    response.headers_mut().insert(CACHE_CONTROL, NO_STORE);
+    in_flight.end(route.as_str(), response.status());
+    response
 }
 
 /// Returns the requirement of a route for its clients.
@@ -107,8 +147,7 @@ impl Service<Request> for CheckedRoute {
     }
 
     fn call(&mut self, mut request: Request) -> Self::Future {
-        let path = request.extensions().get().cloned();
-        let name = path.map_or(RouteName::Fixed("other"), RouteName::Matched);
+        let name = RouteName::of(&request);
         let peer = request.extensions_mut().remove().unwrap_or_default();
         Box::pin(checked(&self.node, peer, name, request, &mut |context, mut request| {
             request.extensions_mut().insert(context);

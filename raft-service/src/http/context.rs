@@ -97,7 +97,7 @@ impl Context {
 
     /// Counts and logs that the client lacks a right, and returns the error.
     pub(super) fn forbidden(&self, message: &str) -> HttpError {
-        self.node.connections.guard.report("forbidden", self.peer.from, message);
+        self.node.port.connections.guard.report("forbidden", self.peer.from, message);
         self.with_effect(HttpError::new(StatusCode::FORBIDDEN, "forbidden", message))
     }
 

@@ -59,7 +59,7 @@ impl Dispatcher {
 
     pub(super) fn with_shortcuts(self, node: Arc<Node>, shortcuts: Vec<Shortcut>) -> Dispatcher {
         // Only the router adds CORS headers.
-        let is_possible = node.origins.allowed.is_empty();
+        let is_possible = node.port.origins.allowed.is_empty();
         Dispatcher { shortcuts: is_possible.then_some((node, shortcuts)), ..self }
     }
 

@@ -138,7 +138,7 @@ impl HttpError {
             // HTTP requests use no sessions, so this error can only mean that the table of
             // idempotency keys is full.
             ProposeError::SessionsFull => {
-                node.metrics.idempotency_key_refused();
+                node.port.metrics.idempotency_key_refused();
                 HttpError::idempotency_full(&node.replica.status().remembered)
             }
             ProposeError::NameTaken => HttpError::new(

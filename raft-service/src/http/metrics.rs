@@ -12,6 +12,7 @@ use raft_dashboard::Exporter;
 use raft_rsm::raft_core::EntryId;
 use raft_rsm::{Latencies, Status};
 
+use super::checks::Port;
 use super::routes::Extras;
 use super::server::Node;
 
@@ -119,7 +120,18 @@ async fn snapshot_age(node: &Node, status: &Status) -> Option<Duration> {
 fn of_http(text: &mut Exporter, node: &Node) {
     let Extras { metric_prefix, streams, .. } = node.extras;
     let name = |name: &str| format!("{metric_prefix}_http_{name}");
-    let routes = node.metrics.answered().clone();
+    of_port(text, &node.port, metric_prefix);
+    let refused = node.port.metrics.idempotency_keys_refused.load(Ordering::Relaxed);
+    let help = "Writes refused because the cluster remembers too many idempotency keys.";
+    text.single(&name("idempotency_keys_refused_total"), "counter", help, refused);
+    let open = (node.streams_max - node.streams.available_permits()) as u64;
+    text.single(&name(streams), "gauge", &format!("Open {streams}."), open);
+}
+
+/// Adds the metrics that the servers of nodes and of hosts share.
+pub(super) fn of_port(text: &mut Exporter, port: &Port, prefix: &str) {
+    let name = |name: &str| format!("{prefix}_http_{name}");
+    let routes = port.metrics.answered().clone();
     let counts = routes.iter().flat_map(|(route, answered)| {
         answered.counts.iter().map(move |(&(method, status), count)| {
             let (method, status) = (method.to_owned(), status.to_string());
@@ -132,16 +144,13 @@ fn of_http(text: &mut Exporter, node: &Node) {
         "Time until the response begins; its body may take longer.",
         routes.iter().map(|(route, answered)| ([("route", route)], &answered.latencies)),
     );
-    let in_flight = node.metrics.in_flight.load(Ordering::Relaxed);
+    let in_flight = port.metrics.in_flight.load(Ordering::Relaxed);
     text.single(&name("requests_in_flight"), "gauge", "Requests without an answer.", in_flight);
-    let refused = node.metrics.idempotency_keys_refused.load(Ordering::Relaxed);
-    let help = "Writes refused because the cluster remembers too many idempotency keys.";
-    text.single(&name("idempotency_keys_refused_total"), "counter", help, refused);
-    let open = node.connections.count() as u64;
+    let open = port.connections.count() as u64;
     text.single(&name("connections"), "gauge", "Connections that are open.", open);
     let help = "Connections that were refused because too many were open.";
-    text.single(&name("connections_refused_total"), "counter", help, node.connections.refused());
-    let refused = node
+    text.single(&name("connections_refused_total"), "counter", help, port.connections.refused());
+    let refused = port
         .connections
         .guard
         .refused()
@@ -149,6 +158,4 @@ fn of_http(text: &mut Exporter, node: &Node) {
         .map(|(code, count)| ([("reason", code)], count));
     let help = "TLS handshakes that failed, and requests without TLS or a sufficient role.";
     text.family(&name("access_refused_total"), "counter", help, refused);
-    let open = (node.streams_max - node.streams.available_permits()) as u64;
-    text.single(&name(streams), "gauge", &format!("Open {streams}."), open);
 }

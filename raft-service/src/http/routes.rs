@@ -193,16 +193,16 @@ pub(super) fn router(node: &Arc<Node>, more: Router) -> Router {
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
         .layer(layer_fn(move |route| CheckedRoute { node: Arc::clone(&checking), route }));
-    node.origins.admit_to(router, &node.extras.exposed_headers)
+    node.port.origins.admit_to(router, &node.extras.exposed_headers)
 }
 
-async fn no_route(request: Request) -> HttpError {
+pub(super) async fn no_route(request: Request) -> HttpError {
     let message = format!("there is nothing at {}", request.uri().path());
     HttpError::new(StatusCode::NOT_FOUND, "no-route", message)
 }
 
 /// Refuses a method that the route does not support. The router adds the header `Allow`.
-async fn no_method(method: Method, request: Request) -> Result<StatusCode, HttpError> {
+pub(super) async fn no_method(method: Method, request: Request) -> Result<StatusCode, HttpError> {
     if method == Method::OPTIONS {
         return Ok(StatusCode::NO_CONTENT);
     }

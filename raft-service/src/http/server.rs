@@ -19,19 +19,22 @@ use axum::middleware::{Next, from_fn};
 use axum::response::IntoResponse;
 use futures::future::BoxFuture;
 use raft_dashboard::{Exporter, Page};
+use raft_rsm::host::Host;
 use raft_rsm::transport::{self, BindError, ConnectionBudget, Tls};
 use raft_rsm::{
     Client, Cluster, ClusterId, Consistency, NodeId, QueryError, Raft, StateMachine, Status,
-    StatusChanges,
+    StatusChanges, TlsStatus,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::checks::Port;
 use super::connections::{Connections, Policy};
 use super::dispatch::Dispatcher;
 use super::guard::Guard;
+use super::host::{self, Served};
 #[cfg(target_os = "linux")]
 use super::limits::WRITE_TIMEOUT;
 use super::limits::{
@@ -39,7 +42,7 @@ use super::limits::{
     json_bytes_max,
 };
 use super::memory_budget::Budget;
-use super::metrics::{AddMetrics, Metrics};
+use super::metrics::AddMetrics;
 use super::origins::{Origin, Origins};
 use super::routes::{self, Bound, Extras, Routes};
 use crate::addresses::{host_of, is_wildcard_address};
@@ -107,6 +110,27 @@ impl Options {
             allowed: self.origins.clone(),
             hosts: hosts.chain(self.hosts.clone()).collect(),
             checks_all_clients: !self.hosts.is_empty(),
+        }
+    }
+
+    fn port(
+        &self,
+        policy: Policy,
+        budget: ConnectionBudget,
+        guard: Guard,
+        tls: Option<&TlsStatus>,
+    ) -> Port {
+        let (fit, wanted) = (budget.connections_max(), self.connections_max.max(1));
+        if fit < wanted {
+            tracing::warn!(
+                "the limit on open files allows only {fit} of {wanted} HTTP connections; raise it (`ulimit -n`)"
+            );
+        }
+        Port {
+            connections: Arc::new(Connections::new(wanted, policy, budget, guard)),
+            metrics: Arc::default(),
+            accepts_plain: tls.is_some_and(|tls| tls.accepts_plain),
+            origins: self.origins(),
         }
     }
 
@@ -244,41 +268,53 @@ impl Server {
 
     fn serve_replica(self, replica: Box<dyn Replica>, page: Page, routes: Bound) -> Serving {
         let Server { listener, budget, guard, options, .. } = self;
-        let (fit, wanted) = (budget.connections_max(), options.connections_max.max(1));
-        if fit < wanted {
-            tracing::warn!(
-                "the limit on open files allows only {fit} of {wanted} HTTP connections; raise it (`ulimit -n`)"
-            );
-        }
+        let fit = budget.connections_max();
         // A stream is never idle. So streams must leave some connections to other requests.
         let streams_max = STREAMS_MAX.min(fit / 2);
         page.limit_streams(fit / 4);
         let Bound { router, shortcuts, added_metrics, program, extras } = routes;
         let policy =
             if extras.keeps_first_connections { Policy::FirstCome } else { Policy::ReplaceIdle };
-        let connections = Arc::new(Connections::new(wanted, policy, budget, guard));
+        let port = options.port(policy, budget, guard, replica.status().tls.as_ref());
+        let connections = Arc::clone(&port.connections);
         let node = Arc::new(Node {
-            accepts_plain: replica.status().tls.is_some_and(|tls| tls.accepts_plain),
+            port,
             replica,
             caught_up_in_term: AtomicU64::new(0),
             page,
-            metrics: Arc::default(),
             added_metrics,
             program,
             extras,
-            connections: Arc::clone(&connections),
             bodies: Budget::new(BODIES_BYTES_MAX),
             responses: Budget::new(RESPONSES_BYTES_MAX),
             json_bytes_max: json_bytes_max(options.command_bytes_max),
             streams: Arc::new(Semaphore::new(streams_max)),
             streams_max,
-            origins: options.origins(),
             data: options.data,
         });
         let (stop, stopping) = watch::channel(false);
         let dispatcher =
             Dispatcher::new(routes::router(&node, router)).with_shortcuts(node, shortcuts);
         let accepting = tokio::spawn(connections.accept(listener, dispatcher, stopping));
+        Serving { stop, accepting }
+    }
+
+    /// Starts to serve the routes of a host. `program` is the name and the version of the program.
+    pub(crate) fn serve_host(
+        self,
+        host: &Host,
+        tls: Option<&TlsStatus>,
+        program: Option<(String, String)>,
+    ) -> Serving {
+        let Server { listener, budget, guard, options, .. } = self;
+        let page = Page::of_host(host);
+        page.limit_streams(budget.connections_max() / 4);
+        let port = options.port(Policy::ReplaceIdle, budget, guard, tls);
+        let (connections, (stop, stopping)) =
+            (Arc::clone(&port.connections), watch::channel(false));
+        let router = host::router(&Arc::new(Served { host: host.clone(), port, page, program }));
+        let accepting =
+            tokio::spawn(connections.accept(listener, Dispatcher::new(router), stopping));
         Serving { stop, accepting }
     }
 
@@ -333,12 +369,11 @@ pub(super) struct Node {
     /// The term in which a probe for readiness found this node caught up. No leader has the term 0.
     pub(super) caught_up_in_term: AtomicU64,
     pub(super) page: Page,
-    pub(super) metrics: Arc<Metrics>,
     pub(super) added_metrics: Vec<AddMetrics>,
     /// The name and the version of the program.
     pub(super) program: Option<(String, String)>,
     pub(super) extras: Extras,
-    pub(super) connections: Arc<Connections>,
+    pub(super) port: Port,
     /// The memory budget for request bodies.
     pub(super) bodies: Budget,
     /// The memory budget for responses.
@@ -351,10 +386,6 @@ pub(super) struct Node {
     pub(super) streams_max: usize,
     /// The data directory of the node, if it is known.
     pub(super) data: Option<PathBuf>,
-    /// Whether the node also serves plain HTTP although it has TLS.
-    pub(super) accepts_plain: bool,
-    /// The origins whose web pages may use the node.
-    pub(super) origins: Origins,
 }
 
 /// A [`Raft`] of any state machine. With it, the server is compiled once, and not again for each

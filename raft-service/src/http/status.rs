@@ -6,6 +6,7 @@ use axum::extract::State;
 use axum::http::header::ACCEPT;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
+use raft_dashboard::Page;
 use serde_json::{Value, json};
 
 use super::error::HttpError;
@@ -24,12 +25,20 @@ pub(super) async fn status(
     _: Parameters<NoParameters>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
-    let accepted = headers.get(ACCEPT).and_then(|types| types.to_str().ok()?.split(',').next());
-    if !accepted.is_some_and(|first| first.trim().eq_ignore_ascii_case("text/event-stream")) {
-        return Ok(json_response(StatusCode::OK, &own_status(&node)));
+    match wants_events(&headers) {
+        true => events(&node.page),
+        false => Ok(json_response(StatusCode::OK, &own_status(&node))),
     }
-    let busy = || HttpError::unavailable("busy", "too many pages are open; close one");
-    node.page.events().ok_or_else(busy)
+}
+
+pub(super) fn wants_events(headers: &HeaderMap) -> bool {
+    let accepted = headers.get(ACCEPT).and_then(|types| types.to_str().ok()?.split(',').next());
+    accepted.is_some_and(|first| first.trim().eq_ignore_ascii_case("text/event-stream"))
+}
+
+pub(super) fn events(page: &Page) -> Result<Response, HttpError> {
+    page.events()
+        .ok_or_else(|| HttpError::unavailable("busy", "too many pages are open; close one"))
 }
 
 /// Returns the same JSON as the command `status --json`, for this node.

@@ -212,7 +212,15 @@ impl NodeArgs {
         let id = self.id()?;
         let mut settings = Settings::new(id, self.cluster.clone(), with_id(&self.data, id));
         change(&mut settings.options);
-        self.override_options(&mut settings.options)?;
+        self.override_options(&mut settings.options);
+        let core = &settings.options.core;
+        if core.election_timeout / 2 < core.heartbeat_interval {
+            return Err(Failure::environment(format!(
+                "--election-timeout-ms {} must be at least twice --heartbeat-ms {}, or one lost heartbeat causes an election",
+                core.election_timeout.as_millis(),
+                core.heartbeat_interval.as_millis()
+            )));
+        }
         let own = |address: &String| address.replace(PLACEHOLDER, &id.to_string());
         settings.listen = self.listen.as_ref().map(own);
         settings.advertise = self.advertise.as_ref().map(own);
@@ -257,19 +265,12 @@ impl NodeArgs {
         }
     }
 
-    fn override_options(&self, options: &mut Options) -> Result<(), Failure> {
+    pub(super) fn override_options(&self, options: &mut Options) {
         let core = &mut options.core;
         if let Some(timeout) = self.election_timeout_ms {
             (core.election_timeout, core.heartbeat_interval) = (timeout, timeout / 5);
         }
         core.heartbeat_interval = self.heartbeat_ms.unwrap_or(core.heartbeat_interval);
-        if core.election_timeout / 2 < core.heartbeat_interval {
-            return Err(Failure::environment(format!(
-                "--election-timeout-ms {} must be at least twice --heartbeat-ms {}, or one lost heartbeat causes an election",
-                core.election_timeout.as_millis(),
-                core.heartbeat_interval.as_millis()
-            )));
-        }
         if let Some(clock_drift_ppm) = self.lease_drift_ppm {
             core.lease = Some(Lease { clock_drift_ppm });
         }
@@ -281,7 +282,6 @@ impl NodeArgs {
         options.snapshot_log_ratio = self.snapshot_log_ratio.unwrap_or(options.snapshot_log_ratio);
         options.version_max = self.version_max.unwrap_or(options.version_max);
         options.priority = self.priority.unwrap_or(options.priority);
-        Ok(())
     }
 }
 

@@ -27,9 +27,9 @@ pub type Task<M> = Box<dyn FnOnce(Raft<M>) -> BoxFuture<'static, ()> + Send>;
 /// A process that is ready to start its replica. A state machine that needs the HTTP address of its
 /// node can be created at this point.
 pub struct Process {
-    settings: Settings,
-    signals: Signals,
-    server: Option<Server>,
+    pub(super) settings: Settings,
+    pub(super) signals: Signals,
+    pub(super) server: Option<Server>,
 }
 
 impl Process {
@@ -156,12 +156,7 @@ fn say_ready(
     } else if let Some(address) = http {
         let protocol = if tls.is_some() { "HTTPS" } else { "HTTP" };
         ready.push_str(&format!(", serves {protocol} on {address}"));
-        // Warn only if the Raft port is local and the HTTP port is not. If the Raft port is
-        // reachable from other machines, the transport has already logged this warning.
-        let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
-        if tls.is_none() && bound.is_some_and(is_local) && !is_local(address) {
-            tracing::warn!(%address, "this node has no TLS: any program that reaches it can read and change all data; see docs/tls.md");
-        }
+        warn_of_plain_http(settings, bound, address);
     }
     let mut lines = vec![ready];
     if settings.begin == Begin::Join {
@@ -180,6 +175,20 @@ fn say_ready(
         notify("READY=1");
     }
     Ok(())
+}
+
+/// `bound` is the Raft port, and `address` the HTTP port.
+pub(super) fn warn_of_plain_http(
+    settings: &Settings,
+    bound: Option<SocketAddr>,
+    address: SocketAddr,
+) {
+    // Warn only if the Raft port is local and the HTTP port is not. If the Raft port is
+    // reachable from other machines, the transport has already logged this warning.
+    let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
+    if settings.tls.is_none() && bound.is_some_and(is_local) && !is_local(address) {
+        tracing::warn!(%address, "this node has no TLS: any program that reaches it can read and change all data; see docs/tls.md");
+    }
 }
 
 /// Raises the limit on open files as far as the system allows. Many systems start a process with a

@@ -20,7 +20,7 @@ pub(crate) struct StartArgs {
     /// Set it once the cluster exists, so that the nodes do not create an empty cluster after the
     /// loss of all disks
     #[arg(long, value_name = "HEX", conflicts_with = "init")]
-    cluster_id: Option<ClusterId>,
+    pub(super) cluster_id: Option<ClusterId>,
     /// Wait for answers from all other voters before this node votes. Use this if the directory may
     /// be an old copy
     #[arg(long)]

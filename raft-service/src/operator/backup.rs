@@ -85,11 +85,26 @@ pub(super) async fn backup(
     let is_verified = verified.is_some();
     let back_up = verified.unwrap_or_else(|| Box::new(Inspection::back_up));
     // Ask the nodes before the copy begins. Otherwise writes during the copy would cause a warning.
-    let (mut copy, (statuses, refusal)) = match (&args.data, &args.cluster) {
+    let (copy, (statuses, refusal)) = match (&args.data, &args.cluster) {
         (Some(data), _) => from_directory(args, data, dir, back_up).await?,
         (None, Some(list)) => over_network(args, list, dir).await?,
         (None, None) => return Err(Failure::environment("--data or --cluster is missing")),
     };
+    let mut warnings = warnings(&copy, &statuses, refusal);
+    if !is_verified && !copy.database.is_empty() {
+        warnings.push(NOT_VERIFIED.to_owned());
+    }
+    conclude(copy, to, bucket, &warnings, args.json).await
+}
+
+/// Uploads a backup if `to` is an object store, and prints the result of the command.
+pub(super) async fn conclude(
+    mut copy: Inspection,
+    to: &Path,
+    bucket: Option<(Bucket, TempDir)>,
+    warnings: &[String],
+    as_json: bool,
+) -> Result<(), Failure> {
     if let Some((bucket, staged)) = &bucket {
         bucket.upload(staged.path()).await?;
         let own = copy.segments.iter_mut().chain(&mut copy.snapshot).map(|file| &mut file.path);
@@ -97,12 +112,8 @@ pub(super) async fn backup(
             *path = to.join(path.strip_prefix(staged).unwrap_or(path));
         }
     }
-    let mut warnings = warnings(&copy, &statuses, refusal);
-    if !is_verified && !copy.database.is_empty() {
-        warnings.push(NOT_VERIFIED.to_owned());
-    }
     warnings.iter().for_each(|warning| tell(&format!("warning: {warning}")));
-    if !args.json {
+    if !as_json {
         return print_line(&summary_text(&copy));
     }
     let mut summary = summary_json(&copy);
@@ -125,6 +136,17 @@ async fn over_network(
         return Err(no_members(answers.into_values().filter_map(Result::err)));
     };
     let node = args.id.map_or(freshest.id, NodeId);
+    let copy = download(&client, node, dir).await?;
+    let refusal = tls_refusals(&answers).pop();
+    Ok((copy, (answers.into_values().flatten().collect(), refusal)))
+}
+
+/// Copies the data of `node` into `dir`, with a progress bar.
+pub(super) async fn download(
+    client: &Client,
+    node: NodeId,
+    dir: &Path,
+) -> Result<Inspection, Failure> {
     let bar = ProgressBar::new(0).with_finish(ProgressFinish::AndClear);
     if let Ok(style) = ProgressStyle::with_template("{wide_bar} {bytes}/{total_bytes}, {eta} left")
     {
@@ -134,14 +156,12 @@ async fn over_network(
         bar.set_length(all);
         bar.set_position(done);
     };
-    let copy = client.back_up(node, dir, progress).await.map_err(|error| {
+    client.back_up(node, dir, progress).await.map_err(|error| {
         match matches!(error, BackupError::Node { source: ClientError::NotAdmitted { .. }, .. }) {
             true => Failure::refused(with_causes(&error)),
             false => Failure::caused(error),
         }
-    })?;
-    let refusal = tls_refusals(&answers).pop();
-    Ok((copy, (answers.into_values().flatten().collect(), refusal)))
+    })
 }
 
 /// If `place` is a URL, returns its object store and a private temporary directory. The backup is

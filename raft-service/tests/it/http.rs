@@ -1,6 +1,6 @@
 //! Tests of the HTTP server: real sockets in front of replicas in the process of the test.
 
-mod client;
+pub(crate) mod client;
 mod commands;
 mod inventory;
 mod own_routes;

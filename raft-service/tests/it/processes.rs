@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use test_support::{Process, eventually, free_address};
 
-const LINE: &str = "SERVICE_COMMAND_LINE";
+pub(crate) const LINE: &str = "SERVICE_COMMAND_LINE";
 
 /// The output of the test runner, which precedes that of the service.
 const RUNNER_OUTPUT: &str = "\nrunning 1 test\n";
@@ -78,6 +78,10 @@ fn service_main() {
         println!("{}", args.connect::<Counter>()?.propose(&1).await?);
         Ok(())
     });
+    exit_after(service, &line);
+}
+
+pub(crate) fn exit_after(service: Service, line: &str) {
     let code = service.run_with(["counter"].into_iter().chain(line.split(' ')).map(Into::into));
     std::process::exit((0..=2).find(|known| ExitCode::from(*known) == code).unwrap().into());
 }
@@ -112,8 +116,13 @@ impl Site {
     }
 
     pub(crate) fn service(&self, line: &str) -> Command {
+        self.program("processes::service_main", line)
+    }
+
+    /// Returns the command that runs the ignored test `main` as a service.
+    pub(crate) fn program(&self, main: &str, line: &str) -> Command {
         let mut command = self.command(std::env::current_exe().unwrap());
-        command.args(["--exact", "processes::service_main", "--ignored", "--nocapture", "--quiet"]);
+        command.args(["--exact", main, "--ignored", "--nocapture", "--quiet"]);
         command.env(LINE, line);
         command
     }

@@ -10,55 +10,55 @@ use test_support::{TIME_LIMIT, eventually};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 #[derive(Clone)]
-pub(super) struct Client {
-    pub(super) address: SocketAddr,
-    pub(super) tls: Option<Arc<ClientConfig>>,
+pub(crate) struct Client {
+    pub(crate) address: SocketAddr,
+    pub(crate) tls: Option<Arc<ClientConfig>>,
     headers: String,
 }
 
-pub(super) struct Response {
-    pub(super) status: u16,
-    pub(super) head: String,
+pub(crate) struct Response {
+    pub(crate) status: u16,
+    pub(crate) head: String,
     body: BufReader<Box<dyn Read>>,
 }
 
 /// A server-sent event. A missing field is empty.
 #[derive(Debug, Default)]
-pub(super) struct Event {
-    pub(super) name: String,
-    pub(super) id: String,
-    pub(super) data: Value,
+pub(crate) struct Event {
+    pub(crate) name: String,
+    pub(crate) id: String,
+    pub(crate) data: Value,
 }
 
 impl Client {
-    pub(super) fn new(address: SocketAddr) -> Client {
+    pub(crate) fn new(address: SocketAddr) -> Client {
         Client { address, tls: None, headers: String::new() }
     }
 
-    pub(super) fn with(&self, header: &str, value: &str) -> Client {
+    pub(crate) fn with(&self, header: &str, value: &str) -> Client {
         Client { headers: format!("{}{header}: {value}\r\n", self.headers), ..self.clone() }
     }
 
-    pub(super) fn get(&self, path: &str) -> Response {
+    pub(crate) fn get(&self, path: &str) -> Response {
         self.send("GET", path, b"")
     }
 
-    pub(super) fn post(&self, path: &str, body: impl AsRef<[u8]>) -> Response {
+    pub(crate) fn post(&self, path: &str, body: impl AsRef<[u8]>) -> Response {
         self.send("POST", path, body.as_ref())
     }
 
     /// Adds nails, and repeats the request until the cluster has a leader. Returns their new number.
-    pub(super) fn stock(&self, key: &str, count: u64) -> Value {
+    pub(crate) fn stock(&self, key: &str, count: u64) -> Value {
         let command = json!({ "Stock": { "item": "nail", "count": count } }).to_string();
         self.with("idempotency-key", key).insist("/v1/commands", &command).json(200)["Ok"].take()
     }
 
-    pub(super) fn count(&self, item: &str) -> Value {
+    pub(crate) fn count(&self, item: &str) -> Value {
         self.insist("/v1/queries", &json!({ "Count": item }).to_string()).json(200)["Ok"].take()
     }
 
     /// Repeats a `POST` while its error is temporary.
-    pub(super) fn insist(&self, path: &str, body: &str) -> Response {
+    pub(crate) fn insist(&self, path: &str, body: &str) -> Response {
         let is_final = |response: &Response| ![503, 504].contains(&response.status);
         eventually("a final response", || Some(self.post(path, body)).filter(is_final))
     }
@@ -93,14 +93,14 @@ impl Client {
 
 impl Response {
     /// Returns the rest of the body.
-    pub(super) fn text(mut self) -> String {
+    pub(crate) fn text(mut self) -> String {
         let mut text = String::new();
         self.body.read_to_string(&mut text).unwrap();
         text
     }
 
     #[track_caller]
-    pub(super) fn json(self, status: u16) -> Value {
+    pub(crate) fn json(self, status: u16) -> Value {
         let (got, text) = (self.status, self.text());
         assert_eq!(got, status, "{text}");
         text.parse().unwrap()
@@ -108,7 +108,7 @@ impl Response {
 
     /// Asserts that the request has failed without an effect, and returns the message.
     #[track_caller]
-    pub(super) fn refused(self, status: u16, code: &str) -> String {
+    pub(crate) fn refused(self, status: u16, code: &str) -> String {
         let error = &self.json(status)["error"];
         assert_eq!((&error["code"], &error["may_take_effect"]), (&json!(code), &json!(false)));
         error["message"].as_str().unwrap().to_owned()
@@ -120,7 +120,7 @@ impl Response {
     }
 
     /// Returns the next event that has data, or `None` at the end of the stream.
-    pub(super) fn event(&mut self) -> Option<Event> {
+    pub(crate) fn event(&mut self) -> Option<Event> {
         assert_eq!(self.status, 200);
         let (mut event, give_up) = (Event::default(), Instant::now() + TIME_LIMIT);
         while Instant::now() < give_up {

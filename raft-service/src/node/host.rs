@@ -1,0 +1,167 @@
+//! The command `host`. It has the options and the process of a node, but runs a host of many groups.
+
+use std::hash::{BuildHasher, RandomState};
+use std::net::SocketAddr;
+
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use raft_dashboard::hosts::{counted, own_status};
+use raft_rsm::host::{HostOptions, HostStatus};
+use raft_rsm::{ClusterId, with_causes};
+use serde_json::json;
+
+use super::process::{Process, warn_of_plain_http};
+use super::settings::{SNAPSHOT_LOG_BYTES, Settings};
+use super::systemd::notify;
+use crate::NodeArgs;
+use crate::command_line::named;
+use crate::failure::Failure;
+use crate::stdio::say;
+
+/// The options of a node that a host refuses. They are hidden, so no variable and no file sets them.
+const ONLY_FOR_NODES: [(&[&str], &str); 4] = [
+    (&["auto", "init", "join", "rejoin", "verify_start"], "each start has the same command"),
+    (&["advertise"], "the others reach a host at its address in --cluster"),
+    (&["priority"], "hosts share the leaders evenly"),
+    (&["idempotency_key_age", "idempotency_keys_max"], "a host takes no commands over HTTP"),
+];
+
+const HELP: &str = "\
+Example, with the same line on each machine and for each start:
+  export RAFT_CLUSTER=1=10.0.0.1:7101,2=10.0.0.2:7101,3=10.0.0.3:7101 RAFT_CLUSTER_ID=6f1c02d49be37a55
+  {program} host --id 1 --data /var/lib/db --tls 'certs/node{id}' --http 0.0.0.0:8101
+
+A host with an empty directory has no groups: see `{program} group --help`. To add a host, start it with a --cluster that \
+lists it too. The options for timing and snapshots apply to each group.
+
+The line `ready: ...` on stdout means that the host listens. It first waits for up to 30 seconds while its replicas start. \
+The host logs to stderr, and RUST_LOG sets the log level. SIGTERM and SIGINT stop it after it has transferred its \
+leaderships. If its disk fails, it exits with code 2. Under systemd, use Type=notify. See docs/operating-hosts.md.";
+
+pub(crate) fn command() -> Command {
+    let for_host = |arg: Arg| {
+        let id = arg.get_id().as_str();
+        let is_hidden = ONLY_FOR_NODES.iter().any(|(ids, _)| ids.contains(&id));
+        let of_node = arg.get_help().map(|help| help.to_string().replace("node", "host"));
+        let help = match id {
+            "id" => {
+                "The id of this host in --cluster [default: the host with the address of --listen or the name of this machine]"
+            }
+            "cluster_id" => {
+                "Required: 16 random hexadecimal digits, the same on all hosts. Hosts with different ids refuse each other"
+            }
+            "data" => "The directory for the data of all groups. It must exist",
+            _ => of_node.as_deref().unwrap_or_default(),
+        };
+        arg.help(help.to_owned()).hide(is_hidden)
+    };
+    let groups_max = (Arg::new("groups_max").long("groups-max").value_name("N"))
+        .value_parser(value_parser!(usize))
+        .help("Refuse further groups when this host has this many [default: 250000]");
+    NodeArgs::augment_args(Command::new("host"))
+        .mut_args(for_host)
+        .arg(groups_max)
+        .about("Run a host of many groups until a signal stops it")
+        .long_about(None)
+        .after_help(named(HELP))
+}
+
+/// `program` is the name and the version of the program.
+pub(crate) async fn run(
+    matches: ArgMatches,
+    configure: impl FnOnce(HostOptions) -> HostOptions,
+    program: Option<(String, String)>,
+) -> Result<(), Failure> {
+    refuse_options_of_nodes(&matches)?;
+    let args = NodeArgs::from_arg_matches(&matches).map_err(Failure::environment)?;
+    let settings = args.clone().settings(|_| ())?;
+    let mut options =
+        configure(options(&settings)?).options(move |_, it| args.override_options(it));
+    if let Some(groups_max) = matches.get_one("groups_max") {
+        options = options.groups_max(*groups_max);
+    }
+    let Some(process) = Process::prepare(settings).await? else { return Ok(()) };
+    let http = process.http_address();
+    let Process { settings, mut signals, server } = process;
+    let host = tokio::select! {
+        host = options.serve() => host.map_err(|error| Failure::environment(with_causes(&error)))?,
+        _ = signals.next() => return Ok(()),
+    };
+    let status = own_status(&host).await;
+    let serving = server.map(|server| server.serve_host(&host, status.tls.as_ref(), program));
+    say_ready(&settings, &status, http);
+    tokio::select! {
+        _ = host.stopped() => {}
+        signal = signals.next() => tracing::info!(signal, "stopping"),
+    }
+    notify("STOPPING=1");
+    host.shutdown().await;
+    if let Some(serving) = serving {
+        serving.stop().await;
+    }
+    let Some(failure) = own_status(&host).await.failure else {
+        tracing::info!("stopped");
+        return Ok(());
+    };
+    let (id, data) = (settings.id, settings.data.display());
+    Err(Failure::environment(format!(
+        "host {id} with data directory {data} has stopped: {failure}"
+    )))
+}
+
+fn refuse_options_of_nodes(matches: &ArgMatches) -> Result<(), Failure> {
+    let is_given =
+        |id: &&&str| matches.value_source(id) == Some(clap::parser::ValueSource::CommandLine);
+    for (ids, reason) in ONLY_FOR_NODES {
+        if let Some(option) = ids.iter().find(is_given).map(|id| id.replace('_', "-")) {
+            let text = format!("a host does not take --{option}, because {reason}; leave it out");
+            return Err(Failure::environment(text));
+        }
+    }
+    Ok(())
+}
+
+fn options(settings: &Settings) -> Result<HostOptions, Failure> {
+    let Settings { id, cluster, listen, data, start, tls, connections_max, .. } = settings;
+    let cluster_id = start.cluster_id.ok_or_else(|| {
+        Failure::environment(format!(
+            "--cluster-id is missing; use the id of the other hosts, or for a new cluster a random one, such as {}",
+            ClusterId(RandomState::new().hash_one(0))
+        ))
+    })?;
+    if cluster.address(*id).is_none() {
+        let text = format!("host {id} is not in --cluster {cluster}; add it as {id}=HOST:PORT");
+        return Err(Failure::environment(text));
+    }
+    if matches!(data.try_exists(), Ok(false)) {
+        let text =
+            format!("the directory {} does not exist; check --data, or create it", data.display());
+        return Err(Failure::environment(text));
+    }
+    // The host has its own threads, so that HTTP requests do not delay its beats.
+    let options = HostOptions::new(cluster_id, cluster, *id, data)
+        .tls(tls.clone())
+        .options(|_, options| options.snapshot_log_bytes = SNAPSHOT_LOG_BYTES)
+        .limits(|limits| {
+            limits.connections_max = *connections_max;
+            limits.handshakes_max = limits.handshakes_max.max(connections_max / 8);
+        });
+    Ok(listen.iter().fold(options, HostOptions::listen))
+}
+
+fn say_ready(settings: &Settings, status: &HostStatus, http: Option<SocketAddr>) {
+    let (id, address) = (status.id, settings.listen.as_ref().unwrap_or(&status.address));
+    let replicas = counted(status.replicas, "replica");
+    let mut line = format!("ready: host {id} has {replicas}, listens on {address}");
+    if let Some(http) = http {
+        let protocol = if settings.tls.is_some() { "HTTPS" } else { "HTTP" };
+        line.push_str(&format!(", serves {protocol} on {http}"));
+        warn_of_plain_http(settings, address.parse().ok(), http);
+    }
+    if settings.prints_json {
+        line =
+            json!({ "ready": true, "id": id, "address": address, "http": http, "message": line })
+                .to_string();
+    }
+    say(&line);
+    notify("READY=1");
+}

@@ -1,0 +1,193 @@
+//! The commands that create, move, repair and destroy groups.
+
+use std::collections::BTreeSet;
+
+use clap::Args;
+use raft_dashboard::hosts::{Group, counted};
+use raft_rsm::NodeId;
+use raft_rsm::host::{GroupError, GroupId};
+
+use super::list::summaries;
+use super::progress::Progress;
+use super::{Common, NewGroup, host};
+use crate::command_line::named;
+use crate::failure::Failure;
+
+/// The most groups that one command line can name.
+const NAMED_MAX: usize = 1_000_000;
+
+const GROUPS_HELP: &str = "The ids of the groups, such as 7 or 1-100,250";
+
+#[derive(Clone, Debug)]
+struct Groups(Vec<GroupId>);
+
+fn groups(text: &str) -> Result<Groups, String> {
+    let (mut ranges, mut count) = (Vec::new(), 0_usize);
+    for part in text.split(',') {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let range = match (first.parse::<u64>(), last.parse()) {
+            (Ok(first), Ok(last)) if first <= last => first..=last,
+            _ => return Err("expected numbers or ranges, such as 7 or 1-100,250".to_owned()),
+        };
+        count = count.saturating_add(range.size_hint().0);
+        ranges.push(range);
+    }
+    if count > NAMED_MAX {
+        return Err(format!("expected at most {NAMED_MAX} groups"));
+    }
+    Ok(Groups(BTreeSet::from_iter(ranges.into_iter().flatten()).into_iter().map(GroupId).collect()))
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = named("\
+Choose ids that no group has had. A repeated command leaves its groups and their data as they are.
+
+Example:
+  {program} group create 1-100 --machine counter --on 1,2,3"))]
+pub(crate) struct CreateArgs {
+    #[arg(value_parser = groups, help = GROUPS_HELP)]
+    groups: Groups,
+    #[command(flatten)]
+    new: NewGroup,
+    #[command(flatten)]
+    common: Common,
+}
+
+pub(super) async fn create(CreateArgs { groups, new, common }: CreateArgs) -> Result<(), Failure> {
+    let client = new.connect(&common).await?;
+    let create = async |id| client.create_named(id, &new.machine, &new.on).await;
+    Progress::new("created").each(&common, &groups.0, create).await
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = named("\
+A group needs a leader, and serves during the move. The hosts that --on does not name delete their replicas.
+
+Example, which moves a replica from host 1 to host 4:
+  {program} group place 7 --on 2,3,4"))]
+pub(crate) struct PlaceArgs {
+    #[arg(value_parser = groups, help = GROUPS_HELP)]
+    groups: Groups,
+    /// All hosts that have a replica afterwards, such as 2,3,4
+    #[arg(long, value_name = "HOSTS", required = true, value_delimiter = ',', value_parser = host)]
+    on: Vec<NodeId>,
+    /// Allow a group to have fewer voters than before
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    common: Common,
+}
+
+pub(super) async fn place(
+    PlaceArgs { groups, on, force, common }: PlaceArgs,
+) -> Result<(), Failure> {
+    let (client, _) = common.connect(&on).await?;
+    let place = async |id| {
+        let voters = Group::of(&client, id).await?.voters().len();
+        if on.len() < voters && !force {
+            return Err(GroupError::Refused(format!(
+                "group {id} has {voters} voters, and would have only {}; name all its hosts in --on, or add --force",
+                on.len()
+            )));
+        }
+        client.place(id, &on).await
+    };
+    Progress::new("placed").each(&common, &groups.0, place).await
+}
+
+pub(super) async fn repair(common: Common) -> Result<(), Failure> {
+    let (client, survey) = common.connect(&[]).await?;
+    let mut groups = summaries(&client, &survey).await?;
+    groups.retain(|_, it| it.needs_repair(&survey));
+    let repair = async |id| match Group::of(&client, id).await? {
+        // Only the leader is sure to know the current voters.
+        group if group.leader.is_some() => client.place(id, &group.voters()).await,
+        _ => {
+            Err(GroupError::Unavailable(format!("group {id} has no leader; see `group show {id}`")))
+        }
+    };
+    Progress::new("repaired").each(&common, &Vec::from_iter(groups.into_keys()), repair).await
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+All hosts in --cluster must run. They remember the ids for ever, and refuse new groups with them. If a host of a group is \
+lost, `drain` it first, and take it out of --cluster.")]
+pub(crate) struct DestroyArgs {
+    #[arg(value_parser = groups, help = GROUPS_HELP)]
+    groups: Groups,
+    /// Confirm that the data is deleted for ever
+    #[arg(long)]
+    yes: bool,
+    /// Also destroy a group that has a voter on a host outside of --cluster
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    common: Common,
+}
+
+pub(super) async fn destroy(args: DestroyArgs) -> Result<(), Failure> {
+    let DestroyArgs { groups, yes, force, common } = args;
+    if !yes {
+        let groups = counted(groups.0.len(), "group");
+        return Err(Failure::environment(format!(
+            "this deletes all data of {groups} for ever; add --yes to confirm"
+        )));
+    }
+    let listed = Vec::from_iter(common.cluster.addresses().map(|(id, _)| id));
+    let (client, _) = common.connect(&listed).await?;
+    let destroy = async |id| {
+        // An unknown id is an error. Otherwise a mistyped id could never be used.
+        let voters = match Group::of(&client, id).await {
+            Err(GroupError::Destroyed(_)) => Vec::new(),
+            group => group?.voters(),
+        };
+        match voters.iter().find(|host| !force && !listed.contains(host)) {
+            Some(host) => Err(GroupError::Refused(format!(
+                "group {id} has a voter on host {host}; add this host to --cluster, or add --force if it is lost"
+            ))),
+            None => client.destroy(id).await,
+        }
+    };
+    Progress::new("destroyed").each(&common, &groups.0, destroy).await
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = named("\
+Each replica goes to the other host with the fewest replicas, so name all hosts that must stay empty. The groups keep the \
+number of their replicas, and serve during the move. If the command is interrupted, run it again. A restart needs no drain.
+
+Example, which replaces host 1 after host 4 was started:
+  {program} drain 1 --cluster $RAFT_CLUSTER,4=10.0.0.4:7101"))]
+pub(crate) struct DrainArgs {
+    /// The ids of the hosts, such as 1 or 1,2. They need not run, but all others must
+    #[arg(required = true, value_delimiter = ',', value_parser = host)]
+    hosts: Vec<NodeId>,
+    #[command(flatten)]
+    common: Common,
+}
+
+pub(super) async fn drain(DrainArgs { hosts, mut common }: DrainArgs) -> Result<(), Failure> {
+    let others = common.cluster.addresses().map(|(id, _)| id).filter(|id| !hosts.contains(id));
+    let (mut client, survey) = common.connect(&Vec::from_iter(others)).await?;
+    if survey.0.values().any(Result::is_err) {
+        // Each step of each move would wait for a host that hangs.
+        let running =
+            common.cluster.addresses().filter(|(id, _)| matches!(survey.0.get(id), Some(Ok(_))));
+        let running = Vec::from_iter(running.map(|(id, address)| format!("{id}={address}")));
+        common.cluster = running.join(",").parse().map_err(Failure::environment)?;
+        (client, _) = common.connect(&[]).await?;
+    }
+    let progress = Progress::new("moved");
+    progress
+        .watch(&common, client.drain_with(&hosts, |result, all| progress.count(result, all)))
+        .await
+}
+
+#[test]
+fn groups_are_numbers_and_ranges_within_a_limit() {
+    assert_eq!(groups("7,1-3,2").unwrap().0, [1, 2, 3, 7].map(GroupId));
+    for wrong in ["", "a", "1,", "-1", "3-1", "1-2-3", "0-1000000", "1,0-18446744073709551615"] {
+        assert!(groups(wrong).is_err(), "{wrong}");
+    }
+}

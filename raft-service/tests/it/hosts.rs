@@ -1,0 +1,288 @@
+//! Tests hosts as processes, with `raftctl` and over HTTP.
+
+use std::fs;
+use std::io::{self, Read};
+use std::process::Command;
+use std::sync::Arc;
+
+use raft_rsm::host::GroupId;
+use raft_rsm::{Cluster, ConnectOptions, Context, SnapshotView, StateMachine, block_on};
+use raft_service::Service;
+use serde_json::{Value, json};
+use test_support::{Browser, Process, TIME_LIMIT, eventually};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
+
+use crate::http::client::Client;
+use crate::processes::{LINE, Site, exit_after};
+
+/// The replicas of this group cannot start. JavaScript's numbers cannot hold its id.
+const BROKEN: u64 = (1 << 60) + 1;
+
+/// Adds up the lengths of its commands.
+struct Lengths<const NAME: usize>(usize);
+
+impl<const NAME: usize> StateMachine for Lengths<NAME> {
+    type Command = String;
+    type Response = ();
+    type Query = ();
+    type Answer = usize;
+
+    fn service_name() -> Option<&'static str> {
+        Some(["lengths", "<b>other"][NAME])
+    }
+
+    fn apply(&mut self, _: &Context, text: String) {
+        self.0 += text.len();
+    }
+
+    fn query(&self, (): ()) -> usize {
+        self.0
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&self.0)
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut self.0, image)
+    }
+}
+
+#[test]
+#[ignore = "other tests run it as a process"]
+fn host_main() {
+    let Ok(line) = std::env::var(LINE) else { return };
+    let other = |group| {
+        assert_ne!(group, GroupId(BROKEN), "a planned panic");
+        Lengths::<1>(0)
+    };
+    exit_after(Service::host(move |host| host.machine(|_| Lengths::<0>(0)).machine(other)), &line);
+}
+
+struct Hosts {
+    site: Site,
+    list: String,
+}
+
+impl Hosts {
+    fn new(count: usize) -> Hosts {
+        let site = Site::new(count);
+        let list = site.list(count);
+        let file =
+            format!("cluster = '{list}'\ndata = 'node{{id}}'\ngroups-max = 600\ntimeout = 120");
+        fs::write(site.path("hosts.toml"), file).unwrap();
+        Hosts { site, list }
+    }
+
+    fn own(&self, line: &str) -> Command {
+        let mut command = self.site.program("hosts::host_main", line);
+        command.env("RAFT_CONFIG", "hosts.toml").env("RAFT_CLUSTER_ID", "00000000000000aa");
+        command
+    }
+
+    fn start(&self, id: u64, options: &str) -> (Process, Client) {
+        let line = format!("host --id {id} --json --http 127.0.0.1:0{options}");
+        let process = self.site.start(&format!("host{id}"), &mut self.own(&line));
+        let ready: Value =
+            eventually("a host", || self.site.read(&format!("host{id}.out")).parse().ok());
+        let address = ready["http"].as_str().unwrap_or_else(|| panic!("{ready}"));
+        (process, Client::new(address.parse().unwrap()))
+    }
+
+    fn json(&self, line: &str) -> Value {
+        self.site.json(&mut self.site.raftctl(&format!("{line} --config hosts.toml --json")))
+    }
+
+    #[track_caller]
+    fn fails(&self, line: &str, code: i32, text: &str) {
+        self.site.fails(&mut self.site.raftctl(&format!("{line} --config hosts.toml")), code, text);
+    }
+
+    #[track_caller]
+    fn shows(&self, line: &str, text: &str) {
+        eventually(text, || self.json(line).to_string().contains(text).then_some(()));
+    }
+
+    fn group(&self, id: u64) -> raft_rsm::Client<Lengths<0>> {
+        let options = ConnectOptions::new(self.list.parse::<Cluster>().unwrap());
+        options.deadline(TIME_LIMIT).connect_hosts().group(GroupId(id))
+    }
+}
+
+#[test]
+fn raftctl_repairs_a_lost_disk_and_drains_a_dead_host() {
+    let hosts = Hosts::new(4);
+    let [mut first, second, third, fourth] = [1, 2, 3, 4].map(|id| hosts.start(id, ""));
+    assert_eq!(
+        hosts.json("group create 1-4 --machine lengths --on 1,2,3"),
+        json!({ "created": 4 })
+    );
+    block_on(hosts.group(1).session().propose(&"abc".to_owned())).unwrap();
+    hosts.fails("group place 4 --on 4", 1, "--force");
+    hosts.json("group place 4 --on 2,3,4");
+    hosts.fails(&format!("group destroy 1 --yes --cluster {}", hosts.site.list(2)), 1, "host 3");
+
+    fs::remove_dir_all(hosts.site.path("node1/shared")).unwrap();
+    assert_eq!(first.0.wait(), 2);
+    let first = hosts.start(1, "");
+    hosts.shows("hosts", "host 1 is a voter of 3 groups, but has 0 replicas");
+    hosts.shows("group list --attention", "host 1 has no replica");
+    hosts.fails("hosts --check", 1, "attention");
+    let succeeds = |line| (hosts.site.run(&mut hosts.own(line), "").0 == 0).then_some(());
+    eventually("the repair", || succeeds("group repair"));
+    eventually("healthy hosts", || succeeds("hosts --check"));
+    assert_eq!(first.1.get("/v1/status").json(200)["replicas"], 3);
+
+    drop(second);
+    hosts.shows("group show 1", "host 2 is a voter, but gives no status");
+    hosts.fails("drain 1", 2, "host 2 must run");
+    assert_eq!(hosts.json("drain 2"), json!({ "moved": 4 }));
+    assert_eq!(hosts.json("group list --host 2"), json!([]));
+    assert_eq!(hosts.json("group show 1")["voters"], json!([1, 3, 4]));
+    assert_eq!(block_on(hosts.group(1).query(&())).unwrap(), 3);
+
+    drop((first, third));
+    eventually("no readiness", || (fourth.1.get("/readyz").status == 503).then_some(()));
+    hosts.shows("hosts", "it knows no leader");
+}
+
+#[test]
+fn raftctl_restores_a_destroyed_group_from_its_backup() {
+    let hosts = Hosts::new(2);
+    let _running = [1, 2].map(|id| hosts.start(id, ""));
+    hosts.json("group create 1 --machine lengths --on 1");
+    let session = hosts.group(1).session();
+    (0..3).for_each(|_| block_on(session.propose(&"x".repeat(400_000))).unwrap());
+    assert_eq!(hosts.json("group backup 1 --to backup")["warnings"], json!([]));
+    hosts.fails("group destroy 1", 2, "--yes");
+    hosts.fails("group destroy 1-2 --yes", 1, "destroyed 1 of 2 groups");
+    hosts.json("group destroy 1 --yes");
+    let restore = |id, from| format!("group restore {id} --from {from} --machine lengths --on 2,1");
+    hosts.fails(&restore(1, "backup"), 1, "was destroyed");
+    hosts.fails(&restore(2, "absent"), 1, "cannot read the backup");
+    hosts.json(&restore(2, "backup"));
+    hosts.fails(&restore(2, "backup"), 1, "exists already");
+    assert_eq!(hosts.json("group show 2")["voters"], json!([1, 2]));
+    assert_eq!(block_on(hosts.group(2).query(&())).unwrap(), 1_200_000);
+    assert!(!hosts.site.path("node2/groups/backup-for-2").exists());
+}
+
+#[test]
+fn host_has_the_same_metrics_with_any_number_of_groups() {
+    let hosts = Hosts::new(1);
+    let (mut process, http) = hosts.start(1, " --groups-max 261");
+    let names = || {
+        let text = http.get("/metrics").text();
+        let lines = text.lines().filter(|it| !it.starts_with('#') && !it.starts_with("raft_http"));
+        Vec::from_iter(lines.map(|line| line.rsplit_once(' ').unwrap().0.to_owned()))
+    };
+    let without_groups = names();
+    hosts.json("group create 1-260 --machine lengths --on 1");
+    hosts.json(&format!("group create {BROKEN} --machine <b>other --on 1"));
+    hosts.fails("group create 0 --machine lengths --on 1", 1, "--groups-max");
+    hosts.shows("hosts", r#""asleep":260,"groups_with_leader":260"#);
+    hosts.shows("hosts", "has panicked");
+    assert_eq!(names(), without_groups);
+    let manual = include_str!("../../../docs/operating-hosts.md");
+    for name in names().iter().filter(|name| name.starts_with("raft_host")) {
+        assert!(manual.contains(&format!("`{name}`")), "{name}");
+    }
+    assert_eq!(hosts.json("group list").as_array().unwrap().len(), 261);
+    assert_eq!(hosts.json("group list --attention")[0]["group"], BROKEN);
+    let group = |id: u64, status| {
+        let answer = || Some(http.get(&format!("/v1/groups/{id}"))).filter(|it| it.status != 503);
+        eventually("an answer", answer).json(status)
+    };
+    assert_eq!(group(7, 200)["leader"], 1);
+    assert_eq!(group(0, 404)["error"]["code"], "no-group");
+    http.get("/v1/groups/x").refused(400, "bad-group");
+    http.get("/readyz").json(200);
+    let metrics = http.get("/metrics").text();
+    assert!(metrics.contains("\nraft_host_replicas_with_problem 1\n"), "{metrics}");
+    assert!(!metrics.contains("groups/7"), "{metrics}");
+    let mut events = http.with("accept", "text/event-stream").get("/v1/status");
+    let state = [events.event(), events.event()][1].take().unwrap().data["state"].take();
+    assert_eq!(state["hosts"][0]["attention"][0]["group"], BROKEN.to_string());
+    assert_eq!(process.terminate(), 0);
+}
+
+#[test]
+fn page_of_a_host_shows_a_group_that_needs_attention() {
+    let Some(browser) = Browser::start() else { return };
+    let hosts = Hosts::new(2);
+    let (_process, http) = hosts.start(1, "");
+    hosts.json(&format!("group create 1,{BROKEN} --machine <b>other --on 1"));
+    browser.open(&format!("http://{}/", http.address));
+    browser.shows("#host-2", "unreachable");
+    browser.shows("#groups .big", "1");
+    browser.shows("#attention", "has panicked");
+    browser.evaluate("document.querySelector('#attention a').click()");
+    browser.shows("#group", &format!("Group {BROKEN}: machine <b>other"));
+}
+
+#[test]
+fn host_with_tls_checks_roles_and_tokens() {
+    let hosts = Hosts::new(1);
+    hosts.json("certs --out certs");
+    let token = hosts.json("token --file tokens --role read")["token"].take();
+    let (_process, mut http) = hosts.start(1, " --tls certs/node{id} --http-tokens tokens");
+    hosts.fails("hosts", 2, "--tls");
+    hosts.fails("group create 1 --machine lengths --on 1 --tls certs/write", 1, "operator");
+    hosts.json("group create 1 --machine lengths --on 1 --tls certs/operator");
+    hosts.json("group backup 1 --to backup --tls certs/operator");
+    hosts.fails(
+        "group restore 2 --from backup --machine lengths --on 1 --tls certs/write",
+        1,
+        "operator",
+    );
+    assert_eq!(hosts.json("hosts --tls certs/read")["replicas"], 1);
+
+    http.get("/healthz").json(200);
+    http.get("/metrics").refused(403, "tls-required");
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(hosts.site.path("certs/ca.crt")).unwrap()).unwrap();
+    #[allow(deprecated, reason = "the node uses ring too")]
+    let tls = ClientConfig::builder_with_provider(crypto::ring::default_provider().into());
+    let tls = tls.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    http.tls = Some(Arc::new(tls.with_no_client_auth()));
+    assert_eq!(http.get("/").status, 200);
+    let reader = http.with("authorization", &format!("Bearer {}", token.as_str().unwrap()));
+    for path in ["/metrics", "/v1/status", "/v1/version", "/v1/groups/1"] {
+        http.get(path).refused(401, "unauthenticated");
+        eventually(path, || (reader.get(path).status == 200).then_some(()));
+    }
+}
+
+#[test]
+fn commands_for_hosts_and_for_nodes_point_to_each_other() {
+    let hosts = Hosts::new(2);
+    let (site, _host) = (&hosts.site, hosts.start(1, ""));
+    let (host, node) = (site.list(1), format!("2={}", site.addresses[1]));
+    let run_node =
+        |data| site.service(&format!("node --id 2 --auto --cluster {node} --data {data}"));
+    let process = site.start("node", &mut run_node("node2"));
+    site.wait_for("node.out", "ready");
+    for line in ["status", "members", "backup --to copy", "backup --to copy --data node1"] {
+        hosts.fails(&format!("{line} --cluster {host}"), 2, "`hosts`, `group`");
+    }
+    hosts.fails("inspect --data node1", 2, "`hosts`, `group`");
+    hosts.fails(&format!("hosts --cluster {node}"), 2, "`raftctl status`");
+    drop(process);
+    site.fails(&mut run_node("node1"), 2, "host of many groups");
+    site.fails(&mut hosts.own("host --id 2"), 2, "group restore");
+    site.fails(&mut site.service("hosts"), 2, "unrecognized subcommand");
+}
+
+#[test]
+fn wrong_options_for_hosts_get_advice() {
+    let hosts = Hosts::new(2);
+    hosts.site.fails(&mut hosts.own("host --id 1 --auto"), 2, "does not take --auto");
+    hosts.site.fails(&mut hosts.own("host --id 3"), 2, "add it as 3=HOST:PORT");
+    hosts.site.fails(hosts.own("host --id 1").env_remove("RAFT_CLUSTER_ID"), 2, "a random one");
+    let _first = hosts.start(1, "");
+    hosts.fails("group create 1 --machine length --on 1", 1, "it has: <b>other, lengths");
+    let _foreign = hosts.start(2, " --cluster-id 00000000000000bb");
+    hosts.fails("group create 1 --machine lengths --on 1,2", 2, "cluster 00000000000000");
+}
