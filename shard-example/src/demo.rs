@@ -29,7 +29,8 @@ impl Drop for Host {
     }
 }
 
-pub(crate) async fn run(cluster: ClusterId) -> Result<()> {
+pub(crate) async fn run() -> Result<()> {
+    let cluster = ClusterId(ThreadRuntime::new().random());
     let (dir, mut ports, mut list) = (tempfile::tempdir()?, BTreeMap::new(), Vec::new());
     for id in 1..=4_u64 {
         let port = TcpListener::bind("127.0.0.1:0")?;
@@ -42,8 +43,9 @@ pub(crate) async fn run(cluster: ClusterId) -> Result<()> {
         fs::create_dir(&data)?;
         ports.remove(&id);
         let mut host = Command::new(env::current_exe()?);
+        raft_service::parts::variables().for_each(|name| _ = host.env_remove(name));
         host.args(
-            format!("host --hosts {list} --cluster-id {cluster} --id {id} --data").split(' '),
+            format!("host --cluster {list} --cluster-id {cluster} --id {id} --data").split(' '),
         );
         host.arg(data).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Host)
     };
@@ -94,7 +96,7 @@ pub(crate) async fn run(cluster: ClusterId) -> Result<()> {
         try_join_all((0..WRITERS).map(|number| write(clerk(), number, &writes, &is_over)));
     let (written, ()) = try_join(writers, operator).await?;
 
-    status(&list, hosts, false).await?;
+    status(&store, false).await?;
     let (mut reader, written) = (clerk(), Vec::from_iter(written.into_iter().flatten()));
     for (key, expected) in &written {
         let found = reader.get(key).await?;

@@ -1,56 +1,32 @@
-//! The command line of the store.
+//! The command line of the store. `raft-service` adds the commands that run and operate the hosts.
 
 mod demo;
 
 use std::io::{self, Write};
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use clap::{Parser, Subcommand};
-use raft_rsm::host::{GroupId, HostClient, HostOptions};
+use raft_rsm::host::GroupId;
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::{Cluster, ClusterId, ConnectOptions, NodeId, block_on, with_causes};
+use raft_rsm::{NodeId, with_causes};
+use raft_service::{ClientArgs, Failure, Service};
 use serde_json::json;
 use shard_example::{Clerk, Store, add_machines};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// A key/value store whose shards move between Raft groups
-#[derive(Parser)]
-#[command(after_help = "\
-Three hosts on one machine:
-  export SHARD_HOSTS=1=127.0.0.1:7201,2=127.0.0.1:7202,3=127.0.0.1:7203
-  for id in 1 2 3; do mkdir -p host$id; shard-example host --id $id --data host$id & done
+const ABOUT: &str = "\
+A key/value store whose shards move between Raft groups
+
+Start hosts as shown below, and then run:
   shard-example init --on 1,2,3
   shard-example join 1 --on 1,2,3
-  shard-example put greeting hello
+  shard-example put greeting hello";
 
-Exit codes: 0 success, 1 the key has no value, 2 any error")]
-struct Args {
-    /// All hosts: ID=HOST:PORT,...
-    #[arg(long, global = true, env = "SHARD_HOSTS")]
-    hosts: Option<Cluster>,
-    /// 16 hexadecimal digits. Give each store its own id, so that their hosts refuse each other
-    #[arg(long, global = true, env = "SHARD_CLUSTER_ID", default_value = "0000000000000001")]
-    cluster_id: ClusterId,
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Subcommand)]
+#[derive(clap::Subcommand)]
 enum Command {
     /// Write to a temporary store, while a host is added, another is killed, and shards move
     Demo,
-    /// Run a host until it is killed
-    Host {
-        /// The id of this host in --hosts
-        #[arg(long)]
-        id: u64,
-        /// Its directory, which must exist
-        #[arg(long)]
-        data: PathBuf,
-    },
     /// Create the controller, which assigns the shards to groups
     Init(On),
     /// Create a group, and move its share of the shards to it
@@ -61,30 +37,29 @@ enum Command {
         on: On,
     },
     /// Move all shards away from a group, and destroy it
-    Leave { group: u64 },
-    /// Move the replicas of a group, or replace one that was lost with its disk
-    Place {
+    Leave {
         group: u64,
         #[command(flatten)]
-        on: On,
+        client: ClientArgs,
     },
-    /// Move all replicas away from these hosts, which need not run
-    Drain {
-        #[arg(required = true)]
-        ids: Vec<u64>,
-    },
-    /// Print the replicas of each host, and the shards of each group
+    /// Print the number of shards of each group
     Status {
         /// Print a JSON object on each line
         #[arg(long)]
         json: bool,
+        #[command(flatten)]
+        client: ClientArgs,
     },
-    /// Print the value of a key
-    Get { key: String },
+    /// Print the value of a key. The exit code is 1 if it has none
+    Get {
+        key: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
     /// Set the value of a key
-    Put { key: String, value: String },
+    Put(Change),
     /// Append to the value of a key
-    Append { key: String, value: String },
+    Append(Change),
 }
 
 #[derive(clap::Args)]
@@ -92,65 +67,49 @@ struct On {
     /// The hosts of the group, such as 1,2,3
     #[arg(long, required = true, value_delimiter = ',', value_parser = |id: &str| id.parse().map(NodeId))]
     on: Vec<NodeId>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(clap::Args)]
+struct Change {
+    key: String,
+    value: String,
+    #[command(flatten)]
+    client: ClientArgs,
 }
 
 fn main() -> ExitCode {
-    block_on(run(Args::parse())).unwrap_or_else(|error| {
-        let _ = writeln!(io::stderr(), "error: {}", with_causes(&*error));
-        ExitCode::from(2)
-    })
+    let run = async |command| {
+        run(command).await.map_err(|error| match error.downcast() {
+            Ok(failure) => *failure,
+            Err(error) => Failure::environment(with_causes(&*error)),
+        })
+    };
+    Service::host(add_machines).about(ABOUT).commands(run).run()
 }
 
-async fn run(Args { hosts, cluster_id, command }: Args) -> Result<ExitCode> {
-    let list = || hosts.as_ref().ok_or("name the hosts with --hosts or SHARD_HOSTS");
-    let client = || list().map(|it| ConnectOptions::new(it).cluster_id(cluster_id).connect_hosts());
-    let store = || client().map(Store::new);
-    let clerk = || store().map(|store| Clerk::new(store, Arc::new(ThreadRuntime::new())));
+async fn run(command: Command) -> Result<()> {
+    let store = |client: ClientArgs| client.connect_hosts().map(Store::new);
+    let clerk = |client| store(client).map(|it| Clerk::new(it, Arc::new(ThreadRuntime::new())));
     match command {
-        Command::Demo => demo::run(cluster_id).await?,
-        Command::Host { id, data } => {
-            tracing_subscriber::fmt().with_ansi(false).with_writer(io::stderr).init();
-            add_machines(HostOptions::new(cluster_id, list()?, NodeId(id), data)).serve().await?;
-            say(format_args!("host {id} is ready"))?;
-            std::future::pending().await
+        Command::Demo => demo::run().await?,
+        Command::Init(On { on, client }) => store(client)?.init(&on).await?,
+        Command::Join { group, on } => store(on.client)?.join(GroupId(group), &on.on).await?,
+        Command::Leave { group, client } => store(client)?.leave(GroupId(group)).await?,
+        Command::Status { json, client } => status(&store(client)?, json).await?,
+        Command::Get { key, client } => {
+            say(clerk(client)?.get(&key).await?.ok_or(Failure::refused("the key has no value"))?)?
         }
-        Command::Init(On { on }) => store()?.init(&on).await?,
-        Command::Join { group, on } => store()?.join(GroupId(group), &on.on).await?,
-        Command::Leave { group } => store()?.leave(GroupId(group)).await?,
-        Command::Place { group, on } => client()?.place(GroupId(group), &on.on).await?,
-        Command::Drain { ids } => {
-            client()?.drain(&Vec::from_iter(ids.into_iter().map(NodeId))).await?
-        }
-        Command::Status { json } => status(list()?, client()?, json).await?,
-        Command::Get { key } => match clerk()?.get(&key).await? {
-            Some(value) => say(value)?,
-            None => return Ok(ExitCode::FAILURE),
-        },
-        Command::Put { key, value } => clerk()?.put(&key, &value).await?,
-        Command::Append { key, value } => _ = clerk()?.append(&key, &value).await?,
+        Command::Put(it) => clerk(it.client)?.put(&it.key, &it.value).await?,
+        Command::Append(it) => _ = clerk(it.client)?.append(&it.key, &it.value).await?,
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
-/// The hosts come first, because they answer even if the controller has no leader.
-async fn status(list: &Cluster, client: HostClient, as_json: bool) -> Result<()> {
+async fn status(store: &Store, as_json: bool) -> Result<()> {
     let print = |text: String, json: serde_json::Value| if as_json { say(json) } else { say(text) };
-    for (host, _) in list.addresses() {
-        let groups = client.groups(host).await;
-        if let Err(error) = &groups {
-            print(
-                format!("host {host}: {error}"),
-                json!({ "host": host, "problem": error.to_string() }),
-            )?;
-        }
-        for it in groups.unwrap_or_default() {
-            let json =
-                json!({ "host": host, "group": it.id, "leader": it.leader, "problem": it.problem });
-            let leader = it.leader.map_or("no leader".to_owned(), |id| format!("host {id} leads"));
-            print(format!("host {host}, group {}: {}", it.id, it.problem.unwrap_or(leader)), json)?;
-        }
-    }
-    let (counts, is_moving) = Store::new(client).distribution().await?;
+    let (counts, is_moving) = store.distribution().await?;
     for (group, shards) in counts {
         print(
             format!("group {group}: {shards} shards"),

@@ -27,7 +27,7 @@ fn commands_move_a_shard_of_several_chunks() {
     let (dir, hosts) = (tempfile::tempdir().unwrap(), free_members(1));
     let command = |line: &str| {
         let mut command = Command::new(PROGRAM);
-        command.args(line.split(' ')).env("SHARD_HOSTS", &hosts).current_dir(dir.path());
+        command.args(line.split(' ')).env("RAFT_CLUSTER", &hosts).current_dir(dir.path());
         command
     };
     let run = |line: &str| Ran::of(&mut command(line)).ok().text().to_owned();
@@ -36,7 +36,7 @@ fn commands_move_a_shard_of_several_chunks() {
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.code() == Some(code) && error.contains(words), "{words}: {error}");
     };
-    let _host = Process::start(&mut command("host --id 1 --data ."));
+    let _host = Process::start(&mut command("host --id 1 --data . --cluster-id 0000000000000001"));
     fails("get a", 2, "`init` creates");
     run("init --on 1");
     fails("get a", 2, "add one with `join`");
