@@ -10,6 +10,9 @@ use serde_json::{Value, json};
 use crate::node::starting::StartArgs;
 use crate::stdio::{finish, one_line, tell_error};
 
+/// These words are in each error of the library that has found a host in place of a single node.
+pub(crate) const OF_HOST: &str = "host of many groups";
+
 /// Why a command failed, in one line that says what failed, where, and what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
@@ -82,16 +85,16 @@ pub(crate) fn with_hint(message: &str) -> String {
     let hints = [
         ("this node requires TLS", "; set --tls or RAFT_TLS to the folder of a certificate"),
         ("does not start with a frame header", "; is this the HTTP port? Use the port of Raft"),
-        (
-            "host of many groups",
-            "; hosts have the commands `hosts`, `group` and `drain` of raftctl",
-        ),
+        (OF_HOST, "; hosts have the commands `hosts`, `group` and `drain` of raftctl"),
         ("is a single node", "; for single nodes, use `raftctl status`"),
         ("belongs to a single node", "; see `raftctl group restore --help`"),
     ];
     let hints = hints.into_iter().filter(|(sign, _)| message.contains(sign));
-    let reworded = (message.replace("; use `ConnectOptions::connect_hosts`", ""))
-        .replace("`HostOptions::groups_max`", "--groups-max");
+    let reworded = (message.replace(
+        ", and the request names none of them or is too new; use `ConnectOptions::connect_hosts`",
+        "",
+    ))
+    .replace("`HostOptions::groups_max`", "--groups-max");
     hints.fold(reworded, |message, (_, hint)| message + hint)
 }
 

@@ -37,7 +37,8 @@ Without TLS, any program that reaches a node has all rights: see `{program} cert
 
 const EXAMPLE_OF_HOSTS: &str = "\
 Three hosts on one machine (run each host in its own terminal):
-  export RAFT_CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103 RAFT_CLUSTER_ID=6f1c02d49be37a55
+  export RAFT_CLUSTER=1=127.0.0.1:7101,2=127.0.0.1:7102,3=127.0.0.1:7103
+  export RAFT_CLUSTER_ID=6f1c02d49be37a55
   mkdir host1 host2 host3
   {program} host --id 1 --data host1
   {program} host --id 2 --data host2

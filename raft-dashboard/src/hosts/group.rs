@@ -74,7 +74,8 @@ impl Group {
             let text = match self.answers.get(&host) {
                 Some(Ok(_)) => return None,
                 Some(Err(GroupError::Unknown(_))) => {
-                    "has no replica; run `group repair`".to_owned()
+                    "has no replica; repeat an interrupted `group create`, or run `group repair`"
+                        .to_owned()
                 }
                 Some(Err(GroupError::Destroyed(_))) => {
                     "has destroyed the group; repeat `group destroy`".to_owned()

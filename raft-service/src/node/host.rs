@@ -26,8 +26,9 @@ const ONLY_FOR_NODES: [(&[&str], &str); 4] = [
 ];
 
 const HELP: &str = "\
-Example, with the same line on each machine and for each start:
-  export RAFT_CLUSTER=1=10.0.0.1:7101,2=10.0.0.2:7101,3=10.0.0.3:7101 RAFT_CLUSTER_ID=6f1c02d49be37a55
+Example, for the first start and for all later ones:
+  export RAFT_CLUSTER=1=10.0.0.1:7101,2=10.0.0.2:7101,3=10.0.0.3:7101
+  export RAFT_CLUSTER_ID=6f1c02d49be37a55
   {program} host --id 1 --data /var/lib/db --tls 'certs/node{id}' --http 0.0.0.0:8101
 
 A host with an empty directory has no groups: see `{program} group --help`. To add a host, start it with a --cluster that \

@@ -127,6 +127,9 @@ impl Common {
     async fn connect(&self, needed: &[NodeId]) -> Result<(HostClient, Survey), Failure> {
         let (client, survey) = self.survey().await?;
         let problem = |host| match survey.0.get(host) {
+            _ if needed.iter().filter(|it| *it == host).count() > 1 => {
+                Some(format!("host {host} is named twice"))
+            }
             Some(Ok(_)) => None,
             Some(Err(error)) => Some(format!("host {host} must run for this command: {error}")),
             None => Some(format!("host {host} is not in --cluster; add it as {host}=HOST:PORT")),

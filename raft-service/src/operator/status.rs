@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::view::{
     Reachable, Survey, SurveyArgs, Warning, catch_up, freshest, is_refused, log_end_cell, reason,
 };
-use crate::failure::{Failure, with_hint};
+use crate::failure::{Failure, OF_HOST, with_hint};
 use crate::output::{self, print_line};
 use crate::report::{refused, role, status_json, warnings};
 use crate::stdio::tell;
@@ -43,6 +43,12 @@ pub(super) async fn status(args: StatusArgs) -> Result<(), Failure> {
     let mut survey = Survey::of(&nodes).await?;
     survey.ask_each_cluster().await;
     let (rows, disagreements) = (rows(&survey), survey.warnings());
+    let is_host = |row: &Row<'_>| row.status.as_ref().is_err_and(|it| reason(it).contains(OF_HOST));
+    if let Some(Row { address, .. }) = rows.iter().find(|row| is_host(row))
+        && rows.iter().all(|row| row.status.is_err())
+    {
+        return Err(Failure::environment(format!("{address} is a {OF_HOST}")));
+    }
     if json {
         let objects = rows.iter().map(|row| row_json(row, &disagreements));
         print_line(&Value::from_iter(objects).to_string())?;

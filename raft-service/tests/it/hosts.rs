@@ -180,7 +180,7 @@ fn host_has_the_same_metrics_with_any_number_of_groups() {
     };
     let without_groups = names();
     hosts.json("group create 1-260 --machine lengths --on 1");
-    hosts.json(&format!("group create {BROKEN} --machine <b>other --on 1"));
+    hosts.fails(&format!("group create {BROKEN} --machine <b>other --on 1"), 2, "no leader");
     hosts.fails("group create 0 --machine lengths --on 1", 1, "--groups-max");
     hosts.shows("hosts", r#""asleep":260,"groups_with_leader":260"#);
     hosts.shows("hosts", "has panicked");
@@ -195,7 +195,8 @@ fn host_has_the_same_metrics_with_any_number_of_groups() {
         let answer = || Some(http.get(&format!("/v1/groups/{id}"))).filter(|it| it.status != 503);
         eventually("an answer", answer).json(status)
     };
-    assert_eq!(group(7, 200)["leader"], 1);
+    let replica = group(7, 200)["replicas"][0].take();
+    assert_eq!((&replica["leader"], &replica["asleep"]), (&json!(1), &json!(true)));
     assert_eq!(group(0, 404)["error"]["code"], "no-group");
     http.get("/v1/groups/x").refused(400, "bad-group");
     http.get("/readyz").json(200);
@@ -213,7 +214,7 @@ fn page_of_a_host_shows_a_group_that_needs_attention() {
     let Some(browser) = Browser::start() else { return };
     let hosts = Hosts::new(2);
     let (_process, http) = hosts.start(1, "");
-    hosts.json(&format!("group create 1,{BROKEN} --machine <b>other --on 1"));
+    hosts.fails(&format!("group create 1,{BROKEN} --machine <b>other --on 1"), 2, "created 1 of 2");
     browser.open(&format!("http://{}/", http.address));
     browser.shows("#host-2", "unreachable");
     browser.shows("#groups .big", "1");
@@ -283,6 +284,7 @@ fn wrong_options_for_hosts_get_advice() {
     hosts.site.fails(hosts.own("host --id 1").env_remove("RAFT_CLUSTER_ID"), 2, "a random one");
     let _first = hosts.start(1, "");
     hosts.fails("group create 1 --machine length --on 1", 1, "it has: <b>other, lengths");
+    hosts.fails("group restore 1 --from backup --machine lengths --on 1,1", 2, "named twice");
     let _foreign = hosts.start(2, " --cluster-id 00000000000000bb");
     hosts.fails("group create 1 --machine lengths --on 1,2", 2, "cluster 00000000000000");
 }

@@ -1,20 +1,23 @@
 //! The commands that create, move, repair and destroy groups.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use raft_dashboard::hosts::{Group, counted};
 use raft_rsm::NodeId;
-use raft_rsm::host::{GroupError, GroupId};
+use raft_rsm::host::{GroupError, GroupId, HostClient};
 
 use super::list::summaries;
 use super::progress::Progress;
-use super::{Common, NewGroup, host};
+use super::{Common, NewGroup, host, warn};
 use crate::command_line::named;
 use crate::failure::Failure;
 
 /// The most groups that one command line can name.
 const NAMED_MAX: usize = 1_000_000;
+
+const ASK_AGAIN: Duration = Duration::from_millis(200);
 
 const GROUPS_HELP: &str = "The ids of the groups, such as 7 or 1-100,250";
 
@@ -40,7 +43,8 @@ fn groups(text: &str) -> Result<Groups, String> {
 
 #[derive(Debug, Args)]
 #[command(after_help = named("\
-Choose ids that no group has had. A repeated command leaves its groups and their data as they are.
+Choose ids that no group has had. The command waits until each group has a leader. A \
+repeated command leaves its groups and their data as they are.
 
 Example:
   {program} group create 1-100 --machine counter --on 1,2,3"))]
@@ -55,8 +59,36 @@ pub(crate) struct CreateArgs {
 
 pub(super) async fn create(CreateArgs { groups, new, common }: CreateArgs) -> Result<(), Failure> {
     let client = new.connect(&common).await?;
-    let create = async |id| client.create_named(id, &new.machine, &new.on).await;
+    let create = async |id| {
+        client.create_named(id, &new.machine, &new.on).await?;
+        // The wait limits the number of elections at a time. Too many of them overload the hosts.
+        with_leader(&client, id, &common).await.map(drop)
+    };
     Progress::new("created").each(&common, &groups.0, create).await
+}
+
+/// Waits until a group has a leader, unless none of its replicas runs.
+async fn with_leader(
+    client: &HostClient,
+    id: GroupId,
+    common: &Common,
+) -> Result<Group, GroupError> {
+    let began = Instant::now();
+    loop {
+        let is_late = began.elapsed() >= common.timeout;
+        match Group::of(client, id).await {
+            Ok(group) if group.leader.is_some() => return Ok(group),
+            Ok(group) if is_late || group.replicas().all(|(_, it)| it.problem.is_some()) => {
+                return Err(GroupError::Unavailable(format!(
+                    "group {id} exists, but has no leader; see `group show {id}`"
+                )));
+            }
+            Err(error) if is_late || !matches!(error, GroupError::Unavailable(_)) => {
+                return Err(error);
+            }
+            Ok(_) | Err(_) => tokio::time::sleep(ASK_AGAIN).await,
+        }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -99,13 +131,9 @@ pub(super) async fn repair(common: Common) -> Result<(), Failure> {
     let (client, survey) = common.connect(&[]).await?;
     let mut groups = summaries(&client, &survey).await?;
     groups.retain(|_, it| it.needs_repair(&survey));
-    let repair = async |id| match Group::of(&client, id).await? {
-        // Only the leader is sure to know the current voters.
-        group if group.leader.is_some() => client.place(id, &group.voters()).await,
-        _ => {
-            Err(GroupError::Unavailable(format!("group {id} has no leader; see `group show {id}`")))
-        }
-    };
+    // Only the leader is sure to know the current voters.
+    let repair =
+        async |id| client.place(id, &with_leader(&client, id, &common).await?.voters()).await;
     Progress::new("repaired").each(&common, &Vec::from_iter(groups.into_keys()), repair).await
 }
 
@@ -170,6 +198,9 @@ pub(crate) struct DrainArgs {
 pub(super) async fn drain(DrainArgs { hosts, mut common }: DrainArgs) -> Result<(), Failure> {
     let others = common.cluster.addresses().map(|(id, _)| id).filter(|id| !hosts.contains(id));
     let (mut client, survey) = common.connect(&Vec::from_iter(others)).await?;
+    for host in hosts.iter().filter(|host| !survey.0.contains_key(host)) {
+        warn(&format!("host {host} is not in --cluster, so it counts as lost"));
+    }
     if survey.0.values().any(Result::is_err) {
         // Each step of each move would wait for a host that hangs.
         let running =
