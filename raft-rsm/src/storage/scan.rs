@@ -43,7 +43,17 @@ impl Scan {
         owner: &Owner,
         database: Option<LogIndex>,
     ) -> Result<Scan, StorageError> {
+        // Only the files of a shared log have a hyphen in their names.
+        let is_shared = |names: Vec<String>| names.iter().any(|name| name.contains('-'));
         let mut log = Replay::read(fs, &dir.join(LOG), owner)?;
+        if log.state.is_none()
+            && dir.ends_with(super::shared::SHARED)
+            && fs.list(&dir.join(LOG)).is_ok_and(is_shared)
+        {
+            let problem =
+                "it is the log of a host of many groups; start the host, and back up a group";
+            return Err(StorageError::refused(dir, problem));
+        }
         let snapshots = dir.join(SNAPSHOTS);
         let Verified { intact: snapshot, damaged } = snapshots::verify(fs, &snapshots, database)?;
         let (damaged_snapshots, errors): (_, Vec<_>) = damaged.into_iter().unzip();

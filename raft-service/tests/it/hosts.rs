@@ -268,6 +268,7 @@ fn commands_for_hosts_and_for_nodes_point_to_each_other() {
     for line in ["status", "members", "backup --to copy", "backup --to copy --data node1"] {
         hosts.fails(&format!("{line} --cluster {host}"), 2, "`hosts`, `group`");
     }
+    hosts.fails("inspect --data node1/shared", 2, "`hosts`, `group`");
     hosts.fails("inspect --data node1", 2, "`hosts`, `group`");
     hosts.fails(&format!("hosts --cluster {node}"), 2, "`raftctl status`");
     drop(process);
