@@ -1,13 +1,16 @@
-//! Tests of [`router`] in a browser. Without Chromium on the `PATH`, they are skipped.
+//! Tests of the routers. Without Chromium on the `PATH`, those that need a browser are skipped.
 
+use std::io::Write;
+
+use raft_rsm::host::HostOptions;
 use raft_rsm::testing::Counter;
-use raft_rsm::{block_on, connect};
+use raft_rsm::{ClusterId, NodeId, block_on, connect};
 use test_support::Browser;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
 use crate::testing::leader;
-use crate::{Raft, Router, router};
+use crate::{Raft, Router, host_router, router};
 
 /// Mounts the router at `path` of a service with its own state, and opens the page for `test`.
 fn with_page(path: &str, test: impl FnOnce(&Browser, &Raft<Counter>)) {
@@ -53,4 +56,27 @@ fn narrow_page_has_readable_chart_labels() {
         );
         assert!(pixels.as_f64().unwrap() >= 9.5, "{pixels}");
     });
+}
+
+#[test]
+fn router_of_a_host_serves_page_metrics_and_groups() {
+    let (dir, runtime) = (tempfile::tempdir().unwrap(), Runtime::new().unwrap());
+    let (hosts, _entered) = (test_support::free_members(1).parse().unwrap(), runtime.enter());
+    let host =
+        block_on(HostOptions::new(ClusterId(1), &hosts, NodeId(1), dir.path()).serve()).unwrap();
+    let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    let address = listener.local_addr().unwrap();
+    runtime.spawn(
+        axum::serve(listener, Router::new().nest("/raft", host_router(&host))).into_future(),
+    );
+    for (path, text) in
+        [("", "Raft hosts"), ("/metrics", "\nraft_host_replicas 0\n"), ("/v1/groups/7", "no-group")]
+    {
+        test_support::eventually(text, || {
+            let mut socket = std::net::TcpStream::connect(address).unwrap();
+            write!(socket, "GET /raft{path} HTTP/1.0\r\n\r\n").unwrap();
+            std::io::read_to_string(socket).unwrap().contains(text).then_some(())
+        });
+    }
+    block_on(host.shutdown());
 }
