@@ -34,7 +34,7 @@ Example, for the first start and for all later ones:
 A host with an empty directory has no groups: see `{program} group --help`. To add a host, start it with a --cluster that \
 lists it too. The options for timing and snapshots apply to each group.
 
-The line `ready: ...` on stdout means that the host listens. It first waits for up to 30 seconds while its replicas start. \
+The line `ready: ...` on stdout means that the host listens. It first waits for a while until its replicas have started. \
 The host logs to stderr, and RUST_LOG sets the log level. SIGTERM and SIGINT stop it after it has transferred its \
 leaderships. If its disk fails, it exits with code 2. Under systemd, use Type=notify. See docs/operating-hosts.md.";
 
