@@ -145,7 +145,11 @@ fn read(stream: &Arc<TcpStream>, events: &Sender<Event>) -> Result<()> {
     Ok(())
 }
 
-fn write(engine: &Engine, queued: &Receiver<(LogBatch, Readies)>, events: &Sender<Event>) -> Result<()> {
+fn write(
+    engine: &Engine,
+    queued: &Receiver<(LogBatch, Readies)>,
+    events: &Sender<Event>,
+) -> Result<()> {
     for (mut batch, readies) in queued {
         engine.write(&mut batch, true)?;
         events.send(Event::Synced(readies))?;

@@ -151,17 +151,26 @@ impl Hosts {
 
     /// Waits until all replicas on these hosts sleep, and follow one of these hosts.
     pub(super) async fn until_asleep(&self, hosts: &[NodeId]) -> Result<()> {
-        let (began, count) = (Instant::now(), self.groups.len());
+        let count = self.groups.len();
         let sleeps = |it: &HostStatus| {
             let led: usize = hosts.iter().filter_map(|host| it.leaders.get(host)).sum();
             it.asleep == count && led == count
         };
+        self.until(hosts, sleeps).await
+    }
+
+    pub(super) async fn until(
+        &self,
+        hosts: &[NodeId],
+        is_ready: impl Fn(&HostStatus) -> bool,
+    ) -> Result<()> {
+        let (began, count) = (Instant::now(), self.groups.len());
         loop {
             let statuses = try_join_all(hosts.iter().map(|id| self.client.status(*id))).await;
-            if statuses.as_ref().is_ok_and(|all| all.iter().all(sleeps)) {
+            if statuses.as_ref().is_ok_and(|all| all.iter().all(&is_ready)) {
                 return Ok(());
             }
-            ensure!(began.elapsed() < WAIT_MAX, "the groups do not sleep: {statuses:?}");
+            ensure!(began.elapsed() < WAIT_MAX, "the hosts do not settle: {statuses:?}");
             sleep(Duration::from_millis(5 + count as u64 / 200)).await;
         }
     }

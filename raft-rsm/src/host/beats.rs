@@ -56,7 +56,8 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
         parts.routes.disk_hangs.store(disk_hangs, Ordering::Relaxed);
         host.contacts.beat_all(timeout, is_stuck || disk_hangs);
         drop(parts);
-        runtime.sleep(interval).await;
+        // A host without replicas expects the default.
+        runtime.sleep(interval.min(defaults.heartbeat_interval)).await;
     }
 }
 

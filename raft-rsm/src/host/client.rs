@@ -19,6 +19,7 @@ use futures::future::join_all;
 use raft_core::{Configuration, EntryId, Member, NodeId};
 
 use super::connector::Hosts;
+use super::groups::ids;
 use super::protocol::{self, Answer, Change, LISTED_MAX, Outcome, Request};
 use super::{GroupError, GroupId, GroupStatus, HostStatus, name_of};
 use crate::transport::Connector;

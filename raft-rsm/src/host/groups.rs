@@ -373,7 +373,12 @@ impl Groups {
             })
             .await
         };
-        self.follow(group, restored.await.map_err(|error| refused(&error))?);
+        let restored = restored.await;
+        // After a failure of the log, only a restart shows whether the replica exists.
+        if restored.is_err() && self.parts.log.problem().is_none() {
+            let _ = self.without_files(group).await;
+        }
+        self.follow(group, restored.map_err(|error| refused(&error))?);
         Ok(())
     }
 

@@ -48,13 +48,17 @@ async fn figures(count: usize, idle_for: Duration) -> Result<Figures> {
 
     let leader = hosts.groups[0].status(IDS[0]).await?.leader;
     let killed = IDS.iter().position(|id| Some(*id) == leader).context("group 0 has no leader")?;
+    let leaders = hosts.client.status(IDS[killed]).await?.leaders;
     figures.extend(failover(&mut hosts, killed).await?);
     figures.push(("kill: KiB for a replica on a survivor", kib(&hosts, (killed + 1) % 3)?));
 
     let began = Instant::now();
     hosts.servers.restart(killed)?;
-    hosts.until_asleep(&IDS).await?;
-    figures.push(("restart: s until all groups sleep", began.elapsed().as_secs_f64()));
+    hosts.until(&[IDS[killed]], |it| it.leaders.values().sum::<usize>() == count).await?;
+    figures
+        .push(("restart: s until all its replicas know a leader", began.elapsed().as_secs_f64()));
+    hosts.until(&IDS, |it| it.leaders == leaders).await?;
+    figures.push(("restart: s until it leads its groups again", began.elapsed().as_secs_f64()));
     figures.push(("restart: KiB for a replica", kib(&hosts, killed)?));
     hosts.check(count as u64 + 1).await.map(|()| figures)
 }

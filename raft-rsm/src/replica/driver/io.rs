@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::channel::oneshot;
-use futures::future::{BoxFuture, MaybeDone, OptionFuture, select};
+use futures::future::{BoxFuture, Either, MaybeDone, OptionFuture, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use raft_core::{Fetch, Fetched, NodeId, Write, WriteId};
@@ -21,7 +22,7 @@ use crate::replica::applier::{Applier, Frozen};
 use crate::replica::handle::{Handle, StopGuard};
 use crate::replica::intake::Completion;
 use crate::replica::snapshot_transfer::receiving::{Chunks, Receiving};
-use crate::replica::snapshot_transfer::sending::{Answers, Sending};
+use crate::replica::snapshot_transfer::sending::{Answers, Sending, TransferResult};
 use crate::replica::tasks::Tasks;
 use crate::status::Status;
 use crate::storage::StorageError;
@@ -225,7 +226,16 @@ impl Io {
         };
         let turn = OptionFuture::from(self.host.as_ref().map(|host| host.sending.acquire()));
         self.spawn("snapshot sender", async move {
-            let _permit = turn.await;
+            let _permit = match select(turn, pin!(sending.answers.cancelled())).await {
+                Either::Left((permit, _)) => permit,
+                Either::Right(_) => {
+                    return Completion::SnapshotSent {
+                        to,
+                        transfer,
+                        result: Ok(TransferResult::Failed),
+                    };
+                }
+            };
             let result = match frozen {
                 Some(frozen) => sending.stream(frozen).boxed().await,
                 None => sending.run().boxed().await,

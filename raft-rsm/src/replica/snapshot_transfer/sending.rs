@@ -78,7 +78,7 @@ impl Answers {
         self.is_cancelled.load(Ordering::Relaxed)
     }
 
-    async fn cancelled(&self) {
+    pub(crate) async fn cancelled(&self) {
         Watcher::new(&self.latest).until(|_| self.is_cancelled()).await;
     }
 

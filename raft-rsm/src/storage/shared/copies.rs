@@ -32,6 +32,14 @@ impl GroupStorage {
     /// Opens a copy of the replica. Its files have no names any more, so they vanish with the result.
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
         let Env { fs, runtime, .. } = &self.log.env;
+        let image_bytes = self.open_image()?.map_or(0, |image| image.len_bytes());
+        let bytes = image_bytes.saturating_add(self.with(|group, _| group.log_bytes())?);
+        if bytes >= self.log.usage().room_bytes {
+            let problem = format!(
+                "a backup needs room for {bytes} bytes on the disk of the host; free some space"
+            );
+            return Err(StorageError::refused(&self.dir(), problem));
+        }
         for _ in 0..ATTEMPTS_MAX {
             let dir = self.log.groups_dir().join(format!("{EXPORT}{:016x}", runtime.random()));
             create_dirs(&**fs, &dir)?;

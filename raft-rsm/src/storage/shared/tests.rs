@@ -268,6 +268,39 @@ fn full_disk_delays_writes_and_refuses_snapshots() {
 }
 
 #[test]
+fn deletion_passes_entries_that_do_not_fit() {
+    let disk = TestDisk::new(0);
+    let host = Host::open(&disk).unwrap();
+    let [large, _] = [1, 2].map(|group| host.create(GroupId(group)));
+    disk.set_free_bytes(Some(1000));
+    let mut waiting = large.write(write_of(2, &[7; 10_000]));
+    assert!(host.try_run(&mut waiting).is_none());
+    host.run(host.log.delete(GroupId(2), b"destroyed")).unwrap();
+    disk.set_free_bytes(None);
+    host.run(waiting).unwrap();
+    drop((large, host));
+    disk.crash();
+    let views = Host::open(&disk).unwrap().views().into_values();
+    assert_eq!(Vec::from_iter(views.map(|it| Some(it?.entries.len()))), [Some(2), None]);
+}
+
+#[test]
+fn full_disk_refuses_a_backup_and_ends_without_a_write() {
+    let disk = TestDisk::new(0);
+    let host = Host::open(&disk).unwrap();
+    let group = host.create(GroupId(1));
+    let check = || (0..2).for_each(|_| _ = host.log.flush(&mut lock(&host.log.writer), true));
+    disk.set_free_bytes(Some(0));
+    let sections = Sections::default().with_write(GroupId(1), write_of(2, &[7; 10_000])).unwrap();
+    assert!(host.log.write_now(sections, &group.lease).unwrap_err().is_full());
+    check();
+    assert!(group.export().err().unwrap().to_string().contains("needs room"));
+    disk.set_free_bytes(None);
+    check();
+    assert!(host.log.usage().room_bytes > 0);
+}
+
+#[test]
 fn group_cannot_start_while_its_earlier_write_waits() {
     let host = Host::open(&TestDisk::new(0)).unwrap();
     let storage = host.create(GroupId(1));

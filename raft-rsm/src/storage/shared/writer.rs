@@ -1,6 +1,6 @@
 //! Appends the waiting changes of all groups as one record, with one sync. All methods block.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::{io, mem};
@@ -71,7 +71,7 @@ pub(super) struct Writer {
     lengths: BTreeMap<u64, u64>,
     pub(super) marker: MarkerFile,
     reserve: Reserve,
-    /// The changes of the next record. They stay here while the disk is full.
+    /// The changes of the next record.
     batch: Vec<Request>,
     /// Whether the sync marker must be durable before the next answers, because they report a vote.
     syncs_marker: bool,
@@ -175,9 +175,11 @@ impl Writer {
             self.take_requests(log);
             let step = self.plan_moves(log)?;
             if self.batch.is_empty() && step.is_none() {
+                // The caller of a write that did not fit may have given up.
+                self.end_shortage();
                 return Ok(Some(false));
             }
-            if !self.append(log, step)? {
+            if !self.append(log, step)? && !self.append_without_data(log)? {
                 return Ok(None);
             }
         }
@@ -193,9 +195,7 @@ impl Writer {
             self.marker.sync()?;
             self.usage.syncs += 1;
         }
-        if mem::take(&mut self.is_full) {
-            self.reserve.was_enough();
-        }
+        self.end_shortage();
         self.is_synced = false;
         self.publish(log);
         self.batch.drain(..).for_each(|request| request.answer(Ok(())));
@@ -205,6 +205,32 @@ impl Writer {
             self.measure_room(log);
         }
         Ok(Some(true))
+    }
+
+    fn end_shortage(&mut self) {
+        if mem::take(&mut self.is_full) {
+            self.reserve.was_enough();
+        }
+    }
+
+    /// Lets votes, compactions and deletions pass the entries of other groups that do not fit on the disk.
+    /// They may free the space for these entries. Returns whether it has written a record.
+    fn append_without_data(&mut self, log: &SharedLog) -> Result<bool, StorageError> {
+        let (mut queue, mut blocked) = (lock(&log.queue), BTreeSet::new());
+        let may_pass = |Request { sections, .. }: &Request| {
+            let group = sections.list.first().map(|section| section.group);
+            if !sections.data.is_empty() {
+                blocked.insert(group);
+            }
+            !blocked.contains(&group)
+        };
+        let all = self.batch.drain(..).chain(mem::take(&mut queue.requests));
+        let (passing, waiting): (Vec<_>, _) = all.partition(may_pass);
+        queue.requests = waiting.into();
+        drop(queue);
+        self.add_to_batch(log, passing);
+        let step = self.plan_moves(log)?;
+        Ok((!self.batch.is_empty() || step.is_some()) && self.append(log, step)?)
     }
 
     fn take_requests(&mut self, log: &SharedLog) {
@@ -218,8 +244,12 @@ impl Writer {
             taken.push(request);
         }
         drop(queue);
+        self.add_to_batch(log, taken);
+    }
+
+    fn add_to_batch(&mut self, log: &SharedLog, requests: Vec<Request>) {
         let index = lock(&log.index);
-        for request in taken {
+        for request in requests {
             match request.check(&index) {
                 Ok(is_vote) => {
                     self.syncs_marker |= is_vote;
