@@ -270,6 +270,7 @@ mod tests {
         peers.limit_votes(&mut state);
         let target = state.node.configuration().with_learner(Member::new(NodeId(4), "new:1"));
         state.node.change_membership(&target).unwrap();
+        state.node.drain(&mut raft_core::Effects::default());
         let mut admits = |from, message| {
             let (to, incarnation, term) = (NodeId(1), Incarnation(0), state.node.term());
             let envelope = Envelope { from, incarnation, is_meant: true, to, term, message };
