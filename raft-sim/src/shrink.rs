@@ -1,7 +1,9 @@
 //! [`shrink`] looks for a smaller run that fails in the same way.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use crate::Random;
 use crate::plan::{Bounds, Plan, PlanError};
 use crate::simulation::{Failure, Violated};
 use crate::swarm::Subject;
@@ -9,6 +11,9 @@ use crate::workload::Workload;
 
 /// The maximum number of runs that are tried.
 const TRIES_MAX: usize = 300;
+
+/// The maximum number of random selections of faults that are drawn.
+const SELECTIONS_MAX: usize = 150;
 
 /// The time limit of the search, after which it begins no further run. A single run takes half a
 /// minute if a state machine loops forever.
@@ -61,6 +66,7 @@ pub fn shrink<W: Workload>(
     // fewer operations, the remaining ones would happen at other times.
     exact.pause = Some(plan.pause);
     exact.keep = Some(plan.faults.iter().map(|planned| planned.number).collect());
+    let mut all_faults = exact.keep.clone();
     let checker = violated.violation.checker.clone();
     let best = (exact, violated);
     let began = Instant::now();
@@ -76,6 +82,7 @@ pub fn shrink<W: Workload>(
         search.attempt(|bounds| bounds.faults.restores = false);
         search.attempt(|bounds| bounds.faults.automatic_starts = false);
         search.fewer_faults();
+        all_faults.take().into_iter().for_each(|all| search.any_half_of(all));
         search.fewer_nodes();
         search.fewer_clients();
         search.fewer_operations();
@@ -157,6 +164,24 @@ impl<W: Workload> Search<'_, W> {
                 }
             }
             chunk /= 2;
+        }
+    }
+
+    /// If more than half of the faults remain, tries random selections of at most half of them. A
+    /// violation can disappear by chance without any one fault, and still occur without many of them.
+    fn any_half_of(&mut self, mut all: Vec<usize>) {
+        let (half, mut random) = (all.len() / 2, Random::new(self.seed));
+        let mut tried = BTreeSet::new();
+        for _ in 0..SELECTIONS_MAX {
+            if half == 0 || self.size().0 <= half {
+                return;
+            }
+            random.shuffle(&mut all);
+            let mut keep = all[..half - random.index(half.div_ceil(2))].to_vec();
+            keep.sort_unstable();
+            if tried.insert(keep.clone()) {
+                self.attempt(|bounds| bounds.keep = Some(keep));
+            }
         }
     }
 
