@@ -65,7 +65,7 @@ struct Host {
     groups: Vec<Group>,
     /// The groups that have had an input in this round.
     stepped: Vec<usize>,
-    /// The groups that have answered a command since their last heartbeat.
+    /// The groups whose followers may not know of the last commit.
     awake: HashSet<usize>,
     batch: LogBatch,
     readies: Readies,
@@ -102,8 +102,12 @@ fn main() -> Result<()> {
     loop {
         if beat_at.elapsed() >= HEARTBEAT_EACH {
             beat_at = Instant::now();
-            host.awake.iter().for_each(|group| host.groups[*group].core.ping());
-            host.stepped.extend(host.awake.drain());
+            host.stepped.extend(&host.awake);
+            host.awake.retain(|group| {
+                let raft = &mut host.groups[*group].core.raft;
+                raft.ping();
+                raft.prs().iter().any(|(_, peer)| peer.matched < raft.raft_log.committed)
+            });
         }
         mem::take(&mut host.stepped).into_iter().try_for_each(|group| host.drain(group))?;
         if !host.readies.is_empty() && !mem::replace(&mut host.is_writing, true) {
