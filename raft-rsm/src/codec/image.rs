@@ -104,12 +104,14 @@ pub(crate) struct Counting<W> {
     pub(crate) bytes_max: u64,
     /// Whether a write has found the disk full. A state machine may replace this error by its own.
     pub(crate) is_full: bool,
+    /// Whether `bytes_max` was the cause.
+    pub(crate) is_at_limit: bool,
 }
 
 impl<W: Write> Write for Counting<W> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         if self.bytes.saturating_add(data.len() as u64) > self.bytes_max {
-            self.is_full = true;
+            (self.is_full, self.is_at_limit) = (true, true);
             return Err(io::ErrorKind::StorageFull.into());
         }
         let written = self.inner.write(data).inspect_err(|error| self.is_full |= is_full(error))?;

@@ -193,3 +193,10 @@ fn swarm_of_seeds_160_to_239_has_no_violation() {
 fn swarm_of_seeds_240_to_319_has_no_violation() {
     swarm(240..320);
 }
+
+/// Another program fills the disk for a moment, while a leader with a database writes a snapshot for its
+/// followers. The leader must not wait for more space than the disk had before.
+#[test]
+fn snapshot_is_repeated_soon_after_a_briefly_full_disk() {
+    subject().run(9_112_586, &Bounds::default(), None).unwrap();
+}

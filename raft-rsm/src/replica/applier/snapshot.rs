@@ -183,10 +183,14 @@ fn write_image(
     content: impl FnOnce(&mut dyn Write) -> io::Result<Result<(), StopReason>>,
 ) -> Result<Report, StopReason> {
     let last = meta.last;
-    let failed = |error: &dyn std::error::Error, is_full: bool, written_bytes| match is_full {
+    let failed = |error: &dyn std::error::Error, is_full: bool, written_bytes: u64| match is_full {
         true => {
-            // Reports more than the free space, so the next attempt waits for more space.
-            let written_bytes = free_bytes.map_or(written_bytes, |free| free.saturating_add(1));
+            // Reports more than the free space, so the next attempt waits for more space. But if the
+            // image has used little of it, another program has filled the disk.
+            let near_bytes =
+                written_bytes.saturating_add(IMAGE_BUFFER_BYTES as u64).saturating_mul(2);
+            let used = free_bytes.filter(|free| *free <= near_bytes);
+            let written_bytes = used.map_or(written_bytes, |free| free.saturating_add(1));
             Ok(Report::SnapshotDoesNotFit { written_bytes })
         }
         false => Err(StopReason::Storage {
@@ -198,12 +202,13 @@ fn write_image(
         Err(error) => return failed(&error, error.is_full(), 0),
     };
     let bytes_max = free_bytes.map_or(u64::MAX, |free| free - free / FREE_LEFT_PART);
-    let counting = Counting { inner, bytes: 0, bytes_max, is_full: false };
+    let counting = Counting { inner, bytes: 0, bytes_max, is_full: false, is_at_limit: false };
     let mut image = BufWriter::with_capacity(IMAGE_BUFFER_BYTES, counting);
     let written = content(&mut image).and_then(|checked| image.flush().map(|()| checked));
-    let (Counting { inner, bytes: image_bytes, is_full, .. }, _) = image.into_parts();
+    let (Counting { inner, bytes: image_bytes, is_full, is_at_limit, .. }, _) = image.into_parts();
     match written {
         Ok(checked) => checked?,
+        Err(error) if is_at_limit => return failed(&error, true, bytes_max),
         Err(error) => return failed(&error, is_full, image_bytes),
     }
     match inner.finish() {
