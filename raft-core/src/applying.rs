@@ -29,7 +29,7 @@ pub(crate) struct Applying {
     /// The batches of entries that the state machine has been given and has not applied yet. For
     /// each batch: the index of its last entry, the number of its entries, and the sum of their
     /// `Entry::cost_bytes`.
-    batches: VecDeque<(LogIndex, usize, usize)>,
+    pub(crate) batches: VecDeque<(LogIndex, usize, usize)>,
     entries: usize,
     bytes: usize,
     fetch: ApplyFetch,

@@ -358,6 +358,10 @@ impl Configuration {
         &self,
         known: impl Fn(NodeId) -> Option<Incarnation>,
     ) -> Configuration {
+        // Clones share their memory.
+        if !self.is_joint() && self.names_all_incarnations() {
+            return self.clone();
+        }
         let name = |member: &Member| {
             let incarnation = member.incarnation.or_else(|| known(member.id));
             Member { incarnation, ..member.clone() }

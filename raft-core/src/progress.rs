@@ -36,7 +36,7 @@ pub(crate) struct Progress {
     pub(crate) state: ProgressState,
     /// The AppendEntries messages that are not acknowledged yet. For each: the index of its last
     /// entry, and the sum of `Entry::cost_bytes` of its entries.
-    inflight: VecDeque<(LogIndex, usize)>,
+    pub(crate) inflight: VecDeque<(LogIndex, usize)>,
     inflight_bytes: usize,
     /// Limits `inflight_bytes` and the size of messages to the speed of the link.
     pub(crate) window: SendWindow,

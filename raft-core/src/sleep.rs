@@ -348,10 +348,17 @@ impl Sleeper {
         node.configuration().tally(vote) == Tally::Won
     }
 
-    /// Frees the node's copies of durable entries.
+    /// Frees the node's copies of durable entries, and the unused memory of its lists.
     pub fn evict(node: &mut Node) {
         node.log.evict(node.disk.durable(), 0);
         node.log.shrink();
+        node.answers.shrink_to_fit();
+        node.reads_done.shrink_to_fit();
+        node.applying.batches.shrink_to_fit();
+        if let Some(leader) = node.leader_state() {
+            leader.peers.shrink_to_fit();
+            leader.peers.iter_mut().for_each(|peer| peer.inflight.shrink_to_fit());
+        }
     }
 
     /// Lets a node that has seen no election yet begin its first election at the time `at`.

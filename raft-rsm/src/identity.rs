@@ -1,7 +1,9 @@
 //! The identity of a node, and the addresses of a cluster's members.
 
 use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fmt;
+use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::str::FromStr;
 
 pub use raft_core::Incarnation;
@@ -21,6 +23,9 @@ pub struct ClusterId(pub u64);
 // Users must be able to write `GroupId(7)`, so the type is exhaustive like the other ids.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupId(pub u64);
+
+/// Its hash has no random key, so that a simulated run can be repeated.
+pub(crate) type GroupMap<V> = HashMap<GroupId, V, BuildHasherDefault<DefaultHasher>>;
 
 impl GroupId {
     /// Reserved for the messages between the hosts themselves.

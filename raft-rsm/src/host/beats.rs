@@ -1,7 +1,7 @@
 //! The two tasks of a host that replace the timers of its sleeping replicas. One sends the beats. The
 //! other wakes replicas after a session with another host has begun or ended.
 
-use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -11,6 +11,7 @@ use futures::FutureExt;
 use futures::future::{Either, select};
 use raft_core::NodeId;
 
+use super::GroupId;
 use super::replica::Parts;
 use super::routes::Routes;
 use crate::Runtime;
@@ -19,6 +20,12 @@ use crate::transport::host_link::HostSet;
 
 /// The most replicas that wake at the same time without a caller. Each may begin an election.
 const WAKING_MAX: usize = 256;
+
+/// For this time after a change of a session, or after a request to a replica without a leader, the host
+/// wakes only [`STEP`] replicas in each [`STEP_PAUSE`]. So the awaited elections find short queues.
+const SLOW_FOR: Duration = Duration::from_millis(50);
+const STEP: usize = 16;
+const STEP_PAUSE: Duration = Duration::from_millis(10);
 
 /// A host counts as stuck if a lane has run no new task for this many election timeouts. A shorter delay
 /// may come from a high load, which elections would only raise.
@@ -73,10 +80,19 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
             hosts = hosts.with(std::mem::take(new));
             false
         });
-        let sleeping = wake_awaited(&routes, hosts, runtime.now());
+        let changed_at = runtime.now();
+        let mut sleeping = wake_awaited(&routes, hosts, changed_at);
         let wake_all = async {
-            for link in sleeping {
-                link.wake(permits.acquire().await.ok());
+            // All hosts use this order, so the voter with the highest priority usually campaigns first.
+            while let Some((_, group)) = sleeping.pop() {
+                let permit = permits.acquire().await.ok();
+                routes.link(group).inspect(|link| link.wake(permit));
+                let awaited_at = changed_at.max(*lock(&routes.host.awaited_election_at));
+                if sleeping.len().is_multiple_of(STEP)
+                    && runtime.now() < awaited_at.saturating_add(SLOW_FOR)
+                {
+                    runtime.sleep(STEP_PAUSE).await;
+                }
             }
         };
         // After a further change, the awaited replicas must not wait for the others.
@@ -86,23 +102,17 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
     }
 }
 
-/// Wakes the replicas that are awake or have callers. Returns the others that share a group with `hosts`.
-fn wake_awaited(
-    routes: &Routes,
-    hosts: HostSet,
-    now: Duration,
-) -> impl Iterator<Item = Arc<crate::transport::HostLink>> + use<> {
-    let mut sleeping = Vec::new();
-    for link in routes.links() {
-        match link.published() {
-            it if !it.is_asleep || (it.peers.meets(hosts) && now < it.awaited_until) => {
-                link.wake(None)
-            }
-            it if it.peers.meets(hosts) => sleeping.push((it.priority, link)),
-            _ => {}
+/// Wakes the replicas that are awake or have callers. Returns the others that share a group with `hosts`,
+/// with their priorities.
+fn wake_awaited(routes: &Routes, hosts: HostSet, now: Duration) -> BinaryHeap<(u32, GroupId)> {
+    let (mut awaited, mut sleeping) = (Vec::new(), Vec::new());
+    for (group, it) in lock(&routes.host.published).iter() {
+        if !it.is_asleep || (it.peers.meets(hosts) && now < it.awaited_until) {
+            awaited.push(*group);
+        } else if it.peers.meets(hosts) {
+            sleeping.push((it.priority, *group));
         }
     }
-    // All hosts use this order, so the voter with the highest priority usually campaigns first.
-    sleeping.sort_by_key(|(priority, _)| Reverse(*priority));
-    sleeping.into_iter().map(|(_, link)| link)
+    awaited.into_iter().filter_map(|group| routes.link(group)).for_each(|link| link.wake(None));
+    sleeping.into()
 }

@@ -101,14 +101,14 @@ impl Groups {
     /// Waits until the replica of the group has started, or has failed to start once.
     pub(super) async fn tried(&self, group: GroupId) {
         if let Ok(replica) = self.replica(group) {
-            within(&**self.parts.lane(group), WAIT_MAX, replica.tried.clone()).await;
+            within(&**self.parts.lane(group), WAIT_MAX, replica.tried()).await;
         }
     }
 
     /// Like [`Groups::tried`], for all replicas.
     pub(super) async fn all_tried(&self) {
         let all = stream::iter(self.replicas(GroupId(0), usize::MAX));
-        let tried = all.for_each(|replica| replica.tried.clone().map(drop));
+        let tried = all.for_each(|replica| replica.tried());
         within(&**self.parts.lane(GroupId(0)), WAIT_MAX, tried).await;
     }
 

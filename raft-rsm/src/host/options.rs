@@ -31,6 +31,7 @@ use crate::{Cluster, ClusterId, Options, Ports, Runtime, ServeError, StartError,
 const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;
+const TAIL_BYTES_MAX: usize = 512 * 1024 * 1024;
 
 /// The most replicas that read their data at the same time.
 const STARTING_MAX: usize = 64;
@@ -49,6 +50,7 @@ pub struct HostOptions {
     machines: Vec<(Option<&'static str>, Factory)>,
     options: GroupOptions,
     groups_max: usize,
+    tail_bytes_max: usize,
     probe: Option<Arc<dyn Probe>>,
 }
 
@@ -81,6 +83,7 @@ impl HostOptions {
             machines,
             options,
             groups_max: GROUPS_MAX,
+            tail_bytes_max: TAIL_BYTES_MAX,
             probe: None,
         }
     }
@@ -117,6 +120,13 @@ impl HostOptions {
     /// if the machines have databases, because each of these keeps files open.
     pub fn groups_max(self, groups_max: usize) -> HostOptions {
         HostOptions { groups_max, ..self }
+    }
+
+    /// Sets the budget for the log entries that all replicas keep in memory. Default: 512 MiB. Above half of it,
+    /// the replicas drop their durable entries. Above all of it, they accept no entries until the disk has
+    /// caught up, and proposals fail with [`crate::ProposeError::Busy`].
+    pub fn tail_bytes_max(self, tail_bytes_max: usize) -> HostOptions {
+        HostOptions { tail_bytes_max, ..self }
     }
 
     /// Sets the address on which the host listens, `HOST:PORT`. Default: its address in the list.
@@ -187,8 +197,17 @@ impl HostOptions {
         ports: &dyn Ports,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Host, ServeError> {
-        let HostOptions { cluster, id, storage, sockets, machines, options, groups_max, probe } =
-            self;
+        let HostOptions {
+            cluster,
+            id,
+            storage,
+            sockets,
+            machines,
+            options,
+            groups_max,
+            tail_bytes_max,
+            probe,
+        } = self;
         let Some(address) = sockets.cluster.address(id).map(str::to_owned) else {
             return Err(ServeError::NotAMember { id, cluster: sockets.cluster });
         };
@@ -199,8 +218,9 @@ impl HostOptions {
         let records = Groups::records(&log, &env.options.dir)?;
 
         let (identity, starting) = (log.identity, Permits::new(STARTING_MAX));
+        let transport = ports.listen(identity).await?;
         let routes =
-            Routes::new(id, ports.listen(identity).await?, &sockets.cluster, Arc::clone(&runtime));
+            Routes::new(id, transport, &sockets.cluster, Arc::clone(&runtime), tail_bytes_max);
         let (hosts, lanes) =
             (Hosts::new(ports.connector(Some(cluster))), Lane::start_all(&runtime));
         let parts = Parts {

@@ -6,8 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::channel::oneshot;
-use futures::future::{BoxFuture, Either, Shared, select};
+use futures::future::{BoxFuture, Either, select};
 use raft_core::Member;
 
 use super::connector::Hosts;
@@ -21,7 +20,7 @@ use crate::runtime::{blocking, within};
 use crate::storage::StorageError;
 use crate::storage::fs::FileSystem;
 use crate::storage::shared::SharedLog;
-use crate::sync::{Permit, Permits, lock};
+use crate::sync::{OnDrop, Permit, Permits, Watch, Watcher, lock};
 use crate::{
     Identity, Incarnation, Options, Raft, Runtime, ServeError, StateMachine, Status, Storage,
     with_causes,
@@ -51,10 +50,9 @@ pub(super) struct Parts {
 
 pub(super) type GroupOptions = Arc<dyn Fn(GroupId) -> Options + Send + Sync>;
 
-/// Runs a replica with one type of state machine, until the sender of the channel is dropped.
-pub(super) type Factory = Arc<
-    dyn Fn(Arc<Parts>, Arc<Replica>, oneshot::Receiver<()>) -> BoxFuture<'static, ()> + Send + Sync,
->;
+/// Starts a replica with one type of state machine.
+pub(super) type Factory =
+    Arc<dyn Fn(Arc<Parts>, Arc<Replica>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 impl Parts {
     pub(super) fn lane(&self, group: GroupId) -> &Arc<dyn Runtime> {
@@ -71,23 +69,27 @@ pub(super) struct Replica {
     pub(super) stored: Stored,
     pub(super) run: u64,
     state: Mutex<State>,
-    /// Completes when the first attempt to start has ended.
-    pub(super) tried: Shared<oneshot::Receiver<()>>,
-    ended: Shared<oneshot::Receiver<()>>,
+    progress: Arc<Watch<Progress>>,
 }
 
-/// Dropping a sender is its signal.
 struct State {
     /// Stays after the replica has stopped.
     raft: Option<Box<dyn AnyRaft>>,
     problem: Option<String>,
-    tried: Option<oneshot::Sender<()>>,
-    stop: Option<oneshot::Sender<()>>,
+}
+
+#[derive(Copy, Clone, Default)]
+struct Progress {
+    /// Whether the first attempt to start has ended.
+    is_tried: bool,
+    must_stop: bool,
+    has_ended: bool,
 }
 
 trait AnyRaft: Any + Send {
     fn read_status(&self, read: &mut dyn FnMut(&Status));
     fn is_asleep(&self) -> bool;
+    fn begin_shutdown(&self);
 }
 
 impl<M: StateMachine> AnyRaft for Raft<M> {
@@ -98,38 +100,48 @@ impl<M: StateMachine> AnyRaft for Raft<M> {
     fn is_asleep(&self) -> bool {
         Raft::is_asleep(self)
     }
+
+    fn begin_shutdown(&self) {
+        Raft::begin_shutdown(self);
+    }
 }
 
 impl Replica {
     /// Begins to start the replica from its stored data.
     pub(super) fn start(parts: &Arc<Parts>, group: GroupId, stored: Stored) -> Arc<Replica> {
-        let [(try_ends, tried), (ends, ended), (stop, stopped)] =
-            [(); 3].map(|()| oneshot::channel());
-        let problem = Some("it is starting".to_owned());
-        let state =
-            Mutex::new(State { raft: None, problem, tried: Some(try_ends), stop: Some(stop) });
-        let replica = Arc::new(Replica {
-            group,
-            stored,
-            run: parts.lane(group).random(),
-            state,
-            tried: tried.shared(),
-            ended: ended.shared(),
-        });
-        match parts.machines.get(&*replica.stored.machine) {
-            Some(run) => {
-                let running = run(Arc::clone(parts), Arc::clone(&replica), stopped);
-                parts.lane(group).spawn("replica", running.map(|()| drop(ends)).boxed());
-            }
-            None => replica.cannot_start("this program does not have its machine".to_owned()),
+        let state = Mutex::new(State { raft: None, problem: Some("it is starting".to_owned()) });
+        let (run, progress) = (parts.lane(group).random(), Arc::default());
+        let replica = Arc::new(Replica { group, stored, run, state, progress });
+        if let Some(start) = parts.machines.get(&*replica.stored.machine) {
+            parts.lane(group).spawn("replica", start(Arc::clone(parts), Arc::clone(&replica)));
+        } else {
+            replica.cannot_start("this program does not have its machine".to_owned());
+            replica.reach(|it| it.has_ended = true);
         }
         replica
     }
 
+    /// Completes when the first attempt to start has ended.
+    pub(super) fn tried(&self) -> impl Future<Output = ()> + use<> {
+        self.until(|it| it.is_tried || it.has_ended)
+    }
+
     /// Begins to stop the replica at once. The future completes when it has stopped.
     pub(super) fn stop(&self) -> impl Future<Output = ()> + use<> {
-        lock(&self.state).stop = None;
-        self.ended.clone().map(drop)
+        self.reach(|it| it.must_stop = true);
+        lock(&self.state).raft.iter().for_each(|raft| raft.begin_shutdown());
+        self.until(|it| it.has_ended)
+    }
+
+    fn reach(&self, change: fn(&mut Progress)) {
+        self.progress.change(|progress| {
+            change(progress);
+            true
+        });
+    }
+
+    fn until(&self, is_reached: fn(&Progress) -> bool) -> BoxFuture<'static, ()> {
+        Watcher::new(&self.progress).until(is_reached).map(drop).boxed()
     }
 
     pub(super) fn raft<M: StateMachine>(&self) -> Result<Raft<M>, GroupError> {
@@ -192,52 +204,65 @@ impl Replica {
         if state.problem.as_ref() != Some(&problem) {
             tracing::error!(group = %self.group, problem, "cannot start a replica");
         }
-        (state.problem, state.tried) = (Some(problem), None);
+        state.problem = Some(problem);
+        drop(state);
+        self.reach(|it| it.is_tried = true);
     }
 }
 
 type Make<M> = Arc<dyn Fn(GroupId) -> M + Send + Sync>;
 
 pub(super) fn factory<M: StateMachine>(make: Make<M>) -> Factory {
-    Arc::new(move |parts, replica, stop| run(Arc::clone(&make), parts, replica, stop).boxed())
+    Arc::new(move |parts, replica| {
+        let ending = Arc::clone(&replica);
+        let end = OnDrop(move || ending.reach(|it| it.has_ended = true));
+        start(Arc::clone(&make), parts, replica, end).boxed()
+    })
 }
 
-/// A replica that has stopped by itself is not started again, because its disk or its machine has failed.
-async fn run<M: StateMachine>(
+/// Tries until the replica runs or must stop. Drops `end` when the replica has stopped. A replica that has
+/// stopped by itself is not started again, because its disk or its machine has failed.
+async fn start<M: StateMachine>(
     make: Make<M>,
     parts: Arc<Parts>,
     replica: Arc<Replica>,
-    mut stop: oneshot::Receiver<()>,
+    end: impl Send + 'static,
 ) {
+    let (group, stop) = (replica.group, || replica.until(|it| it.must_stop));
     let raft = loop {
-        let Either::Right((permit, _)) = select(&mut stop, parts.starting.acquire()).await else {
+        let Either::Right((permit, _)) = select(stop(), parts.starting.acquire()).await else {
             return;
         };
-        // The future is large, and the task of a running replica must be small.
+        // The future is large, and all replicas of a starting host wait in this task.
         match launch(Arc::clone(&make), &parts, &replica, permit.ok()).boxed().await {
             Ok(raft) => break raft,
             Err(problem) => replica.cannot_start(problem),
         }
-        if within(&**parts.lane(replica.group), START_AGAIN, &mut stop).await.is_some() {
+        if within(&**parts.lane(group), START_AGAIN, stop()).await.is_some() {
             return;
         }
     };
     if let Some(probe) = &parts.probe {
         let raft = raft.clone();
-        probe.started(replica.group, Box::new(move |read| raft.read_status(read)));
+        probe.started(group, Box::new(move |read| raft.read_status(read)));
     }
-    {
-        let mut state = lock(&replica.state);
-        (state.raft, state.problem, state.tried) = (Some(Box::new(raft.clone()) as _), None, None);
+    *lock(&replica.state) = State { raft: Some(Box::new(raft.clone())), problem: None };
+    replica.reach(|it| it.is_tried = true);
+    if replica.progress.read(|it| it.must_stop) {
+        raft.begin_shutdown();
     }
-    if let Either::Left(_) = select(stop, raft.stopped().boxed()).await {
-        raft.shutdown().boxed().await;
-    }
-    let reason = raft.stopped().await;
-    parts.probe.iter().for_each(|probe| probe.stopped(replica.group, &reason));
-    lock(&replica.state).problem = Some(reason.to_string());
-    // A driver that has panicked has not shut down its transport.
-    parts.routes.remove(replica.group);
+    raft.on_stop(move |reason| {
+        let lane = Arc::clone(parts.lane(group));
+        let clean_up = async move {
+            parts.probe.iter().for_each(|probe| probe.stopped(group, &reason));
+            lock(&replica.state).problem = Some(reason.to_string());
+            // A driver that has panicked has not shut down its transport.
+            parts.routes.remove(group);
+            drop(end);
+        };
+        // The driver is still being dropped, perhaps in a panic.
+        lane.spawn("replica", clean_up.boxed());
+    });
 }
 
 async fn launch<M: StateMachine>(

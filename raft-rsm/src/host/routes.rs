@@ -1,7 +1,5 @@
 //! Gives each replica a [`Transport`] on the shared connections of its host.
 
-use std::collections::HashMap;
-use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -12,6 +10,7 @@ use raft_core::{Member, NodeId};
 use super::GroupId;
 use super::tombstones::Arrival;
 use crate::codec::beat::HostMessage;
+use crate::identity::GroupMap;
 use crate::sync::{Watch, Watcher, lock};
 use crate::transport::contacts::Contacts;
 use crate::transport::host_link::HostParts;
@@ -28,8 +27,7 @@ pub(super) struct Routes {
     /// The listed hosts, and all others that a configuration has named since the start. They have no
     /// incarnations, because each replica has its own.
     peers: Mutex<Vec<Member>>,
-    /// Its hash has no random key, so that a simulated run can be repeated.
-    receivers: Mutex<HashMap<GroupId, Receiver, BuildHasherDefault<DefaultHasher>>>,
+    receivers: Mutex<GroupMap<Receiver>>,
 }
 
 struct Receiver {
@@ -44,9 +42,13 @@ impl Routes {
         transport: Arc<dyn Transport>,
         hosts: &Cluster,
         runtime: Arc<dyn Runtime>,
+        tail_bytes_max: usize,
     ) -> Arc<Routes> {
         Arc::new(Routes {
-            host: HostParts::new(Contacts::new(own, Arc::clone(&transport), runtime)),
+            host: HostParts::new(
+                Contacts::new(own, Arc::clone(&transport), runtime),
+                tail_bytes_max,
+            ),
             transport,
             tombstones: Mutex::default(),
             disk_hangs: AtomicBool::new(false),
@@ -77,8 +79,8 @@ impl Routes {
         Arc::new(GroupTransport { routes: Arc::clone(self), group, link })
     }
 
-    pub(super) fn links(&self) -> Vec<Arc<HostLink>> {
-        lock(&self.receivers).values().map(|it| Arc::clone(&it.link)).collect()
+    pub(super) fn link(&self, group: GroupId) -> Option<Arc<HostLink>> {
+        lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.link))
     }
 
     pub(super) fn service(&self, group: GroupId) -> Option<Arc<dyn Service>> {
@@ -107,8 +109,7 @@ impl Inbox for Routes {
                 return self.pass_on(Arrival::Tombstone(packet.from(), group));
             }
             return self.host.contacts.receive(&packet, |group, signal| {
-                let link = lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.link));
-                link.inspect(|link| link.deliver(signal));
+                self.link(group).inspect(|link| link.deliver(signal));
             });
         }
         let inbox = lock(&self.receivers).get(&group).map(|it| Arc::clone(&it.inbox));

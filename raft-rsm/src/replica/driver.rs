@@ -28,6 +28,7 @@
 //! | `peer_message.rs` | the messages between drivers that are not part of Raft |
 //! | `log_clock.rs` | the log time, with which a leader stamps its entries |
 //! | `meter.rs` | counts requests and measures latencies |
+//! | `node_map.rs` | a small map from nodes to values |
 //! | `on_host.rs` | sleep and budgets, if the replica runs on a host |
 //! | `io.rs` | storage, transport, tasks and the timer |
 
@@ -45,6 +46,7 @@ mod inputs;
 mod io;
 mod log_clock;
 mod meter;
+mod node_map;
 mod on_host;
 mod peer_message;
 mod proposals;
@@ -140,7 +142,7 @@ pub(crate) struct Driver {
     /// The inputs of the next round, and the core's effects. The lists are kept for their memory.
     batch: Batch,
     reports: Vec<Report>,
-    effects: Effects,
+    effects: Option<Box<Effects>>,
     shrink_at: Duration,
 }
 
@@ -194,7 +196,7 @@ impl Driver {
             published_leadership: None,
             batch: Batch::default(),
             reports: Vec::new(),
-            effects: Effects::default(),
+            effects: None,
             shrink_at: Duration::ZERO,
         })
     }
@@ -224,7 +226,8 @@ impl Driver {
         }
         self.abandon();
         let skips_write = self.duties.disk_space.blocks_write(&self.state);
-        self.io.end(reason, skips_write, self.state.options.shutdown_timeout).await;
+        // The box keeps the future of a running driver small.
+        Box::pin(self.io.end(reason, skips_write, self.state.options.shutdown_timeout)).await;
     }
 
     /// Runs rounds and answers callers, until the driver has to wait. Is ready when the node must stop.
@@ -241,7 +244,12 @@ impl Driver {
             let answered = self.answer_callers();
             self.duties.leadership.settle(&self.state, &mut self.callers)?;
             match answered {
-                0 if !is_due => return Poll::Pending,
+                0 if !is_due => {
+                    if self.on_host.is_some() {
+                        self.free_lists();
+                    }
+                    return Poll::Pending;
+                }
                 0 | 1 => {}
                 // Yields, so that the answered callers run first. Their next commands form one batch.
                 2.. => break,
@@ -276,15 +284,24 @@ impl Driver {
         Ok(())
     }
 
+    /// Frees the lists that are empty between two rounds. The next replica of the host then gets memory that
+    /// is in the processor's cache.
+    fn free_lists(&mut self) {
+        self.batch = Batch { refused: self.batch.refused, ..Batch::default() };
+        (self.reports, self.effects) = Default::default();
+        self.state.actions.shrink_to_fit();
+        self.applying.free_lists();
+    }
+
     /// Frees the unused memory of lists and buffers. So an idle replica stays small after a burst.
     fn shrink(&mut self) {
         self.shrink_at = self.state.after(SHRINK_EACH);
-        (self.batch, self.reports, self.effects) = Default::default();
-        self.io.handle().intake.shrink();
-        self.state.actions.shrink_to_fit();
+        self.free_lists();
+        self.io.shrink();
+        self.fetches.shrink();
         self.proposals.shrink();
         self.callers.shrink();
-        self.applying.shrink();
+        self.applying.queue.shrink();
         self.meter.shrink();
         self.notices.shrink();
         if let Some(on_host) = &mut self.on_host {

@@ -16,19 +16,22 @@ use crate::error::StopReason;
 use crate::options::Options;
 use crate::replica::forwarder::Forwarder;
 use crate::replica::intake::Intake;
-use crate::replica::metrics::Metrics;
+use crate::replica::metrics::Recorded;
 use crate::status::Status;
-use crate::sync::{Watch, Watcher};
+use crate::sync::{Watch, Watcher, lock};
 use crate::{ClusterId, Runtime, Transport};
+
+type OnStop = Box<dyn FnOnce(StopReason) + Send>;
 
 pub(crate) struct Handle {
     pub(crate) intake: Arc<Intake>,
-    pub(crate) metrics: Arc<Mutex<Metrics>>,
+    pub(crate) metrics: Arc<Mutex<Recorded>>,
     /// The status as the driver has published it.
     pub(crate) published: Arc<Watch<Status>>,
     /// The number of the current leadership, as the driver has published it.
     pub(crate) fencing_number: Arc<Watch<Option<u64>>>,
     pub(crate) stopped: Arc<Watch<Option<StopReason>>>,
+    pub(crate) on_stop: Mutex<Option<OnStop>>,
     pub(crate) session_limits: TableLimits,
     pub(crate) name_limits: TableLimits,
     pub(crate) request_timeout: Duration,
@@ -47,6 +50,7 @@ impl Handle {
             published: Arc::new(Watch::new(status)),
             fencing_number: Arc::default(),
             stopped: Arc::new(Watch::new(None)),
+            on_stop: Mutex::default(),
             session_limits: options.session_limits(),
             name_limits: options.name_limits(),
             request_timeout: options.request_timeout,
@@ -74,6 +78,12 @@ impl Handle {
     fn complete(&self, status: Status) -> Status {
         let tls = self.transport().and_then(|transport| transport.tls_status());
         Status { tls: tls.or(status.tls), ..status }
+    }
+
+    pub(crate) fn call_back_if_stopped(&self) {
+        let Some(reason) = self.stopped.read(Clone::clone) else { return };
+        let Some(callback) = lock(&self.on_stop).take() else { return };
+        callback(reason);
     }
 
     /// Refuses all further requests, and publishes that the node neither leads nor follows.
@@ -106,6 +116,7 @@ impl Drop for StopGuard {
     fn drop(&mut self) {
         self.handle.close();
         self.handle.stopped.set(Some(self.reason.clone()));
+        self.handle.call_back_if_stopped();
     }
 }
 

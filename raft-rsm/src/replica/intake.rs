@@ -6,10 +6,12 @@ use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
+use futures::channel::oneshot;
 use raft_core::{Envelope, FetchId, Fetched, Message, NodeId, SnapshotMeta};
 
 use crate::error::StopReason;
 use crate::options::Options;
+use crate::replica::applier::Frozen;
 use crate::replica::request::{Refusal, Request};
 use crate::replica::snapshot_transfer::sending::TransferResult;
 use crate::status::{Refused, Status};
@@ -25,6 +27,8 @@ pub(crate) enum Completion {
     SnapshotReceived { meta: SnapshotMeta, image_bytes: u64 },
     /// A snapshot transfer to a follower has ended.
     SnapshotSent { to: NodeId, transfer: u64, result: Result<TransferResult, StopReason> },
+    /// The host lets a transfer begin, which needs a view of the database.
+    MayFreeze(oneshot::Sender<Frozen>),
     /// Storage has read entries that the core no longer keeps in memory.
     Fetched { id: FetchId, result: Result<Fetched, StorageError> },
     /// The result of [`crate::Storage::check`].

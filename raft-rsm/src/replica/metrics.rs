@@ -25,6 +25,30 @@ pub struct Metrics {
     pub transport: Option<TransportCounters>,
 }
 
+/// The part of the [`Metrics`] that the driver records. Many replicas of a host never get a request, so the
+/// histograms of requests are allocated at their first use.
+#[derive(Default)]
+pub(crate) struct Recorded {
+    pub(crate) proposals: u64,
+    pub(crate) queries: u64,
+    pub(crate) proposal_latencies: Option<Box<Latencies>>,
+    pub(crate) read_latencies: Option<Box<Latencies>>,
+    pub(crate) write_latencies: Latencies,
+}
+
+impl Recorded {
+    pub(crate) fn with(&self, transport: Option<TransportCounters>) -> Metrics {
+        Metrics {
+            proposals: self.proposals,
+            queries: self.queries,
+            proposal_latencies: self.proposal_latencies.as_deref().cloned().unwrap_or_default(),
+            read_latencies: self.read_latencies.as_deref().cloned().unwrap_or_default(),
+            write_latencies: self.write_latencies.clone(),
+            transport,
+        }
+    }
+}
+
 /// The upper bounds of the buckets.
 const BOUNDS_MICROS: [u64; 16] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,

@@ -410,7 +410,7 @@ impl<M: StateMachine> Raft<M> {
     pub fn metrics(&self) -> Metrics {
         let transport =
             self.handle.transport().and_then(|transport| transport.connection_counters());
-        Metrics { transport, ..lock(&self.handle.metrics).clone() }
+        lock(&self.handle.metrics).with(transport)
     }
 
     /// Stops the replica. Returns when no part of it runs any more, or after
@@ -420,8 +420,18 @@ impl<M: StateMachine> Raft<M> {
     /// one election timeout. Then all callers that still wait are answered at once, and the work in
     /// progress is ended.
     pub async fn shutdown(&self) {
-        self.handle.intake.complete(Completion::Stop(StopReason::Shutdown));
+        self.begin_shutdown();
         self.stopped().await;
+    }
+
+    pub(crate) fn begin_shutdown(&self) {
+        self.handle.intake.complete(Completion::Stop(StopReason::Shutdown));
+    }
+
+    /// Calls `callback` once the replica has stopped. A task that waits for this would take more memory.
+    pub(crate) fn on_stop(&self, callback: impl FnOnce(StopReason) + Send + 'static) {
+        *lock(&self.handle.on_stop) = Some(Box::new(callback));
+        self.handle.call_back_if_stopped();
     }
 
     /// Begins to stop the replica without a transfer of its leadership.

@@ -39,6 +39,7 @@ use futures::channel::oneshot;
 use raft_core::Configuration;
 
 pub(crate) use self::copies::EXPORT;
+use self::group::Flags;
 pub use self::group::GroupStorage;
 use self::index::{Index, Log, base};
 use self::record::{BYTES_MAX, Change, Sections};
@@ -108,6 +109,7 @@ struct Lease {
     log_bytes: AtomicU64,
     /// It is locked while the files of the group's snapshots change or are opened.
     files: Mutex<()>,
+    flags: Flags,
     _dir: Arc<DataDir>,
 }
 
@@ -257,11 +259,13 @@ impl SharedLog {
         lock(&self.busy_since).map_or(Duration::ZERO, |since| now.saturating_sub(since))
     }
 
-    /// Returns the label of each group.
+    /// Returns the label of each group, in the order of the groups.
     pub(crate) fn labels(&self) -> Vec<(GroupId, Box<[u8]>)> {
         let index = lock(&self.index);
         let bases = index.groups.iter().filter_map(|(id, group)| Some((*id, group.base.as_ref()?)));
-        bases.map(|(id, base)| (id, base.label.clone())).collect()
+        let mut labels = Vec::from_iter(bases.map(|(id, base)| (id, base.label.clone())));
+        labels.sort_unstable();
+        labels
     }
 
     /// Returns the addresses that the configurations of the groups record for this host.
@@ -293,9 +297,15 @@ impl SharedLog {
             return Err(StorageError::InUse { path: self.dir_of(group) });
         }
         let log_bytes = data.log_bytes().into();
-        let lease = Arc::new(Lease { group, log_bytes, files: Mutex::default(), _dir: dir });
+        let lease = Arc::new(Lease {
+            group,
+            log_bytes,
+            files: Mutex::default(),
+            flags: Flags::default(),
+            _dir: dir,
+        });
         data.lease = Arc::downgrade(&lease);
-        Ok(GroupStorage::new(Arc::clone(self), lease))
+        Ok(GroupStorage { log: Arc::clone(self), lease })
     }
 
     /// Deletes the replica of a group, if there is one. Only `label` remains.

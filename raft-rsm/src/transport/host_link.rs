@@ -9,7 +9,8 @@ use raft_core::NodeId;
 use raft_core::sleep::Signal;
 
 use super::contacts::Contacts;
-use crate::identity::GroupId;
+use crate::Options;
+use crate::identity::{GroupId, GroupMap};
 use crate::sync::{Pace, Permit, Permits, lock};
 
 /// The most replicas of a host that offer to take over a leadership at the same time.
@@ -18,6 +19,8 @@ const OFFERING_MAX: usize = 128;
 const JOINING_MAX: usize = 512;
 /// The most snapshots that a host sends at the same time.
 const SNAPSHOTS_SENDING_MAX: usize = 16;
+/// The most distinct options that a host remembers.
+const SHARED_OPTIONS_MAX: usize = 16;
 /// The most peers whose signals wait for one replica. Only a leader and its members send signals.
 const SIGNALS_MAX: usize = 4 * raft_core::Configuration::MEMBERS_MAX;
 
@@ -35,12 +38,19 @@ pub(crate) struct HostParts {
     pub(crate) busy_leaders: AtomicUsize,
     /// The size of the log entries that the replicas keep in memory.
     pub(crate) tail_bytes: AtomicUsize,
+    pub(crate) tail_bytes_max: usize,
+    /// When a replica without a leader has last got a request, although it reaches a quorum.
+    pub(crate) awaited_election_at: Mutex<Duration>,
+    /// A copy of the values in the links. The host reads this table much faster than all links.
+    pub(crate) published: Mutex<GroupMap<Published>>,
+    /// The options of the replicas that have started last, without duplicates.
+    options: Mutex<Vec<Arc<Options>>>,
     /// The shortest heartbeat interval and election timeout of all replicas since the start.
     pub(crate) timing: Mutex<Option<(Duration, Duration)>>,
 }
 
 impl HostParts {
-    pub(crate) fn new(contacts: Contacts) -> Arc<HostParts> {
+    pub(crate) fn new(contacts: Contacts, tail_bytes_max: usize) -> Arc<HostParts> {
         let (offering, sending) = (Permits::new(OFFERING_MAX), Permits::new(SNAPSHOTS_SENDING_MAX));
         let (pace, replicas, busy_leaders, tail_bytes, timing) = Default::default();
         Arc::new(HostParts {
@@ -52,8 +62,23 @@ impl HostParts {
             replicas,
             busy_leaders,
             tail_bytes,
+            tail_bytes_max,
+            awaited_election_at: Mutex::default(),
+            published: Mutex::default(),
+            options: Mutex::default(),
             timing,
         })
+    }
+
+    /// Replaces `options` by an equal value of another replica, if the host knows one.
+    pub(crate) fn share(&self, options: &mut Arc<Options>) {
+        let mut known = lock(&self.options);
+        if let Some(equal) = known.iter().find(|it| **it == *options) {
+            *options = Arc::clone(equal);
+        } else {
+            known.insert(0, Arc::clone(options));
+            known.truncate(SHARED_OPTIONS_MAX);
+        }
     }
 }
 
@@ -166,13 +191,20 @@ impl HostLink {
         Poll::Pending
     }
 
-    pub(crate) fn publish(&self, published: Published) {
-        lock(&self.state).published = published;
+    pub(crate) fn publish(&self, mut published: Published) {
+        // The host ignores this time for a replica that is awake. So a busy leader leaves the table alone.
+        if !published.is_asleep {
+            published.awaited_until = Duration::ZERO;
+        }
+        if std::mem::replace(&mut lock(&self.state).published, published) != published {
+            lock(&self.host.published).insert(self.group, published);
+        }
     }
 
     /// Drops all inputs, now and later, because the driver has stopped.
     pub(crate) fn close(&self) {
         *lock(&self.state) = State { is_closed: true, ..State::default() };
+        lock(&self.host.published).remove(&self.group);
     }
 
     pub(crate) fn published(&self) -> Published {

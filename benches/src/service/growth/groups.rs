@@ -89,6 +89,17 @@ async fn failover(hosts: &mut Hosts, killed: usize) -> Result<Figures> {
     let began = Instant::now();
     hosts.groups[0].propose_once(b"after the kill", &payload(0, PAYLOAD_BYTES)).await?;
     let write = began.elapsed();
+    // The hosts wake the groups in the order of their priorities, so most of these have no leader yet.
+    let mut later = vec![];
+    for group in before.iter().filter(|it| it.leader == Some(IDS[killed])).skip(1).take(5) {
+        if before.len() >= 10_000 {
+            sleep(Duration::from_millis(100)).await;
+        }
+        let began = Instant::now();
+        hosts.client.group::<Machine>(group.id).query(&()).await?;
+        later.push(began.elapsed());
+    }
+    let read = later.into_iter().max().map_or(f64::NAN, |it| it.as_secs_f64() * 1e3);
     hosts.until_asleep(&survivors).await?;
     let all = began.elapsed();
     let after = hosts.client.groups(survivors[0]).await?;
@@ -96,6 +107,7 @@ async fn failover(hosts: &mut Hosts, killed: usize) -> Result<Figures> {
     let elections = unaffected.filter(|(before, after)| before.term != after.term).count();
     Ok(vec![
         ("kill: ms for a write to a group that has lost its leader", write.as_secs_f64() * 1e3),
+        ("kill: ms for the slowest of five later reads of such groups", read),
         ("kill: s until all groups have a leader, and sleep", all.as_secs_f64()),
         ("kill: elections in the other groups", elections as f64),
     ])

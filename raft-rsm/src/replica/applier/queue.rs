@@ -244,6 +244,13 @@ impl Queue {
         Poll::Ready(())
     }
 
+    pub(crate) fn free_empty_lists(&self) {
+        let Inner { work, reports, answers, .. } = &mut *lock(&self.inner);
+        if work.is_empty() && reports.is_empty() && answers.is_empty() {
+            (*work, *reports, *answers) = Default::default();
+        }
+    }
+
     pub(crate) fn shrink(&self) {
         let Inner { work, reports, answers, idle, reads, .. } = &mut *lock(&self.inner);
         reads.shrink_to_fit();

@@ -95,9 +95,9 @@ impl ApplySchedule {
         &mut self.answers
     }
 
-    pub(super) fn shrink(&mut self) {
+    pub(super) fn free_lists(&mut self) {
         self.answers = Vec::new();
-        self.queue.shrink();
+        self.queue.free_empty_lists();
     }
 
     pub(super) fn next_deadline(&self, state: &State, callers: &Callers) -> Duration {

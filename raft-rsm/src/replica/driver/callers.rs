@@ -307,7 +307,7 @@ mod tests {
         let (mut callers, mut state) = (Callers::default(), leader());
         let (proposal, query, change, transfer, snapshot) =
             (caller(), caller(), caller(), caller(), caller());
-        state.options.snapshot_timeout = state.options.request_timeout;
+        state.options_mut().snapshot_timeout = state.options.request_timeout;
         let deadline = state.after(state.options.request_timeout);
         callers.add_proposal(state.node.last(), Proposer::Command(proposal.0), &state);
         callers.add_query(Value::new(()), Duration::ZERO, 1, query.0, &state);

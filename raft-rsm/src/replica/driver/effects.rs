@@ -3,11 +3,10 @@
 
 use std::task::Context;
 
-use futures::channel::oneshot;
 use raft_core::{Effects, SendSnapshot};
 
+use super::Driver;
 use super::state::Action;
-use super::{Driver, Home};
 use crate::error::StopReason;
 use crate::replica::applier::Work;
 use crate::transport::Packet;
@@ -49,12 +48,8 @@ impl Driver {
                 }),
                 Action::SendSnapshot { to, transfer, answers } => {
                     let home = self.duties.snapshots.home;
-                    let frozen = (home == Home::Folder).then(|| {
-                        let (sender, frozen) = oneshot::channel();
-                        self.applying.push(Work::Freeze(sender));
-                        frozen
-                    });
-                    io.send_snapshot(to, transfer, answers, home, frozen, &self.state.options);
+                    let freeze = |sender| self.applying.push(Work::Freeze(sender));
+                    io.send_snapshot(to, transfer, answers, home, freeze, &self.state.options);
                 }
                 Action::Queue(work) => self.applying.push(*work),
             }
@@ -65,14 +60,14 @@ impl Driver {
         let had_role = self.state.node.role();
         // The disk may have caught up, and the next entries may be ahead of it again.
         self.applying.follow_disk(&self.state);
-        self.state.node.drain(&mut self.effects);
+        self.state.node.drain(self.effects.get_or_insert_default());
         self.duties.follow_configuration(&mut self.state);
         if !self.state.actions.is_empty() {
             self.start_actions();
         }
         let (state, duties, callers) = (&mut self.state, &mut self.duties, &mut self.callers);
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } =
-            &mut self.effects;
+            &mut **self.effects.get_or_insert_default();
 
         if !messages.is_empty() || self.notices.next_deadline() <= state.now {
             duties.catch_ups.sending(messages);

@@ -40,6 +40,10 @@ impl Fetches {
         }
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.waiting.shrink_to_fit();
+    }
+
     pub(super) fn ended(&mut self) {
         self.running = self.running.saturating_sub(1);
     }

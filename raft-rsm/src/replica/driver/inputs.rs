@@ -8,7 +8,7 @@ use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
 use super::Driver;
 use super::peer_message::PeerMessage;
 use crate::error::StopReason;
-use crate::replica::applier::{Report, Summary};
+use crate::replica::applier::{Report, Summary, Work};
 use crate::replica::intake::Completion;
 use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
@@ -155,6 +155,7 @@ impl Driver {
                     duties.catch_ups.transfer_ended(to, result, received_bytes);
                 }
             }
+            Completion::MayFreeze(sender) => self.applying.push(Work::Freeze(sender)),
             Completion::Fetched { id, result } => {
                 self.fetches.ended();
                 state.node.step(Input::Fetched { id, result: result? });

@@ -57,7 +57,9 @@ pub(crate) struct Io {
     /// The check of the storage. It keeps the data directory locked, so a shutdown waits for it.
     check: Option<BoxFuture<'static, Completion>>,
     /// The other calls in progress. A shutdown drops them without waiting.
-    calls: FuturesUnordered<BoxFuture<'static, Completion>>,
+    calls: Option<FuturesUnordered<BoxFuture<'static, Completion>>>,
+    /// The free space, if a host has told it at once.
+    free_bytes: Option<u64>,
     /// The timer, with the time at which it fires.
     timer: Option<(Duration, BoxFuture<'static, ()>)>,
     /// The queue to the task that receives snapshots. The first chunk starts this task.
@@ -78,7 +80,8 @@ impl Io {
             parts,
             write: MaybeDone::Gone,
             check: None,
-            calls: FuturesUnordered::new(),
+            calls: None,
+            free_bytes: None,
             timer: None,
             chunks: None,
             pace: host
@@ -112,8 +115,11 @@ impl Io {
             completions.push(checked);
             self.check = None;
         }
-        while !self.calls.is_empty()
-            && let Poll::Ready(Some(completion)) = self.calls.poll_next_unpin(cx)
+        if self.free_bytes.is_some() {
+            completions.push(Completion::FreeSpace(self.free_bytes.take()));
+        }
+        while let Some(calls) = self.calls.as_mut().filter(|calls| !calls.is_empty())
+            && let Poll::Ready(Some(completion)) = calls.poll_next_unpin(cx)
         {
             completions.push(completion);
         }
@@ -175,9 +181,17 @@ impl Io {
         self.check = Some(async move { Completion::StorageChecked(storage.check().await) }.boxed());
     }
 
-    pub(super) fn measure_free_space(&self) {
+    pub(super) fn measure_free_space(&mut self) {
+        if self.host.is_some()
+            && let Some(bytes @ Some(_)) = self.parts.storage.room_bytes().now_or_never()
+        {
+            self.free_bytes = bytes;
+            return;
+        }
         let storage = Arc::clone(&self.parts.storage);
-        self.calls.push(async move { Completion::FreeSpace(storage.room_bytes().await) }.boxed());
+        self.calls
+            .get_or_insert_default()
+            .push(async move { Completion::FreeSpace(storage.room_bytes().await) }.boxed());
     }
 
     pub(super) fn send(&self, packet: Packet) {
@@ -191,9 +205,9 @@ impl Io {
         connector.learn(&addresses.into_iter().collect::<Vec<_>>());
     }
 
-    pub(super) fn ask_status(&self, peer: NodeId, timeout: Duration) {
+    pub(super) fn ask_status(&mut self, peer: NodeId, timeout: Duration) {
         let Some(connector) = self.parts.connector.clone() else { return };
-        self.calls.push(Box::pin(async move {
+        self.calls.get_or_insert_default().push(Box::pin(async move {
             match status_of(&*connector, peer, timeout).await {
                 None if connector.lacks_replica(peer) => Completion::NoReplica(peer),
                 status => Completion::PeerStatus(peer, status.map(Box::new)),
@@ -201,14 +215,15 @@ impl Io {
         }));
     }
 
-    /// Sends the state that arrives at `frozen`, or else the newest stored snapshot.
+    /// Sends the newest stored snapshot, or the view of a database that `freeze` requests. A view keeps old data
+    /// in its database, so a replica on a host requests it only at its turn.
     pub(super) fn send_snapshot(
         &self,
         to: NodeId,
         transfer: u64,
         answers: Arc<Answers>,
         home: Home,
-        frozen: Option<oneshot::Receiver<Frozen>>,
+        freeze: impl FnOnce(oneshot::Sender<Frozen>),
         options: &Options,
     ) {
         let sending = Sending {
@@ -224,6 +239,11 @@ impl Io {
             transport: Arc::clone(&self.parts.transport),
             runtime: Arc::clone(&self.parts.runtime),
         };
+        let (mut sender, frozen) = (home == Home::Folder).then(oneshot::channel).unzip();
+        if let Some(sender) = sender.take_if(|_| self.host.is_none()) {
+            freeze(sender);
+        }
+        let intake = Arc::clone(&self.handle().intake);
         let turn = OptionFuture::from(self.host.as_ref().map(|host| host.sending.acquire()));
         self.spawn("snapshot sender", async move {
             let _permit = match select(turn, pin!(sending.answers.cancelled())).await {
@@ -236,6 +256,9 @@ impl Io {
                     };
                 }
             };
+            if let Some(sender) = sender {
+                intake.complete(Completion::MayFreeze(sender));
+            }
             let result = match frozen {
                 Some(frozen) => sending.stream(frozen).boxed().await,
                 None => sending.run().boxed().await,
@@ -293,9 +316,14 @@ impl Io {
         }
     }
 
+    pub(super) fn shrink(&mut self) {
+        self.calls.take_if(|calls| calls.is_empty());
+        self.handle().intake.shrink();
+    }
+
     /// Drops the calls, and ends the task that receives snapshots.
     pub(super) fn stop(&mut self) {
-        self.calls.clear();
+        self.calls = None;
         self.chunks.iter().for_each(|chunks| chunks.close());
     }
 

@@ -1,4 +1,4 @@
-//! Records the [`Metrics`] of a node. The meter uses the start times of the driver's rounds, so it
+//! Records the [`crate::Metrics`] of a node. The meter uses the start times of the driver's rounds, so it
 //! reads no clock. Requests that arrive in the same round are recorded together.
 
 use std::collections::VecDeque;
@@ -8,14 +8,14 @@ use std::time::Duration;
 use raft_core::LogIndex;
 
 use crate::replica::applier::Query;
-use crate::replica::metrics::Metrics;
+use crate::replica::metrics::Recorded;
 use crate::sync::lock;
 
 /// Beyond this number of groups, proposals join the newest group, which overstates their latency.
 const GROUPS_MAX: usize = 4096;
 
 pub(super) struct Meter {
-    metrics: Arc<Mutex<Metrics>>,
+    metrics: Arc<Mutex<Recorded>>,
     /// The proposals that are in the log and not applied yet, oldest first.
     unapplied: VecDeque<ProposalGroup>,
 }
@@ -28,7 +28,7 @@ struct ProposalGroup {
 }
 
 impl Meter {
-    pub(super) fn new(metrics: Arc<Mutex<Metrics>>) -> Meter {
+    pub(super) fn new(metrics: Arc<Mutex<Recorded>>) -> Meter {
         Meter { metrics, unapplied: VecDeque::new() }
     }
 
@@ -51,7 +51,8 @@ impl Meter {
     pub(super) fn applied(&mut self, index: LogIndex, now: Duration) {
         let groups = self.unapplied.partition_point(|group| group.last <= index);
         if groups > 0 {
-            let latencies = &mut lock(&self.metrics).proposal_latencies;
+            let mut metrics = lock(&self.metrics);
+            let latencies = metrics.proposal_latencies.get_or_insert_default();
             for group in self.unapplied.drain(..groups) {
                 latencies.add_times(now.saturating_sub(group.arrived_at), group.count);
             }
@@ -71,7 +72,7 @@ impl Meter {
         for group in queries.chunk_by(|one, next| one.arrived_at == next.arrived_at) {
             let took = now.saturating_sub(group[0].arrived_at);
             let count = u32::try_from(group.len()).unwrap_or(u32::MAX);
-            lock(&self.metrics).read_latencies.add_times(took, count);
+            lock(&self.metrics).read_latencies.get_or_insert_default().add_times(took, count);
         }
     }
 

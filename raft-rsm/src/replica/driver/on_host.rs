@@ -10,18 +10,16 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::channel::oneshot;
-use raft_core::NodeId;
 use raft_core::sleep::{Event, Sleeper};
+use raft_core::{Envelope, Message, NodeId};
 
 use super::duties::Duties;
 use super::state::State;
 use crate::replica::intake::{Batch, Intake};
+use crate::replica::request::{Refusal, Request};
 use crate::sync::{Permit, lock};
-use crate::transport::HostLink;
 use crate::transport::host_link::{Delivered, HostInputs, Published};
-
-/// Above this size of the log entries in the memory of a host, each replica drops its durable ones.
-const TAIL_BYTES_MAX: usize = 256 * 1024 * 1024;
+use crate::transport::{HostLink, Packet};
 
 /// The replicas of a host share this budget for the growth of their logs between two snapshots. The host
 /// keeps the place of each write in memory, and reads the whole log at its start.
@@ -48,6 +46,8 @@ pub(super) struct OnHost {
     tail_bytes: usize,
     /// Whether the replica has had packets or requests since it last freed its memory.
     has_worked: bool,
+    /// Whether this round has a request.
+    has_new_request: bool,
 }
 
 /// The right to send offers (`duties/priorities.rs`).
@@ -80,6 +80,7 @@ impl OnHost {
             Some(timing.map_or((interval, timeout), |it| (it.0.min(interval), it.1.min(timeout))));
         drop(timing);
         state.may_offer = false;
+        link.host.share(&mut state.options);
         Box::new(OnHost {
             link,
             sleeper: Sleeper::default(),
@@ -88,10 +89,11 @@ impl OnHost {
             waking: None,
             leader_priority: u32::MAX,
             offering: Offering::No,
-            published: Published { priority: state.options.priority, ..Published::default() },
+            published: Published { priority: state.priority, ..Published::default() },
             busy_leaders: 0,
             tail_bytes: 0,
             has_worked: true,
+            has_new_request: false,
         })
     }
 
@@ -129,6 +131,10 @@ impl OnHost {
         self.has_worked |= !batch.packets.is_empty() || !batch.requests.is_empty();
         if !batch.requests.is_empty() {
             self.published.awaited_until = state.after(state.options.request_timeout);
+        }
+        self.has_new_request = !batch.requests.is_empty();
+        if link.host.tail_bytes.load(Ordering::Relaxed) > link.host.tail_bytes_max {
+            refuse_entries(batch);
         }
         if let Some(permit) = self.inputs.waking.take() {
             let wait = state.election_timeout().saturating_mul(WAKING_TIMEOUTS);
@@ -169,7 +175,7 @@ impl OnHost {
     /// Asks for the right to send offers, or gives it back.
     fn plan_offers(&mut self, state: &State, duties: &Duties) {
         let (node, at) = (&state.node, duties.priorities.silent_until());
-        let wants_to_lead = self.leader_priority < state.options.priority
+        let wants_to_lead = self.leader_priority < state.priority
             && node.leader().is_some_and(|leader| self.sleeper.has_promise_of(leader))
             && node.configuration().is_voter_as(node.id(), node.incarnation())
             && !duties.disk_space.is_full();
@@ -185,7 +191,7 @@ impl OnHost {
 
     /// The preferred voter of a new group campaigns first, which saves a transfer.
     fn plan_first_election(&self, state: &mut State) {
-        let (group, own) = (self.link.group, state.options.priority);
+        let (group, own) = (self.link.group, state.priority);
         let voters = state.node.configuration().voters();
         if voters.len() > 1 && own == group.priority_on(state.node.id()) {
             let rank: u32 = voters.iter().map(|it| u32::from(group.priority_on(it.id) > own)).sum();
@@ -218,6 +224,9 @@ impl OnHost {
         self.published.is_asleep = self.sleeper.is_asleep();
         self.published.peers = self.sleeper.peers().collect();
         link.publish(self.published);
+        if self.has_new_request && !self.published.is_asleep && state.node.leader().is_none() {
+            *lock(&link.host.awaited_election_at) = state.now;
+        }
         // The host may have judged by the values of the previous round.
         if link.host.contacts.changes() != self.changes {
             link.wake(None);
@@ -226,7 +235,10 @@ impl OnHost {
             || self.published.is_asleep && duties.peers.as_ref().is_none_or(|it| !it.is_waiting());
         self.waking.take_if(|(_, until)| is_settled() || *until <= state.now);
         self.pace_heartbeats(state);
-        if self.count_tail(state.node.tail_bytes()) > TAIL_BYTES_MAX {
+        // Durable entries leave a quarter of the budget free, so that only a slow disk can exhaust it.
+        let (bytes, quarter) =
+            (self.count_tail(state.node.tail_bytes()), self.link.host.tail_bytes_max / 4);
+        if bytes > 3 * quarter || (bytes > 2 * quarter && has_queued_all(state)) {
             self.evict(state);
         }
     }
@@ -237,11 +249,8 @@ impl OnHost {
     }
 
     fn evict(&mut self, state: &mut State) {
-        // Entries that the applier has not got yet would have to be read again at once.
-        if state.queued >= state.node.durable() {
-            Sleeper::evict(&mut state.node);
-            self.count_tail(state.node.tail_bytes());
-        }
+        Sleeper::evict(&mut state.node);
+        self.count_tail(state.node.tail_bytes());
     }
 
     /// Whether the replica has done some work, and expects no further round for it.
@@ -253,7 +262,7 @@ impl OnHost {
 
     /// Frees the entries of a sleeping replica.
     pub(super) fn shrink(&mut self, state: &mut State) {
-        if self.sleeper.is_asleep() {
+        if self.sleeper.is_asleep() && has_queued_all(state) {
             self.evict(state);
         }
         self.has_worked = !self.sleeper.is_asleep();
@@ -278,6 +287,23 @@ impl OnHost {
         count(&self.link.host.busy_leaders, &mut self.busy_leaders, 0);
         self.link.close();
     }
+}
+
+/// Whether the applier has got all durable entries. Otherwise evicted ones would be read again soon.
+fn has_queued_all(state: &State) -> bool {
+    state.queued >= state.node.durable()
+}
+
+/// Refuses the proposals and drops the entries in `batch`. Clients and leaders send them again.
+fn refuse_entries(Batch { requests, packets, refused, .. }: &mut Batch) {
+    for proposal in requests.extract_if(.., |it| matches!(it, Request::Propose { .. })) {
+        refused.requests += 1;
+        proposal.refuse(Refusal::Busy);
+    }
+    let has_entries = |packet: &mut Packet| {
+        matches!(packet, Packet::Raft(Envelope { message: Message::AppendEntries { .. }, .. }))
+    };
+    refused.packets += packets.extract_if(.., has_entries).count() as u64;
 }
 
 /// Replaces a replica's `share` of `total` by `new`, and returns the total.

@@ -20,7 +20,9 @@ use crate::versions;
 /// driver. All times are on the runtime's clock.
 pub(super) struct State {
     pub(super) node: Node,
-    pub(super) options: Options,
+    /// The replicas of a host share equal options. So the priority in them is 0.
+    pub(super) options: Arc<Options>,
+    pub(super) priority: u32,
     /// The time at which the current round began.
     pub(super) now: Duration,
     /// The result of [`crate::Storage::log_bytes`] when the current round began.
@@ -89,11 +91,12 @@ pub(super) enum Action {
 }
 
 impl State {
-    pub(super) fn new(node: Node, options: Options, own_version: u32, now: Duration) -> State {
+    pub(super) fn new(node: Node, mut options: Options, own_version: u32, now: Duration) -> State {
         State {
             clock: LogClock::new(&options.core),
             node,
-            options,
+            priority: std::mem::take(&mut options.priority),
+            options: Arc::new(options),
             now,
             log_bytes: 0,
             log_share_bytes: u64::MAX,
@@ -111,6 +114,11 @@ impl State {
             refused: Refused::default(),
             actions: Vec::new(),
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn options_mut(&mut self) -> &mut Options {
+        Arc::make_mut(&mut self.options)
     }
 
     /// Returns the current time plus `wait`.

@@ -35,7 +35,7 @@ impl GroupStorage {
         let (group, snapshot) = (self.lease.group, self.snapshot()?);
         let has_files =
             database.is_some() || snapshot.as_ref().is_some_and(|it| it.image.is_none());
-        self.flags.has_files.store(has_files, Ordering::Relaxed);
+        self.lease.flags.has_files.store(has_files, Ordering::Relaxed);
         self.remove_old_images(true)?;
         let mut log = self.with(|_, log| log.clone())?;
         let (cut, in_log) = self.first_damaged_entry(&log.state)?.unzip();

@@ -25,7 +25,6 @@ use crate::sync::lock;
 pub struct GroupStorage {
     pub(super) log: Arc<SharedLog>,
     pub(super) lease: Arc<Lease>,
-    pub(super) flags: Arc<Flags>,
 }
 
 #[derive(Default)]
@@ -38,10 +37,6 @@ pub(super) struct Flags {
 }
 
 impl GroupStorage {
-    pub(super) fn new(log: Arc<SharedLog>, lease: Arc<Lease>) -> GroupStorage {
-        GroupStorage { log, lease, flags: Arc::default() }
-    }
-
     /// Returns the folder of the group, which need not exist.
     pub(super) fn dir(&self) -> PathBuf {
         self.log.dir_of(self.lease.group)
@@ -127,7 +122,7 @@ impl GroupStorage {
     fn check_files(&self) -> Result<(), StorageError> {
         let folder = self.state_folder();
         if let Ok(files) = folder.files()
-            && self.flags.has_seen_database.fetch_or(!files.is_empty(), Ordering::Relaxed)
+            && self.lease.flags.has_seen_database.fetch_or(!files.is_empty(), Ordering::Relaxed)
             && files.is_empty()
         {
             file_check::unchanged(&folder.path, Err(io::ErrorKind::NotFound.into()))?;
@@ -153,12 +148,12 @@ impl Storage for GroupStorage {
     }
 
     async fn write(&self, write: Write) -> Result<(), StorageError> {
-        if self.flags.is_writing.swap(true, Ordering::Relaxed) {
+        if self.lease.flags.is_writing.swap(true, Ordering::Relaxed) {
             return Err(StorageError::Stopped);
         }
         let sections = Sections::default().with_write(self.lease.group, write)?;
         self.log.write(sections, Some(&self.lease)).await?;
-        self.flags.is_writing.store(false, Ordering::Relaxed);
+        self.lease.flags.is_writing.store(false, Ordering::Relaxed);
         Ok(())
     }
 
@@ -185,7 +180,7 @@ impl Storage for GroupStorage {
 
     /// The host checks the shared files.
     async fn check(&self) -> Result<(), StorageError> {
-        if !self.flags.has_files.load(Ordering::Relaxed) {
+        if !self.lease.flags.has_files.load(Ordering::Relaxed) {
             return Ok(());
         }
         let own = self.clone();

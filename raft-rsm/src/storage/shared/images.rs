@@ -84,7 +84,7 @@ impl Writer {
         let is_received = self.storage.with(|_, log| !log.state.terms.contains(self.meta.last));
         let large = ImageWriter::new(env.fs.create(&path)?, is_received.unwrap_or(false));
         (self.large, self.temporary) = (Some(large), Some(path));
-        self.storage.flags.has_files.store(true, Ordering::Relaxed);
+        self.storage.lease.flags.has_files.store(true, Ordering::Relaxed);
         let small = std::mem::take(&mut self.small);
         io::Write::write_all(self, &small)
     }
@@ -113,7 +113,7 @@ impl SnapshotWriter for Writer {
         if let Some((large, path)) = self.large.take().zip(self.temporary.as_ref()) {
             large.finish(path, &meta)?;
         }
-        let (GroupStorage { log, lease, flags }, _files) = (&storage, lock(&storage.lease.files));
+        let (GroupStorage { log, lease }, _files) = (&storage, lock(&storage.lease.files));
         let sections = match &self.temporary {
             None => Sections::default().with_image(lease.group, meta, &self.small),
             Some(from) => {
@@ -128,7 +128,7 @@ impl SnapshotWriter for Writer {
         // After any other error, only a restart shows whether the log names the new file.
         let written = log.write_now(sections, lease);
         let is_known = written.as_ref().err().is_none_or(StorageError::is_full);
-        if is_known && flags.has_files.load(Ordering::Relaxed) {
+        if is_known && lease.flags.has_files.load(Ordering::Relaxed) {
             storage.remove_old_images(false)?;
         }
         written

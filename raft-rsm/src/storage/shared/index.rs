@@ -12,14 +12,14 @@ use raft_core::{EntryId, LogIndex, SnapshotMeta};
 use super::super::log_state::{LogState, StoredState};
 use super::Lease;
 use super::record::{Change, Piece, Section, StoredLog, Written, listed_bytes};
-use crate::identity::{GroupId, Identity};
+use crate::identity::{GroupMap, Identity};
 
 /// An estimate of the space that a piece takes in the two lists of a record.
 const LISTED_PIECE_BYTES: u64 = 48;
 
 #[derive(Default)]
 pub(super) struct Index {
-    pub(super) groups: BTreeMap<GroupId, Box<Group>>,
+    pub(super) groups: GroupMap<Box<Group>>,
     /// About the size of a new log with the same contents.
     pub(super) live_bytes: u64,
 }

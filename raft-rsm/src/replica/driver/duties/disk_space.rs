@@ -11,6 +11,7 @@ use raft_core::{Entry, Member, NodeId};
 use super::NEVER;
 use crate::error::ProposeError;
 use crate::options::Options;
+use crate::replica::driver::node_map::NodeMap;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
 
@@ -47,7 +48,7 @@ pub(crate) struct DiskSpace {
     /// The members with full disks, each with the time at which its report expires.
     full_peers: BTreeMap<NodeId, Duration>,
     /// When each member has last responded to this leader. A silent member counts as full.
-    heard_at: BTreeMap<NodeId, Duration>,
+    heard_at: NodeMap<Duration>,
     leads_since: Duration,
     transfer_at: Duration,
 }
@@ -112,7 +113,9 @@ impl DiskSpace {
 
     /// Records that a member that sleeps was alive at the time `at`.
     pub(super) fn heard_beat(&mut self, member: NodeId, at: Duration) {
-        self.heard_at.entry(member).and_modify(|heard_at| *heard_at = at.max(*heard_at));
+        if let Some(heard_at) = self.heard_at.get_mut(member) {
+            *heard_at = at.max(*heard_at);
+        }
     }
 
     pub(crate) fn heard_of_disk(&mut self, peer: NodeId, is_full: bool, state: &State) {
@@ -128,7 +131,7 @@ impl DiskSpace {
         let (now, node) = (state.now, state.node.id());
         if !state.leads() {
             (self.unwritten_bytes, self.leads_since) = (0, now);
-            self.heard_at.clear();
+            self.heard_at = NodeMap::default();
         }
         self.full_peers.retain(|_, until| *until > now);
         let Some(measured_bytes) = self.measured_bytes else { return NEVER };
@@ -197,7 +200,7 @@ impl DiskSpace {
         if id == state.node.id() {
             return !self.is_full;
         }
-        let heard_at = self.heard_at.get(&id).unwrap_or(&self.leads_since);
+        let heard_at = self.heard_at.get(id).unwrap_or(&self.leads_since);
         !self.full_peers.contains_key(&id)
             && state.now.saturating_sub(*heard_at) < state.election_timeout()
     }

@@ -24,7 +24,7 @@ use crate::replica::responder::ChangeCaller;
 #[derive(Default)]
 pub(crate) struct Membership {
     /// The change that the core has not got yet, with its caller and the caller's deadline.
-    lookup: Option<(IncarnationLookup, ChangeCaller, Duration)>,
+    lookup: Option<(Box<IncarnationLookup>, ChangeCaller, Duration)>,
     /// Checks the versions of the voters that the current change adds. `None` once the change ends.
     new_voters: Option<NewVoters>,
 }
@@ -47,7 +47,7 @@ impl Membership {
         let lookup = IncarnationLookup::new(change, state);
         match lookup.asked.is_empty() {
             true => self.begin(Ok(lookup.change), caller, deadline, state, callers),
-            false => self.lookup = Some((lookup, caller, deadline)),
+            false => self.lookup = Some((Box::new(lookup), caller, deadline)),
         }
     }
 

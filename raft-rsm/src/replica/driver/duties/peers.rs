@@ -244,7 +244,7 @@ mod tests {
     /// Returns a node that has asked its two peers, and whose calls have failed.
     fn unanswered(verify_start: bool) -> (Peers, State) {
         let mut state = follower();
-        (state.options.verify_start, state.is_founded) = (verify_start, false);
+        (state.options_mut().verify_start, state.is_founded) = (verify_start, false);
         let mut peers = Peers::new(Vec::new(), false, &mut state);
         assert!(state.is_founded, "the first configuration names the incarnations");
         peers.run(&mut state);

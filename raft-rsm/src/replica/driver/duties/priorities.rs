@@ -106,7 +106,7 @@ impl Priorities {
     ) -> Duration {
         self.attempts.observe(state);
         if !state.leads() {
-            self.candidates.clear();
+            self.candidates = Vec::new();
         }
         self.continue_trial(state, membership);
         self.offers.run(state, is_disk_full).min(self.trial.map_or(NEVER, |trial| trial.until))
@@ -156,7 +156,7 @@ impl Priorities {
         let is_better = |other: &Candidate| {
             other.priority > candidate.priority && self.ready_at(other, state) <= soon
         };
-        candidate.priority > state.options.priority
+        candidate.priority > state.priority
             && state.now >= ready_at.max(self.chosen_until)
             && self.trial.is_none()
             && !self.candidates.iter().any(is_better)

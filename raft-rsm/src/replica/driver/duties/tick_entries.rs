@@ -1,7 +1,6 @@
 //! Proposes a tick entry, which only advances the log time, if something in the machine waits for
 //! the log time and no other entry has advanced it. `log_clock.rs` computes when.
 
-use std::collections::BTreeMap;
 use std::mem;
 use std::time::Duration;
 
@@ -9,12 +8,13 @@ use raft_core::{NodeId, Term};
 
 use super::NEVER;
 use crate::codec::payload::Draft;
+use crate::replica::driver::node_map::NodeMap;
 use crate::replica::driver::state::State;
 
 #[derive(Default)]
 pub(crate) struct TickEntries {
     /// When each connected follower last answered this leader, on the runtime's clock.
-    heard_at: BTreeMap<NodeId, Duration>,
+    heard_at: NodeMap<Duration>,
     /// Whether a follower has returned since the last run. It may have restarted.
     has_returned: bool,
     /// The latest term in which the clock of this node has run.
@@ -27,17 +27,19 @@ impl TickEntries {
         let is_recent = |at: &Duration| state.now.saturating_sub(*at) < state.election_timeout();
         if !self.heard_at.insert(follower, state.now).is_some_and(|at| is_recent(&at)) {
             self.has_returned = true;
-            self.heard_at.retain(|_, at| is_recent(at));
+            self.heard_at.retain(|at| is_recent(at));
         }
     }
 
     /// Records that a follower that sleeps was alive at the time `at`.
     pub(super) fn heard_beat(&mut self, follower: NodeId, at: Duration) {
-        self.heard_at.entry(follower).and_modify(|heard_at| *heard_at = at.max(*heard_at));
+        if let Some(heard_at) = self.heard_at.get_mut(follower) {
+            *heard_at = at.max(*heard_at);
+        }
     }
 
     pub(crate) fn disconnected(&mut self, peer: NodeId) {
-        self.heard_at.remove(&peer);
+        self.heard_at.remove(peer);
     }
 
     pub(super) fn run(&mut self, state: &mut State) -> Duration {

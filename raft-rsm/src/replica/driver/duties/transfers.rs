@@ -235,7 +235,7 @@ mod tests {
     fn transfers_take_turns_and_pause_after_a_refusal() {
         let (mut transfers, mut state) = (Transfers::new(10), leader());
         let snapshots = Snapshots::new(&crate::replica::driver::Stored::default(), 1, &state);
-        state.options.snapshots_sending_max = 1;
+        state.options_mut().snapshots_sending_max = 1;
         let run = |transfers: &mut Transfers, state: &mut State| {
             transfers.waiting.iter_mut().for_each(|waiting| waiting.alive_until = NEVER);
             let deadline = transfers.run(state, &snapshots);

@@ -8,7 +8,6 @@
 //! Programs that know no versions never answer the question. So as long as one of them is a member,
 //! no version is activated.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_core::{EntryId, NodeId, Term};
@@ -16,6 +15,7 @@ use raft_core::{EntryId, NodeId, Term};
 use super::NEVER;
 use crate::codec::payload::Draft;
 use crate::error::ProposeError;
+use crate::replica::driver::node_map::NodeMap;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::State;
 use crate::versions::FIRST;
@@ -30,7 +30,7 @@ pub(crate) struct Versions {
     term: Term,
     /// The versions that the members have told, and whether they did so after the latest question.
     /// Only such an answer counts, because a member may restart with another program.
-    told: BTreeMap<NodeId, (u32, bool)>,
+    told: NodeMap<(u32, bool)>,
     /// When the leader asks next.
     ask_at: Duration,
     /// Until this time, members that have just started may not have answered yet.
@@ -46,13 +46,13 @@ impl Versions {
     }
 
     pub(crate) fn forget(&mut self, member: NodeId) {
-        self.told.remove(&member);
+        self.told.remove(member);
     }
 
     /// Whether no question can raise the version before a member returns or restarts.
     pub(super) fn is_blocked(&self, state: &State, reaches: impl Fn(NodeId) -> bool) -> bool {
         let is_old =
-            |id| matches!(self.told.get(&id), Some((it, true)) if *it <= state.active_version);
+            |id| matches!(self.told.get(id), Some((it, true)) if *it <= state.active_version);
         state.other_members().into_iter().any(|id| !reaches(id) || is_old(id))
     }
 
@@ -76,7 +76,7 @@ impl Versions {
         if state.now >= self.ask_at {
             self.ask_at = state.after(ASK_AGAIN);
             // A member that has not answered the previous question may be down.
-            self.told.retain(|_, (_, is_latest)| std::mem::take(is_latest));
+            self.told.retain(|(_, is_latest)| std::mem::take(is_latest));
             state.broadcast(PeerMessage::VersionQuestion(state.own_version));
         }
         self.ask_at
@@ -138,12 +138,12 @@ impl Versions {
 
     /// Returns whether a member has not told that it has `version`.
     fn lacks(&self, member: NodeId, version: u32) -> bool {
-        self.told.get(&member).is_none_or(|(told, _)| *told < version)
+        self.told.get(member).is_none_or(|(told, _)| *told < version)
     }
 
     /// Returns the lowest of `own` and the versions of `members`, if all of them have answered.
     fn lowest(&self, own: u32, members: &[NodeId]) -> Option<u32> {
-        members.iter().try_fold(own, |lowest, id| match self.told.get(id) {
+        members.iter().try_fold(own, |lowest, id| match self.told.get(*id) {
             Some((version, true)) => Some(lowest.min(*version)),
             Some((_, false)) | None => None,
         })
@@ -162,7 +162,7 @@ mod tests {
         let mut versions = Versions::default();
         let members = [NodeId(2), NodeId(3)];
         versions.enter_term(Term(1), Duration::ZERO);
-        versions.told.extend(members.map(|id| (id, (2, true))));
+        members.into_iter().for_each(|id| versions.heard(id, 2));
         assert_eq!(versions.lowest(2, &members), Some(2));
         versions.enter_term(Term(3), ASK_AGAIN);
         assert_eq!(versions.lowest(2, &members), None);

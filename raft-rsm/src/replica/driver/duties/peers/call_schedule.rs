@@ -1,9 +1,11 @@
 //! Decides when a node is asked for its status: one call at a time, with a pause after each.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use raft_core::{Configuration, NodeId};
+
+use crate::replica::driver::node_map::NodeMap;
 
 /// The maximum number of nodes that are being called or are in their pause. Others are asked later.
 const NODES_MAX: usize = 4 * Configuration::MEMBERS_MAX;
@@ -11,7 +13,7 @@ const NODES_MAX: usize = 4 * Configuration::MEMBERS_MAX;
 pub(super) struct CallSchedule {
     pause: Duration,
     /// The end of the pause of each node. `Duration::MAX` while its call is in progress.
-    busy_until: BTreeMap<NodeId, Duration>,
+    busy_until: NodeMap<Duration>,
     /// The nodes that were passed to [`CallSchedule::want`] since the last [`CallSchedule::begin`].
     wanted: BTreeSet<NodeId>,
     next_deadline: Duration,
@@ -19,7 +21,7 @@ pub(super) struct CallSchedule {
 
 impl CallSchedule {
     pub(super) fn new(pause: Duration) -> CallSchedule {
-        let (busy_until, wanted) = (BTreeMap::new(), BTreeSet::new());
+        let (busy_until, wanted) = (NodeMap::default(), BTreeSet::new());
         CallSchedule { pause, busy_until, wanted, next_deadline: Duration::MAX }
     }
 
@@ -43,15 +45,17 @@ impl CallSchedule {
         if unanswered.is_empty() && self.wanted.is_empty() {
             return Vec::new();
         }
-        self.busy_until.retain(|_, until| *until > now);
-        let pauses = unanswered.iter().filter_map(|node| self.busy_until.get(node));
+        self.busy_until.retain(|until| *until > now);
+        let pauses = unanswered.iter().filter_map(|node| self.busy_until.get(*node));
         self.next_deadline = pauses.copied().min().unwrap_or(Duration::MAX);
         let mut due = std::mem::take(&mut self.wanted);
         due.extend(unanswered);
-        due.retain(|node| !self.busy_until.contains_key(node));
+        due.retain(|node| !self.busy_until.contains(*node));
         let room = NODES_MAX.saturating_sub(self.busy_until.len());
         let due: Vec<NodeId> = due.into_iter().take(room).collect();
-        self.busy_until.extend(due.iter().map(|node| (*node, Duration::MAX)));
+        for node in &due {
+            self.busy_until.insert(*node, Duration::MAX);
+        }
         due
     }
 }

@@ -7,7 +7,7 @@
 //! A learner proves nothing: an operator can add any node as a learner. It becomes a voter only
 //! after it has acknowledged entries of that cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use raft_core::{Configuration, EntryId, Envelope, Incarnation, Member, Message, NodeId};
 
@@ -31,7 +31,7 @@ pub(super) struct History {
     is_founded: bool,
     configuration: Configuration,
     /// The nodes that are known to have this node's history.
-    related: BTreeSet<Named>,
+    related: Vec<Named>,
     /// The last leader that this node followed while it could not yet tell clusters apart. This
     /// node's log may still lack the configuration that names this leader.
     first_leader: Option<Named>,
@@ -74,7 +74,7 @@ impl History {
             has_lost_entries: false,
             is_founded: false,
             configuration: Configuration::default(),
-            related: BTreeSet::from([own]),
+            related: vec![own],
             first_leader: None,
             suspects: BTreeMap::new(),
         }
@@ -206,6 +206,9 @@ impl History {
             self.related = voters(&self.configuration).chain([self.own]).collect();
         }
         self.related.extend(nodes.take(NODES_MAX));
+        self.related.sort_unstable();
+        self.related.dedup();
+        self.related.shrink_to_fit();
     }
 
     /// Returns whether the node has become a confirmed suspect with this call.

@@ -17,6 +17,7 @@ use std::time::Duration;
 use raft_core::{Configuration, EntryId, Incarnation, LogIndex, Member, NodeId, Term};
 
 use super::sole_voter::{DIALED_WITHIN, votes_alone};
+use crate::replica::driver::node_map::NodeMap;
 use crate::status::Status;
 
 /// For this many election timeouts after a voter has answered, this node votes only for candidates
@@ -37,12 +38,12 @@ pub(super) struct StartCheck {
     not_before: Duration,
     preferred_for: Duration,
     phase: Phase,
-    witnesses: BTreeMap<NodeId, Box<Witness>>,
+    witnesses: NodeMap<Witness>,
     /// The witnesses of a sole voter that may belong to another cluster. They are asked again, because
     /// the true node may return to their address.
     strangers: BTreeSet<NodeId>,
     /// The nodes whose first call has ended. The value is the incarnation that has answered, if any.
-    asked: BTreeMap<NodeId, Option<Incarnation>>,
+    asked: NodeMap<Option<Incarnation>>,
     /// The hosts that have answered a replica on a host, and whether they have a replica of its group.
     hosts: BTreeMap<NodeId, bool>,
     /// Whether a call has ended since the last [`StartCheck::advance`].
@@ -95,9 +96,9 @@ impl StartCheck {
             not_before: Duration::ZERO,
             preferred_for: election_timeout.saturating_mul(PREFERRED_TIMEOUTS),
             phase: Phase::Waiting,
-            witnesses: BTreeMap::new(),
+            witnesses: NodeMap::default(),
             strangers: BTreeSet::new(),
-            asked: BTreeMap::new(),
+            asked: NodeMap::default(),
             hosts: BTreeMap::new(),
             has_news: true,
             unanswered: Vec::new(),
@@ -157,7 +158,7 @@ impl StartCheck {
         if !self.is_waiting() || self.wait_until.is_some() {
             return Vec::new();
         }
-        self.missing().into_iter().filter(|id| self.asked.contains_key(id)).collect()
+        self.missing().into_iter().filter(|id| self.asked.contains(*id)).collect()
     }
 
     pub(super) fn host_answered(&mut self, host: NodeId, has_replica: bool) {
@@ -168,7 +169,7 @@ impl StartCheck {
 
     pub(super) fn failed(&mut self, peer: NodeId) {
         if self.phase != Phase::Done {
-            self.asked.entry(peer).or_insert(None);
+            self.asked.insert(peer, self.answered_by(peer));
             self.has_news = true;
         }
     }
@@ -196,11 +197,11 @@ impl StartCheck {
         if !is_witness {
             self.strangers.insert(peer);
         } else if self.strangers.remove(&peer) {
-            self.witnesses.remove(&peer);
+            self.witnesses.remove(peer);
         }
         // After the wait, a known witness may get new terms and entries. This node cannot have
         // forgotten those, so they do not raise the vote limit.
-        let before = self.witnesses.get(&peer).filter(|_| !self.is_waiting());
+        let before = self.witnesses.get(peer).filter(|_| !self.is_waiting());
         let before = before.map(|before| before.reached);
         let Status { incarnation, configuration, commit, last, .. } = status;
         let reached = last.max(status.lost.unwrap_or_default());
@@ -219,7 +220,7 @@ impl StartCheck {
                 reached,
                 preferred_until: now.saturating_add(self.preferred_for),
             };
-            self.witnesses.insert(peer, Box::new(witness));
+            self.witnesses.insert(peer, witness);
         }
         before.is_none().then_some(term)
     }
@@ -240,7 +241,7 @@ impl StartCheck {
         self.dialers.retain(|_, heard_at| now < heard_at.saturating_add(DIALED_WITHIN));
         let targets = self.targets();
         let has_waited = match self.wait_until {
-            Some(until) => until <= now || targets.iter().all(|id| self.asked.contains_key(id)),
+            Some(until) => until <= now || targets.iter().all(|id| self.asked.contains(*id)),
             None => self.missing().is_empty(),
         };
         if self.is_waiting() && has_waited && now >= self.not_before {
@@ -263,7 +264,7 @@ impl StartCheck {
     }
 
     fn answered_by(&self, peer: NodeId) -> Option<Incarnation> {
-        self.asked.get(&peer).copied().flatten()
+        self.asked.get(peer).copied().flatten()
     }
 
     /// While the node verifies its start, it asks all nodes again and again. A dead member may
@@ -277,7 +278,7 @@ impl StartCheck {
             return (EntryId::ZERO, LogIndex(u64::MAX));
         }
         let (mut last, mut index) = (EntryId::ZERO, LogIndex::ZERO);
-        for (id, witness) in &self.witnesses {
+        for (id, witness) in self.witnesses.iter() {
             index = index.max(witness.commit);
             last = last.max(witness.committed.unwrap_or_default());
             let votes = |known: &Configuration| known.is_voter_as(*id, witness.incarnation);
@@ -314,11 +315,11 @@ impl StartCheck {
             return self
                 .targets()
                 .into_iter()
-                .filter(|id| !self.witnesses.contains_key(id) && self.hosts.get(id) != Some(&false))
+                .filter(|id| !self.witnesses.contains(*id) && self.hosts.get(id) != Some(&false))
                 .collect();
         }
         let is_missing = |member: &&Member| {
-            let witness = self.witnesses.get(&member.id).map(|it| it.incarnation);
+            let witness = self.witnesses.get(member.id).map(|it| it.incarnation);
             let has_answered = match newest.is_voter(member.id) {
                 true => witness.is_some_and(|witness| member.is(member.id, witness)),
                 // A learner can be promoted only after the configuration names its incarnation. So

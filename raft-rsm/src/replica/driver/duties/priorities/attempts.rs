@@ -73,6 +73,7 @@ impl Attempts {
     fn count(&mut self, id: NodeId, state: &State) {
         let attempts = (self.of(id, state) + 1).min(DOUBLINGS_MAX);
         self.members.retain(|member| member.id != id && state.is_member(member.id));
+        self.members.reserve_exact(1);
         self.members.push(Member { id, attempts, began_at: state.now });
     }
 }

@@ -26,7 +26,7 @@ impl Offers {
     }
 
     pub(super) fn run(&mut self, state: &mut State, is_disk_full: bool) -> Duration {
-        let (node, priority) = (&state.node, state.options.priority);
+        let (node, priority) = (&state.node, state.priority);
         if priority == 0 {
             return NEVER;
         }

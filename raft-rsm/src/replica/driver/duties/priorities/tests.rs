@@ -21,7 +21,7 @@ struct Stand {
 impl Stand {
     fn leader(priority: u32) -> Stand {
         let (mut state, others) = leader_with_followers();
-        state.options.priority = priority;
+        state.priority = priority;
         let duty = Priorities::new(&state);
         Stand { duty, state, others, is_storing: true, is_disk_full: false }
     }
@@ -65,7 +65,7 @@ impl Stand {
     fn offers(&mut self, steps: u32) -> usize {
         self.steps(steps, &[]);
         let offers = sent(&mut self.state);
-        let priority = self.state.options.priority;
+        let priority = self.state.priority;
         assert!(offers.iter().all(|sent| *sent == (2, PeerMessage::Offer { priority })));
         offers.len()
     }
