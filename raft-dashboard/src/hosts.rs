@@ -154,9 +154,6 @@ impl Survey {
         if status.room_bytes < ROOM_WARNING_BYTES {
             texts.push("has a full or nearly full disk; free some space".to_owned());
         }
-        if status.replicas >= status.replicas_max {
-            texts.push("takes no further groups; raise --groups-max, or add a host".to_owned());
-        }
         texts.extend(warnings_of_tls(status.tls.as_ref()));
         texts
     }

@@ -454,8 +454,12 @@ impl<M: StateMachine> Client<M> {
     pub async fn transfer_leadership(&self, to: Option<NodeId>) -> Result<NodeId, ClientError> {
         let plan = self.slow_plan(self.router.options.deadline);
         let leader = self.run(encode(Kind::Transfer, &to), plan).await?;
-        lock(&self.router.cache).remember(RequiredNode::Leader, leader);
+        self.remember_leader(leader);
         Ok(leader)
+    }
+
+    pub(crate) fn remember_leader(&self, leader: NodeId) {
+        lock(&self.router.cache).remember(RequiredNode::Leader, leader);
     }
 
     /// Takes a snapshot on one node, as [`crate::Raft::snapshot`] does. Returns the last entry that

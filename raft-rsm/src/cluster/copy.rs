@@ -11,7 +11,7 @@ use raft_core::{Configuration, Restored};
 use crate::codec::protocol;
 use crate::storage::FileStorage;
 use crate::transport::Connector;
-use crate::{Cluster, Identity, ServeError, Storage};
+use crate::{Cluster, Identity, Runtime, ServeError, Storage};
 
 /// The longest wait for the original. Usually no process listens at the address, which shows at once.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
@@ -46,14 +46,25 @@ pub(super) async fn refuse_copy(
     Err(ServeError::Copied { id, incarnation, address })
 }
 
-/// Like [`refuse_copy`], for a host. Its groups may record several addresses.
+/// Like [`refuse_copy`], for a host. Its groups may record several addresses. An original that is
+/// starting has opened its port, but may not answer for the time `silence`.
 pub(crate) async fn refuse_copy_of_host(
     own: Identity,
     addresses: impl IntoIterator<Item = String>,
+    silence: Duration,
     connector: &dyn Connector,
+    runtime: &dyn Runtime,
 ) -> Result<(), ServeError> {
+    let silent_until = runtime.now().saturating_add(silence);
     for address in addresses {
-        if connector.identify(&address, ANSWER_WAIT).await == Ok(own) {
+        let found = loop {
+            let began_at = runtime.now();
+            let (found, now) = (connector.identify(&address, ANSWER_WAIT).await, runtime.now());
+            if found.is_ok() || now < began_at.saturating_add(ANSWER_WAIT) || now >= silent_until {
+                break found;
+            }
+        };
+        if found == Ok(own) {
             return Err(ServeError::Copied { id: own.node, incarnation: own.incarnation, address });
         }
     }
@@ -66,5 +77,47 @@ fn latest(restored: &Restored) -> &Configuration {
         (Some(snapshot), _) if snapshot.last > terms.last() => &snapshot.configuration,
         (_, Some((_, configuration))) => configuration,
         (_, None) => &start.configuration,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+    use crate::runtime::ThreadRuntime;
+    use crate::transport::{CallError, IdentifyError};
+    use crate::{ClusterId, Incarnation, NodeId};
+
+    const OWN: Identity =
+        Identity { cluster: ClusterId(1), node: NodeId(1), incarnation: Incarnation(1) };
+
+    /// Reaches an original that answers only the second question.
+    struct Starting(AtomicBool);
+
+    #[async_trait::async_trait]
+    impl Connector for Starting {
+        async fn call(&self, _: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
+            panic!("a call")
+        }
+
+        fn nodes(&self) -> Vec<NodeId> {
+            Vec::new()
+        }
+
+        async fn identify(&self, address: &str, wait: Duration) -> Result<Identity, IdentifyError> {
+            if self.0.swap(true, Ordering::Relaxed) {
+                return Ok(OWN);
+            }
+            std::thread::sleep(wait);
+            Err(IdentifyError { address: address.to_owned(), reason: "no answer".to_owned() })
+        }
+    }
+
+    #[test]
+    fn copy_of_a_host_waits_for_an_original_that_is_starting() {
+        let (original, runtime) = (Starting(false.into()), ThreadRuntime::new());
+        let check = refuse_copy_of_host(OWN, [String::new()], Duration::MAX, &original, &runtime);
+        assert!(matches!(crate::block_on(check), Err(ServeError::Copied { .. })));
     }
 }

@@ -9,6 +9,7 @@
 
 mod drain;
 mod restore;
+mod silence;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,9 +19,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use raft_core::{Configuration, EntryId, Member, NodeId};
 
+use self::silence::Silence;
 use super::connector::Hosts;
 use super::groups::ids;
-use super::protocol::{self, Answer, Change, LISTED_MAX, Outcome, Request};
+use super::protocol::{self, Answer, Change, LISTED_MAX, Outcome, Request, Reservation};
 use super::{GroupError, GroupId, GroupStatus, HostStatus, name_of};
 use crate::transport::Connector;
 use crate::{Client, ClientOptions, ConnectOptions, MembershipChange, Runtime, StateMachine};
@@ -29,11 +31,12 @@ use crate::{Client, ClientOptions, ConnectOptions, MembershipChange, Runtime, St
 /// [`ConnectOptions::connect_hosts`] returns it.
 ///
 /// An operation on a group tries again until [`ClientOptions::deadline`] has passed, and then completes
-/// its current attempt. Each operation can be repeated, also after an error or a crash of the caller. With
-/// TLS, it needs the role operator.
+/// its current attempt. Each operation except `restore` can be repeated, also after an error or a crash of
+/// the caller. With TLS, it needs the role operator.
 #[derive(Clone)]
 pub struct HostClient {
     hosts: Arc<Hosts>,
+    silence: Arc<Silence>,
     runtime: Arc<dyn Runtime>,
     options: ClientOptions,
 }
@@ -60,7 +63,7 @@ impl HostClient {
         runtime: Arc<dyn Runtime>,
         options: ClientOptions,
     ) -> HostClient {
-        HostClient { hosts: Hosts::new(connector), runtime, options }
+        HostClient { hosts: Hosts::new(connector), silence: Arc::default(), runtime, options }
     }
 
     /// Returns a client of a group. Keep it, because it remembers the leader. It follows the group to
@@ -164,7 +167,10 @@ impl HostClient {
             }
         }
         let first = match reserved.iter().find_map(|it| it.first.clone()) {
-            Some(stored) => stored,
+            Some(stored) => {
+                self.skip_removed_founders(id, &stored, &mut reserved).await?;
+                stored
+            }
             None if has_moved => return Ok(()),
             None => {
                 self.refuse_used_id(id, hosts).await?;
@@ -175,6 +181,27 @@ impl HostClient {
             let (machine, first, token) = (machine.to_owned(), first.clone(), reservation.token);
             self.change(reservation.member.id, id, Change::Bootstrap { machine, first, token })
                 .await?;
+        }
+        Ok(())
+    }
+
+    /// A host on an old copy of its disk may have forgotten that the group has left it. Its founder would
+    /// start again, and could form a second majority with a replica that has missed the move.
+    async fn skip_removed_founders(
+        &self,
+        id: GroupId,
+        first: &Configuration,
+        reserved: &mut Vec<Reservation>,
+    ) -> Result<(), GroupError> {
+        if reserved.iter().any(|it| it.first.is_none())
+            && let Some(newest) = self.replicas(id).await?.0.into_values().max_by_key(|it| it.last)
+            && newest.configuration != *first
+            && !newest.configuration.voters().is_empty()
+        {
+            let votes = |it: &Member| {
+                it.incarnation.is_some_and(|own| newest.configuration.is_voter_as(it.id, own))
+            };
+            reserved.retain(|it| votes(&it.member));
         }
         Ok(())
     }
@@ -205,8 +232,8 @@ impl HostClient {
     }
 
     /// Makes exactly these hosts the voters of a group, while the group serves. This also replaces a replica
-    /// that a host has lost with its disk. The other hosts delete their replicas. A host that does not
-    /// answer keeps its replica until a later call.
+    /// that a host has lost with its disk. The other hosts delete their replicas, also learners. A host that
+    /// does not answer keeps its replica until a later call.
     ///
     /// # Errors
     /// The group does not exist or has no leader, a new replica cannot start or catch up in time, or one of
@@ -248,7 +275,10 @@ impl HostClient {
         }
         let target = Configuration::of_members(voters, [], []);
         let change = MembershipChange::To(target.clone());
-        let changed = self.group::<()>(id).change_membership(&change, self.options.deadline).await;
+        // The change would wait for its whole deadline at another host that hangs.
+        let group = self.group::<()>(id);
+        group.remember_leader(leader);
+        let changed = group.change_membership(&change, self.options.deadline).await;
         changed.map_err(|error| GroupError::Unavailable(format!("group {id}: {error}")))?;
         replicas.retain(|host, _| !hosts.contains(host));
         if !replicas.is_empty() {
@@ -323,8 +353,18 @@ impl HostClient {
     /// Returns the host of the leader, and the result of [`HostClient::replicas`].
     async fn leader(&self, id: GroupId) -> Result<(NodeId, Replicas, Silent), GroupError> {
         let (replicas, silent) = self.replicas(id).await?;
-        let leaders = replicas.iter().filter(|(host, status)| status.leader == Some(**host));
-        if let Some((leader, _)) = leaders.max_by_key(|(_, status)| status.term) {
+        let mut leaders = replicas.iter().filter(|(host, status)| status.leader == Some(**host));
+        if let Some((leader, newest)) = leaders.clone().max_by_key(|(_, status)| status.term) {
+            // The later term proves nothing then, and the caller might delete the true replicas.
+            let is_apart = |it: &GroupStatus| {
+                ids(&it.configuration).iter().all(|host| !newest.configuration.contains(*host))
+            };
+            if let Some((other, _)) = leaders.find(|(_, it)| is_apart(it)) {
+                return Err(GroupError::Unavailable(format!(
+                    "hosts {leader} and {other} both lead group {id}, with different voters; if this lasts, one \
+                     of them runs on an old copy of its directory, and must start with an empty one"
+                )));
+            }
             return Ok((*leader, replicas, silent));
         }
         if replicas.is_empty() && silent.is_empty() {
@@ -400,7 +440,12 @@ impl HostClient {
         host: NodeId,
         request: Request,
     ) -> Result<Vec<GroupStatus>, GroupError> {
-        match self.ask(host, request, self.options.call_timeout).await? {
+        let (timeout, runtime) = (self.options.call_timeout, &*self.runtime);
+        match self
+            .silence
+            .guard(host, runtime, timeout / 4, self.ask(host, request, timeout))
+            .await?
+        {
             Answer::Statuses(statuses) => Ok(statuses),
             Answer::Moved => Ok(Vec::new()),
             Answer::Done | Answer::Reserved(_) | Answer::Joined(_) | Answer::Host(_) => {

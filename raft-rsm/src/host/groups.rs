@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
@@ -13,6 +13,7 @@ use super::protocol::{Answer, Change, Outcome, Reservation};
 use super::record::{Record, Stored};
 use super::replica::{Parts, Replica};
 use super::{GroupError, GroupId, GroupStatus, hash};
+use crate::replica::raft::start::check_options;
 use crate::runtime::{blocking, within};
 use crate::storage::fs::ReadOnly;
 use crate::storage::shared::{EXPORT, GroupStorage, SharedLog};
@@ -26,9 +27,6 @@ const RESERVATIONS_MAX: usize = 4096;
 /// The longest wait for the start or the stop of replicas.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The most changes that run at the same time. The id of a group selects one of this many locks.
-const TURNS: usize = 256;
-
 /// The most replicas that hand over their leadership at the same time in a shutdown.
 const STOPPING_MAX: usize = 1000;
 
@@ -37,7 +35,8 @@ pub(super) struct Groups {
     pub(super) groups_max: usize,
     pub(super) latest_count: super::status::LatestCount,
     slots: Mutex<BTreeMap<GroupId, Slot>>,
-    turns: [futures::lock::Mutex<()>; TURNS],
+    /// A lock for each group that is being changed.
+    turns: Mutex<BTreeMap<GroupId, Weak<futures::lock::Mutex<()>>>>,
     /// It changes only while `slots` is locked, so no replica starts afterwards.
     is_stopping: AtomicBool,
     /// The token of the latest reservation of each group.
@@ -53,8 +52,7 @@ enum Slot {
 
 impl Groups {
     pub(super) fn new(parts: Parts, groups_max: usize) -> Groups {
-        let (slots, is_stopping, tokens, latest_count) = Default::default();
-        let turns = std::array::from_fn(|_| ().into());
+        let (slots, turns, is_stopping, tokens, latest_count) = Default::default();
         Groups {
             parts: Arc::new(parts),
             groups_max,
@@ -117,7 +115,8 @@ impl Groups {
         self.parts.routes.stop().await;
         let closed = async {
             self.parts.log.close().await;
-            for turn in &self.turns {
+            let turns = Vec::from_iter(lock(&self.turns).values().filter_map(Weak::upgrade));
+            for turn in turns {
                 turn.lock().await;
             }
         };
@@ -212,7 +211,14 @@ impl Groups {
 
     /// Returns the right to change the group.
     async fn turn(&self, group: GroupId) -> Result<impl Sized, GroupError> {
-        let turn = self.turns[usize::from(hash([group.0]).to_le_bytes()[1]) % TURNS].lock().await;
+        let turn = {
+            let mut turns = lock(&self.turns);
+            turns.retain(|_, turn| turn.strong_count() > 0);
+            let turn = turns.get(&group).and_then(Weak::upgrade).unwrap_or_default();
+            turns.insert(group, Arc::downgrade(&turn));
+            turn
+        };
+        let turn = turn.lock_owned().await;
         match self.is_stopping.load(Ordering::Relaxed) {
             true => Err(self.unavailable("it is shut down, or its log has failed; restart it")),
             false => Ok(turn),
@@ -242,7 +248,17 @@ impl Groups {
             Err(_) if self.count().load(Ordering::Relaxed) >= self.groups_max => {
                 Err(self.at_limit())
             }
-            Err(_) => Ok(None),
+            Err(_) => {
+                let packet_bytes_max = self.parts.routes.transport.packet_bytes_max();
+                check_options(&(self.parts.options)(group), packet_bytes_max)
+                    .map(|()| None)
+                    .map_err(|error| {
+                        GroupError::Refused(format!(
+                            "host {host}, group {group}: {}",
+                            with_causes(&error)
+                        ))
+                    })
+            }
         }
     }
 
@@ -386,9 +402,11 @@ impl Groups {
     /// voter only after it has stored a later entry. The status shows this, unless the replica has restarted.
     async fn delete(&self, group: GroupId, run: u64, at: EntryId) -> Result<(), GroupError> {
         let Ok(replica) = self.replica(group) else { return Ok(()) };
-        if replica.run == run && replica.status().last <= at {
+        // A later committed entry of an earlier term shows that `at` belongs to another history.
+        let is_older = |it: GroupStatus| it.last <= at && it.commit <= at.index;
+        if replica.run == run && is_older(replica.status()) {
             self.stop(group).await?;
-            if replica.status().last <= at {
+            if is_older(replica.status()) {
                 return self.remove(group, Record::Moved).await;
             }
             self.follow(group, Record::Replica(replica.stored.clone()));

@@ -101,7 +101,8 @@ impl HostOptions {
 
     /// Changes the [`Options`] of each replica, except its id. Two defaults differ from those of a single
     /// node: [`Options::priority`] spreads the leaders over the hosts, and
-    /// [`Options::divergence_check_entries`] is 64, because many groups get few commands.
+    /// [`Options::divergence_check_entries`] is 64, because many groups get few commands. The host refuses
+    /// a new group whose options are invalid.
     pub fn options(
         mut self,
         change: impl Fn(GroupId, &mut Options) + Send + Sync + 'static,
@@ -161,8 +162,8 @@ impl HostOptions {
     /// those that have failed, and [`Host::groups`] shows their problems.
     ///
     /// # Errors
-    /// The options are invalid, the port is in use, or the directory is missing, in use, damaged, or not
-    /// that of this host. Or it is a copy, and its original runs. On a full disk, the call waits for room.
+    /// A machine has no name of its own, the port is in use, or the directory is missing, in use, damaged, or
+    /// not that of this host. Or it is a copy, and its original runs. On a full disk, the call waits for room.
     pub async fn serve(mut self) -> Result<Host, ServeError> {
         if let Some(tls) = &self.sockets.tls {
             tls.check_for_peers().map_err(|problem| ServeError::Certificate { problem })?;
@@ -214,8 +215,16 @@ impl HostOptions {
         let machines = by_name(machines).map_err(StartError::Options)?;
         let env = Env::new(storage, Arc::clone(&fs), Arc::clone(&runtime));
         let log = open_log(&env).await?;
-        refuse_copy_of_host(log.identity, log.own_addresses(), &*ports.connector(None)).await?;
         let records = Groups::records(&log, &env.options.dir)?;
+        let silence = SILENCE_EACH.saturating_mul(records.len().try_into().unwrap_or(u32::MAX));
+        refuse_copy_of_host(
+            log.identity,
+            log.own_addresses(),
+            silence,
+            &*ports.connector(None),
+            &*runtime,
+        )
+        .await?;
 
         let (identity, starting) = (log.identity, Permits::new(STARTING_MAX));
         let transport = ports.listen(identity).await?;
@@ -238,7 +247,6 @@ impl HostOptions {
         };
         let groups = Arc::new(Groups::new(parts, groups_max));
         groups.parts.log.start();
-        let silence = SILENCE_EACH.saturating_mul(records.len().try_into().unwrap_or(u32::MAX));
         groups.resume(records).await;
         // If the caller drops this future, it gets no handle with which it could stop the host.
         let (host, (started, is_started)) = (Host(Arc::clone(&groups)), oneshot::channel());

@@ -245,7 +245,7 @@ impl Driver {
             self.duties.leadership.settle(&self.state, &mut self.callers)?;
             match answered {
                 0 if !is_due => {
-                    if self.on_host.is_some() {
+                    if self.on_host.as_ref().is_some_and(|it| it.has_many_replicas()) {
                         self.free_lists();
                     }
                     return Poll::Pending;

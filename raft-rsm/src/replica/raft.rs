@@ -2,7 +2,7 @@
 
 pub(crate) mod database;
 mod forwarding;
-mod start;
+pub(crate) mod start;
 mod subscribe;
 
 use std::net::SocketAddr;

@@ -79,6 +79,8 @@ pub(crate) struct SharedLog {
     dir: Weak<DataDir>,
     index: Mutex<Index>,
     usage: Mutex<Usage>,
+    /// The size of the backups that are being copied.
+    exporting_bytes: AtomicU64,
     /// When the task began the write or the check that it waits for.
     busy_since: Mutex<Option<Duration>>,
     /// Why the log has stopped, if an error was the cause.
@@ -138,6 +140,7 @@ impl SharedLog {
             dir: Arc::downgrade(&dir),
             index: Mutex::new(replay.index),
             usage: Mutex::default(),
+            exporting_bytes: AtomicU64::new(0),
             busy_since: Mutex::default(),
             failure: Arc::default(),
         };

@@ -114,6 +114,18 @@ impl Site {
         block_on(self.hosts.remove(&id).unwrap().shutdown());
     }
 
+    /// Copies the directory of a stopped host to the folder `copy`.
+    fn copy(&self, id: u64) {
+        fs::create_dir_all(self.path("copy/shared/log")).unwrap();
+        for folder in ["shared", "shared/log"] {
+            let files = fs::read_dir(self.path(id).join(folder)).unwrap().map(Result::unwrap);
+            for file in files.filter(|it| it.path().is_file()) {
+                fs::copy(file.path(), self.path("copy").join(folder).join(file.file_name()))
+                    .unwrap();
+            }
+        }
+    }
+
     fn create(&self, group: GroupId, hosts: &[u64]) -> Result<(), GroupError> {
         block_on(self.client.create::<Sum>(group, &ids(hosts)))
     }
@@ -220,6 +232,45 @@ fn drain_replaces_a_host_that_is_down() {
     });
     block_on(site.client.drain(&ids(&[1]))).unwrap();
     assert_eq!(site.hosts[&1].groups(), []);
+}
+
+#[test]
+fn drain_passes_over_a_host_at_its_limit() {
+    let mut site = Site::stopped(3);
+    (1..=3).for_each(|id| site.start(id, |it| it.groups_max(if id == 2 { 0 } else { 1 })));
+    site.create(ONE, &[1]).unwrap();
+    block_on(site.client.drain(&ids(&[1]))).unwrap();
+    site.wait_for(ONE, 3, 0);
+}
+
+#[test]
+fn move_refuses_a_group_that_an_old_copy_leads_too() {
+    let mut site = Site::new(2);
+    site.create(ONE, &[1]).unwrap();
+    site.stop(1);
+    site.copy(1);
+    site.start(1, |it| it);
+    block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
+    site.add(ONE, 5);
+    [1, 2].into_iter().for_each(|id| site.stop(id));
+    fs::remove_dir_all(site.path(1)).unwrap();
+    fs::rename(site.path("copy"), site.path(1)).unwrap();
+    // Neither host lists the other, so the old copy cannot notice its age.
+    for (id, address) in site.list.clone().addresses() {
+        let alone = site.options(id.0, &format!("{id}={address}").parse().unwrap());
+        site.start(id.0, |_| alone);
+        eventually("a leader", || block_on(site.client.describe(id, ONE)).ok()?.leader);
+    }
+    let once = connect_options(&site.list).deadline(Duration::ZERO).connect_hosts();
+    assert_fails(block_on(once.place(ONE, &ids(&[1]))), "both lead");
+    site.wait_for(ONE, 2, 5);
+}
+
+#[test]
+fn host_refuses_a_group_with_invalid_options() {
+    let mut site = Site::stopped(1);
+    site.start(1, |it| it.options(|_, options| options.snapshot_chunk_bytes = 0));
+    assert_fails(site.create(ONE, &[1]), "snapshot_chunk_bytes");
 }
 
 #[test]
@@ -378,13 +429,7 @@ fn copy_of_a_directory_starts_only_without_its_original() {
     site.create(ONE, &[1]).unwrap();
     site.add(ONE, 5);
     site.stop(1);
-    fs::create_dir_all(site.path("copy/shared/log")).unwrap();
-    for folder in ["shared", "shared/log"] {
-        let files = fs::read_dir(site.path(1).join(folder)).unwrap().map(Result::unwrap);
-        for file in files.filter(|it| it.path().is_file()) {
-            fs::copy(file.path(), site.path("copy").join(folder).join(file.file_name())).unwrap();
-        }
-    }
+    site.copy(1);
     site.start(1, |it| it);
     let elsewhere = free_members(1).parse().unwrap();
     let copy = HostOptions::new(CLUSTER, &elsewhere, NodeId(1), site.path("copy"))

@@ -19,7 +19,7 @@ use crate::stdio::say;
 
 /// The options of a node that a host refuses. They are hidden, so no variable and no file sets them.
 const ONLY_FOR_NODES: [(&[&str], &str); 4] = [
-    (&["auto", "init", "join", "rejoin", "verify_start"], "each start has the same command"),
+    (&["auto", "init", "join", "rejoin"], "each start has the same command"),
     (&["advertise"], "the others reach a host at its address in --cluster"),
     (&["priority"], "hosts share the leaders evenly"),
     (&["idempotency_key_age", "idempotency_keys_max"], "a host takes no commands over HTTP"),
@@ -138,10 +138,12 @@ fn options(settings: &Settings) -> Result<HostOptions, Failure> {
             format!("the directory {} does not exist; check --data, or create it", data.display());
         return Err(Failure::environment(text));
     }
+    let verifies = start.verify_start;
     // The host has its own threads, so that HTTP requests do not delay its beats.
     let options = HostOptions::new(cluster_id, cluster, *id, data)
         .tls(tls.clone())
         .options(|_, options| options.snapshot_log_bytes = SNAPSHOT_LOG_BYTES)
+        .options(move |_, options| options.verify_start = verifies)
         .limits(|limits| {
             limits.connections_max = *connections_max;
             limits.handshakes_max = limits.handshakes_max.max(connections_max / 8);

@@ -24,7 +24,7 @@ pub(crate) struct StartArgs {
     /// Wait for answers from all other voters before this node votes. Use this if the directory may
     /// be an old copy
     #[arg(long)]
-    verify_start: bool,
+    pub(super) verify_start: bool,
 }
 
 impl StartArgs {

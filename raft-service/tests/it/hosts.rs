@@ -283,7 +283,7 @@ fn wrong_options_for_hosts_get_advice() {
     hosts.site.fails(&mut hosts.own("host --id 1 --auto"), 2, "does not take --auto");
     hosts.site.fails(&mut hosts.own("host --id 3"), 2, "add it as 3=HOST:PORT");
     hosts.site.fails(hosts.own("host --id 1").env_remove("RAFT_CLUSTER_ID"), 2, "a random one");
-    let _first = hosts.start(1, "");
+    let _first = hosts.start(1, " --verify-start");
     hosts.fails("group create 1 --machine length --on 1", 1, "it has: <b>other, lengths");
     hosts.fails("group restore 1 --from backup --machine lengths --on 1,1", 2, "named twice");
     let _foreign = hosts.start(2, " --cluster-id 00000000000000bb");

@@ -28,6 +28,7 @@ pub struct Setup {
     pub upgrades: bool,
     pub segment_bytes: u64,
     pub snapshot_log_bytes: u64,
+    pub tail_bytes_max: usize,
     pub batch_delay_max: Duration,
     /// How long the clients and the operators work.
     pub busy_for: Duration,
@@ -44,6 +45,7 @@ impl Setup {
             upgrades: false,
             segment_bytes: 16 * 1024,
             snapshot_log_bytes: 500,
+            tail_bytes_max: 1 << 29,
             batch_delay_max: Duration::from_millis(2),
             busy_for: Duration::ZERO,
             traces: std::env::var_os("HOST_TRACE").is_some(),
@@ -61,6 +63,7 @@ impl Setup {
             snapshot_log_bytes: *random.choose(&[200, 500, 500, 5000]),
             busy_for: Duration::from_secs(*random.choose(&[2, 2, 3, 3, 4, 4, 7, 15])),
             batch_delay_max: Duration::from_millis(*random.choose(&[2, 2, 2, 20, 150])),
+            tail_bytes_max: *random.choose(&[300, 2000, 1 << 29, 1 << 29]),
             ..Setup::plain(hosts)
         }
     }

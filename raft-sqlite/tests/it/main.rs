@@ -4,6 +4,7 @@
 
 mod cluster;
 mod full_disk;
+mod hosts;
 mod images;
 mod sql;
 
@@ -36,6 +37,10 @@ impl<const VERSION: usize> SqlMachine for Texts<VERSION> {
     type Answer = String;
 
     const MIGRATIONS: &[&str] = MIGRATIONS.split_at(VERSION).0;
+
+    fn service_name() -> Option<&'static str> {
+        Some("texts")
+    }
 
     fn apply(transaction: &Connection, _: &Context, lines: String) -> Result<String, SqlError> {
         Self::query(transaction, lines)

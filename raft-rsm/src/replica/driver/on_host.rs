@@ -26,6 +26,9 @@ use crate::transport::{HostLink, Packet};
 const LOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const LOG_SHARE_BYTES_MIN: u64 = 8 * 1024;
 
+/// From this number on, the replicas of a host do not fit into the processor's cache together.
+const MANY_REPLICAS: usize = 256;
+
 /// A woken replica that does not sleep again lets the next one wake after this many election timeouts.
 const WAKING_TIMEOUTS: u32 = 4;
 
@@ -79,7 +82,7 @@ impl OnHost {
         *timing =
             Some(timing.map_or((interval, timeout), |it| (it.0.min(interval), it.1.min(timeout))));
         drop(timing);
-        state.may_offer = false;
+        (state.is_on_host, state.may_offer) = (true, false);
         link.host.share(&mut state.options);
         Box::new(OnHost {
             link,
@@ -100,6 +103,10 @@ impl OnHost {
     /// Returns the span that adds the group to the log lines of the driver, at each level.
     pub(super) fn span(&self) -> tracing::Span {
         tracing::error_span!(parent: None, "group", id = self.link.group.0)
+    }
+
+    pub(super) fn has_many_replicas(&self) -> bool {
+        self.link.host.replicas.load(Ordering::Relaxed) >= MANY_REPLICAS
     }
 
     pub(super) fn in_contact_since(&self, host: NodeId) -> Option<Duration> {
@@ -125,7 +132,9 @@ impl OnHost {
         batch: &mut Batch,
     ) {
         let (link, now, term) = (&*self.link, state.now, state.node.term());
-        self.changes = link.host.contacts.changes();
+        if mem::replace(&mut self.changes, link.host.contacts.changes()) != self.changes {
+            duties.versions.ask_again(now);
+        }
         let replicas = link.host.replicas.load(Ordering::Relaxed).max(1) as u64;
         state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
         self.has_worked |= !batch.packets.is_empty() || !batch.requests.is_empty();

@@ -49,6 +49,7 @@ pub(super) struct State {
     pub(super) clock: LogClock,
     /// Whether the cluster can be told from another one with the same id: see `duties/peers.rs`.
     pub(super) is_founded: bool,
+    pub(super) is_on_host: bool,
     /// Whether the node may offer to take over the leadership. A host allows only some replicas at a time.
     pub(super) may_offer: bool,
     /// Whether commit notices wait for the next entries or heartbeat, because the host is busy.
@@ -109,6 +110,7 @@ impl State {
             active_version: versions::UNKNOWN,
             own_version,
             is_founded: true,
+            is_on_host: false,
             may_offer: true,
             holds_notices: false,
             refused: Refused::default(),

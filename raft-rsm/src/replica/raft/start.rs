@@ -55,8 +55,7 @@ impl<M: StateMachine> Starting<M> {
     /// Checks the options at once. [`Starting::launch`] checks them only after the node has found
     /// its cluster.
     pub(crate) fn check_options(&self, packet_bytes_max: usize) -> Result<(), StartError> {
-        self.options.check(Some(packet_bytes_max)).map_err(StartError::Options)?;
-        empty_node(self.options.core.clone()).map(drop)
+        check_options(&self.options, Some(packet_bytes_max))
     }
 
     /// Sets [`crate::Status::tls`] for the time before the replica has its transport.
@@ -174,6 +173,14 @@ fn driver_task(
         await_turn(&link, &intake).await;
         make().run().await;
     })
+}
+
+pub(crate) fn check_options(
+    options: &Options,
+    packet_bytes_max: Option<usize>,
+) -> Result<(), StartError> {
+    options.check(packet_bytes_max).map_err(StartError::Options)?;
+    empty_node(options.core.clone()).map(drop)
 }
 
 fn empty_node(options: raft_core::Options) -> Result<Node, StartError> {

@@ -4,8 +4,9 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use raft_core::{Entries, HardState, LogIndex, Write, WriteId};
+use raft_core::{Entries, Entry, HardState, LogIndex, Write, WriteId};
 
 use super::super::backup::{IN_DATABASE, Source};
 use super::super::data_dir::{
@@ -21,6 +22,7 @@ use super::GroupStorage;
 use super::index::{Log, base};
 use super::record::{Change, Sections};
 use crate::codec::image::STUB_BYTES;
+use crate::sync::OnDrop;
 
 /// Entries are copied in steps of about this size.
 const STEP_BYTES: usize = 4 * 1024 * 1024;
@@ -34,9 +36,12 @@ impl GroupStorage {
         let Env { fs, runtime, .. } = &self.log.env;
         let image_bytes = self.open_image()?.map_or(0, |image| image.len_bytes());
         let bytes = image_bytes.saturating_add(self.with(|group, _| group.log_bytes())?);
-        if bytes >= self.log.usage().room_bytes {
+        let of_others = self.log.exporting_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let _reserved = OnDrop(|| _ = self.log.exporting_bytes.fetch_sub(bytes, Ordering::Relaxed));
+        if bytes.saturating_add(of_others) >= self.log.usage().room_bytes {
             let problem = format!(
-                "a backup needs room for {bytes} bytes on the disk of the host; free some space"
+                "a backup needs room for {bytes} bytes on the disk of the host; free some space, or take \
+                 fewer backups at a time"
             );
             return Err(StorageError::refused(&self.dir(), problem));
         }
@@ -55,10 +60,13 @@ impl GroupStorage {
     }
 
     /// Returns `false` if the replica has compacted or replaced entries in the meantime.
-    fn write_copy(&self, dir: &Path) -> Result<bool, StorageError> {
+    pub(super) fn write_copy(&self, dir: &Path) -> Result<bool, StorageError> {
         let Env { fs, runtime, .. } = &self.log.env;
         // In this order, the snapshot reaches at least to the start of the log.
         let Log { identity, former, state, lost } = self.with(|_, log| log.clone())?;
+        // A busy group on a large host compacts its short log faster than the files below are created.
+        let first =
+            self.read_now(state.start.last.index.next(), state.terms.last().index, STEP_BYTES)?;
         let image = self.open_image()?;
         if image.as_ref().is_some_and(|image| image.len_bytes() == STUB_BYTES) {
             return Err(StorageError::refused(&self.dir(), IN_DATABASE));
@@ -73,23 +81,27 @@ impl GroupStorage {
             let options =
                 FileStorageOptions { segment_bytes: u64::MAX, preallocate_bytes: 0, ..options };
             let env = Env::new(options, Arc::clone(fs), Arc::clone(runtime));
-            is_whole = self.copy_entries(&state, &Wal::open(&env, dir, &owner, None)?)?;
+            is_whole = self.copy_entries(&state, first, &Wal::open(&env, dir, &owner, None)?)?;
             image.filter(|_| is_whole).map_or(Ok(()), |image| self.copy_image(image, dir))
         })?;
         Ok(is_whole)
     }
 
-    fn copy_entries(&self, state: &LogState, wal: &Wal) -> Result<bool, StorageError> {
+    fn copy_entries(
+        &self,
+        state: &LogState,
+        mut read: Option<Vec<Entry>>,
+        wal: &Wal,
+    ) -> Result<bool, StorageError> {
         let write = |entries: Entries, hard_state: Option<HardState>| {
             wal.write(&Write { id: WriteId(0), reset: None, compact: None, entries, hard_state })
         };
         while wal.last_index() < state.terms.last().index {
-            let read =
-                self.read_now(wal.last_index().next(), state.terms.last().index, STEP_BYTES)?;
             match read.filter(|entries| entries.iter().all(|it| state.terms.contains(it.id))) {
                 Some(entries) => write(entries.into(), None)?,
                 None => return Ok(false),
             }
+            read = self.read_now(wal.last_index().next(), state.terms.last().index, STEP_BYTES)?;
         }
         write(Entries::new(), Some(state.hard_state)).map(|()| true)
     }
@@ -109,12 +121,18 @@ impl GroupStorage {
     /// Makes the data directory in the folder of the group its replica. The snapshot and the database
     /// stay in their files. The last change is the base, so a crash leaves a whole replica or none.
     pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
+        let clear = || Sections::default().with(self.lease.group, Change::Clear);
+        self.log.write_now(clear(), &self.lease)?;
+        // Otherwise the entries that have filled the disk would count as live until the next start.
+        self.write_imported(label).inspect_err(|_| drop(self.log.submit(clear(), None, true)))
+    }
+
+    fn write_imported(&self, label: &[u8]) -> Result<(), StorageError> {
         let (fs, group, dir) = (&self.log.env.fs, self.lease.group, self.dir());
         let mut found = Inspection::within(fs, &dir)?;
         found.damage.take().map_or(Ok(()), Err)?;
         let restored = found.state.take().ok_or(StorageError::Stopped)?;
         let (state, snapshot) = LogState::of(restored);
-        self.log.write_now(Sections::default().with(group, Change::Clear), &self.lease)?;
         let mut next = state.start.last.index.next();
         while let Some(entries) = found.entries(next, LogIndex(u64::MAX), STEP_BYTES)? {
             let sections =

@@ -301,6 +301,26 @@ fn full_disk_refuses_a_backup_and_ends_without_a_write() {
 }
 
 #[test]
+fn restore_that_fills_the_disk_leaves_no_live_data() {
+    let is_restored = |free_bytes| {
+        let disk = TestDisk::new(0);
+        let host = Host::open(&disk).unwrap();
+        let (old, new) = (host.create(GroupId(1)), host.log.storage(GroupId(2)).unwrap());
+        host.run(old.write(write_of(2, &[7; 1000]))).unwrap();
+        crate::storage::data_dir::create_dirs(&*host.log.env.fs, &new.dir()).unwrap();
+        assert!(old.write_copy(&new.dir()).unwrap());
+        let live_bytes = host.log.usage().live_bytes;
+        disk.set_free_bytes(Some(free_bytes));
+        let is_restored = new.import(b"restored").is_ok();
+        disk.set_free_bytes(None);
+        host.log.flush(&mut lock(&host.log.writer), false);
+        assert_eq!(host.log.usage().live_bytes > live_bytes, is_restored, "{free_bytes}");
+        is_restored
+    };
+    assert!((0..100_000).step_by(40).position(is_restored) > Some(10));
+}
+
+#[test]
 fn group_cannot_start_while_its_earlier_write_waits() {
     let host = Host::open(&TestDisk::new(0)).unwrap();
     let storage = host.create(GroupId(1));

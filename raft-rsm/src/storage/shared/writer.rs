@@ -165,7 +165,13 @@ impl Writer {
         let before = mem::replace(&mut self.usage.bytes, self.lengths.values().sum());
         let growth = self.usage.bytes.saturating_sub(before);
         self.usage.room_bytes = self.usage.room_bytes.saturating_sub(growth);
-        *lock(&log.usage) = self.usage;
+        let before = mem::replace(&mut *lock(&log.usage), self.usage);
+        if self.usage.room_bytes == 0
+            && (before.room_bytes > 0 || before.bytes == 0)
+            && self.usage.bytes > 0
+        {
+            tracing::error!(host = %log.identity.node, "the disk is full; free some space");
+        }
     }
 
     /// Writes one record, if there is anything to write. Returns whether it has written one, or `None`

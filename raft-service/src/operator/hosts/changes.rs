@@ -195,19 +195,18 @@ pub(crate) struct DrainArgs {
     common: Common,
 }
 
-pub(super) async fn drain(DrainArgs { hosts, mut common }: DrainArgs) -> Result<(), Failure> {
+pub(super) async fn drain(DrainArgs { hosts, common }: DrainArgs) -> Result<(), Failure> {
     let others = common.cluster.addresses().map(|(id, _)| id).filter(|id| !hosts.contains(id));
-    let (mut client, survey) = common.connect(&Vec::from_iter(others)).await?;
-    for host in hosts.iter().filter(|host| !survey.0.contains_key(host)) {
-        warn(&format!("host {host} is not in --cluster, so it counts as lost"));
-    }
-    if survey.0.values().any(Result::is_err) {
-        // Each step of each move would wait for a host that hangs.
-        let running =
-            common.cluster.addresses().filter(|(id, _)| matches!(survey.0.get(id), Some(Ok(_))));
-        let running = Vec::from_iter(running.map(|(id, address)| format!("{id}={address}")));
-        common.cluster = running.join(",").parse().map_err(Failure::environment)?;
-        (client, _) = common.connect(&[]).await?;
+    let (client, survey) = common.connect(&Vec::from_iter(others)).await?;
+    for host in &hosts {
+        let state = match survey.0.get(host) {
+            Some(Ok(_)) => continue,
+            Some(Err(_)) => "does not answer",
+            None => "is not in --cluster",
+        };
+        warn(&format!(
+            "host {host} {state}, so groups without a replica on another host cannot be found or moved"
+        ));
     }
     let progress = Progress::new("moved");
     progress

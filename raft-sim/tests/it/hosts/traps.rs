@@ -5,8 +5,8 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
+use futures::{FutureExt, StreamExt, stream};
 use raft_rsm::host::{GroupError, GroupId};
 use raft_rsm::raft_core::{Configuration, Member, Term};
 use raft_rsm::transport::Packet;
@@ -51,15 +51,15 @@ impl StateMachine for Count {
 }
 
 /// Runs `story` when `count` groups sleep on the first three hosts, each under its preferred leader.
-fn with_groups(
-    hosts: u64,
-    count: u64,
-    story: for<'a> fn(&'a World, &'a [GroupId]) -> BoxFuture<'a, ()>,
-) {
-    let run = World::run(
-        Setup::plain(hosts),
-        Box::new(|host, _, _| host.machine(|_| Count(0))),
-        |world| async move {
+fn with_groups(hosts: u64, count: u64, story: Story) {
+    with_groups_in(Setup::plain(hosts), count, story);
+}
+
+type Story = for<'a> fn(&'a World, &'a [GroupId]) -> BoxFuture<'a, ()>;
+
+fn with_groups_in(setup: Setup, count: u64, story: Story) {
+    let run =
+        World::run(setup, Box::new(|host, _, _| host.machine(|_| Count(0))), |world| async move {
             let (client, groups) =
                 (world.patient_client(), Vec::from_iter((0..count).map(GroupId)));
             world.sleep(SECOND).await;
@@ -70,8 +70,7 @@ fn with_groups(
             world.settle(&groups, &[]).await;
             world.await_no_packets(&groups).await;
             story(&world, &groups).await;
-        },
-    );
+        });
     run.unwrap_or_else(|problem| panic!("{problem}"));
 }
 
@@ -430,6 +429,77 @@ fn learner_without_a_replica_blocks_no_verified_start() {
             world.roll_back(ONE, true);
             world.settle(groups, &[]).await;
             assert_eq!(world.leader(groups[0]).unwrap().configuration.learners().len(), 1);
+        })
+    });
+}
+
+#[test]
+fn repeated_creation_starts_no_founder_that_was_removed() {
+    with_groups(4, 0, |world, _| {
+        Box::pin(async move {
+            let (client, id, [two, three, four]) =
+                (world.patient_client(), GroupId(0), [2, 3, 4].map(NodeId));
+            world.copy_disk(three);
+            client.create::<Count>(id, &world.ids[..3]).await.unwrap();
+            world.crash(two, Crash::Killed);
+            client.place(id, &[four]).await.unwrap();
+            world.roll_back(three, false);
+            world.start(two);
+            client.create::<Count>(id, &world.ids[..3]).await.unwrap();
+            world.assert_only_on(id, &[two, four]);
+        })
+    });
+}
+
+#[test]
+fn silent_host_delays_only_a_few_of_many_moves() {
+    with_groups(4, 24, |world, groups| {
+        Box::pin(async move {
+            world.isolate(ONE);
+            world.settle(groups, &[ONE]).await;
+            let (client, began) = (&world.patient_client(), world.now());
+            let place = |id| async move { client.place(id, &world.ids[1..]).await.unwrap() };
+            stream::iter(groups.to_vec()).for_each_concurrent(2, place).await;
+            // Each call to the silent host takes 300 ms.
+            let took = world.now() - began;
+            assert!((SECOND / 4..3 * SECOND).contains(&took), "{took:?}");
+        })
+    });
+}
+
+#[test]
+fn host_with_a_stuck_disk_keeps_its_budget_for_entries() {
+    let mut setup = Setup::plain(3);
+    setup.tail_bytes_max = 2000;
+    with_groups_in(setup, 12, |world, groups| {
+        Box::pin(async move {
+            world.disks[&ONE].set_stuck_until(Some(world.now() + 2 * SECOND));
+            let check = async {
+                world.sleep(SECOND).await;
+                let host = world.host(ONE).unwrap();
+                let bytes: u64 = groups
+                    .iter()
+                    .map(|id| host.group::<Count>(*id).unwrap().status().tail_bytes)
+                    .sum();
+                assert!((2000..3000).contains(&bytes), "{bytes}");
+            };
+            futures::future::join(write(world, groups, 4), check).await;
+            world.settle(groups, &[]).await;
+        })
+    });
+}
+
+#[test]
+fn group_with_a_request_elects_before_the_others() {
+    with_groups(3, 200, |world, groups| {
+        Box::pin(async move {
+            let lost =
+                Vec::from_iter(groups.iter().copied().filter(|id| leads(world, &[*id], ONE)));
+            world.crash(ONE, Crash::Killed);
+            write(world, &lost[..1], 1).await;
+            let elected = lost.iter().filter(|id| world.leader(**id).is_some()).count();
+            assert!(elected < lost.len(), "{elected}");
+            world.settle(groups, &[ONE]).await;
         })
     });
 }

@@ -145,7 +145,10 @@ impl DiskSpace {
         let is_full = self.is_database_full || self.free_bytes() <= self.wanted_bytes;
         let has_changed = is_full != std::mem::replace(&mut self.is_full, is_full);
         if has_changed && is_full {
-            tracing::error!(%node, "the disk is full; free some space");
+            // A host without any room logs this once for all its replicas.
+            if !state.is_on_host || measured_bytes > 0 {
+                tracing::error!(%node, "the disk is full; free some space");
+            }
         } else if has_changed {
             self.wanted_bytes = 0;
             tracing::info!(%node, "the disk has room again");

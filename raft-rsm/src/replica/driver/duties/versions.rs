@@ -49,6 +49,11 @@ impl Versions {
         self.told.remove(member);
     }
 
+    /// Repeats the question, because a host may have returned with another program while this leader slept.
+    pub(crate) fn ask_again(&mut self, now: Duration) {
+        (self.ask_at, self.young_until) = (now, now.saturating_add(ASK_AGAIN));
+    }
+
     /// Whether no question can raise the version before a member returns or restarts.
     pub(super) fn is_blocked(&self, state: &State, reaches: impl Fn(NodeId) -> bool) -> bool {
         let is_old =
@@ -203,5 +208,7 @@ mod tests {
         state.now += ASK_AGAIN;
         let problem = versions.admit(2, &state).unwrap_err().to_string();
         assert!(problem.contains("do not answer: 2, 3"), "{problem}");
+        versions.ask_again(state.now);
+        assert_eq!(versions.admit(2, &state), Err(ProposeError::Busy));
     }
 }

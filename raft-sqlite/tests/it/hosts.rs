@@ -1,0 +1,49 @@
+//! SQLite in the groups of hosts.
+
+use std::time::Duration;
+
+use raft_rsm::host::{GroupId, HostOptions};
+use raft_rsm::{ClusterId, ConnectOptions, NodeId, block_on};
+
+use crate::Machine;
+
+#[test]
+fn group_keeps_its_rows_in_a_backup_a_move_and_a_restart() {
+    let (list, dirs) = (
+        test_support::free_members(2).parse().unwrap(),
+        [(); 3].map(|()| tempfile::tempdir().unwrap()),
+    );
+    let (ids, [old, new], backup) =
+        ([1, 2].map(NodeId), [1, 2].map(GroupId), dirs[2].path().join("backup"));
+    let start = |at: usize| {
+        HostOptions::new(ClusterId(1), &list, ids[at], dirs[at].path())
+            .machine(|_| <Machine>::default())
+            .serve()
+    };
+    let client = ConnectOptions::new(&list)
+        .deadline(Duration::from_secs(60))
+        .call_timeout(Duration::from_secs(20))
+        .connect_hosts();
+    let insert = async |group, text: &str| {
+        let sql = format!(
+            "INSERT INTO notes (text) VALUES ('{text}')\nSELECT text FROM notes ORDER BY id"
+        );
+        client.group::<Machine>(group).session().propose(&sql).await.unwrap().unwrap()
+    };
+    block_on(async {
+        let (first, second) = (start(0).await.unwrap(), start(1).await.unwrap());
+        client.create::<Machine>(old, &ids[..1]).await.unwrap();
+        insert(old, "a").await;
+        client.group::<Machine>(old).snapshot(ids[0], Duration::from_secs(60)).await.unwrap();
+        insert(old, "b").await;
+        client.group::<Machine>(old).back_up(ids[0], &backup, |_, _| ()).await.unwrap();
+        client.restore(new, "texts", ids[0], &backup, |_, _| ()).await.unwrap();
+        assert_eq!(insert(new, "c").await, "a b c");
+        client.place(new, &ids[1..]).await.unwrap();
+        second.shutdown().await;
+        let second = start(1).await.unwrap();
+        assert_eq!([insert(old, "d").await, insert(new, "d").await], ["a b d", "a b c d"]);
+        first.shutdown().await;
+        second.shutdown().await;
+    });
+}
