@@ -30,6 +30,7 @@ mod http;
 mod kv;
 mod layers;
 mod load;
+mod machine;
 mod network;
 #[cfg(feature = "peers")]
 mod peers;

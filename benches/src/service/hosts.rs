@@ -1,28 +1,23 @@
 //! Three processes that run many groups of a counter, or one counter on single nodes.
 
-use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use bytes::Bytes;
 use clap::{Parser, ValueEnum};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use kv_example::connect::free_ports;
 use raft_rsm::host::{GroupId, HostClient, HostOptions, HostStatus};
-use raft_rsm::{
-    Begin, Client, Cluster, ClusterId, ConnectOptions, Context, NodeId, ServeOptions, SnapshotView,
-    StateMachine,
-};
+use raft_rsm::{Begin, Client, Cluster, ClusterId, ConnectOptions, NodeId, ServeOptions};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use super::contestant::eventually;
 use super::load::{Load, Tally, payload};
+use super::machine::Machine;
 use super::process::Servers;
-use crate::Counter;
 
 pub(super) const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The machine of this group hangs in its first command.
@@ -52,11 +47,7 @@ impl HostNode {
     pub(super) fn run(self) -> Result<()> {
         let (HostNode { kind, cluster, data, .. }, id) = (&self, NodeId(self.id));
         let never_blocks = *kind != Kind::BlockingHost;
-        let machine = move |group| Machine {
-            counter: Counter::default(),
-            hangs: group == STUCK,
-            never_blocks,
-        };
+        let machine = move |group| Machine::new(never_blocks, group == STUCK);
         std::fs::create_dir_all(data)?;
         raft_rsm::block_on(async {
             if *kind == Kind::SingleNode {
@@ -66,47 +57,6 @@ impl HostNode {
             HostOptions::new(ClusterId(1), cluster, id, data).machine(machine).serve().await?;
             std::future::pending().await
         })
-    }
-}
-
-pub(super) struct Machine {
-    counter: Counter,
-    hangs: bool,
-    never_blocks: bool,
-}
-
-impl StateMachine for Machine {
-    type Command = Bytes;
-    type Response = u64;
-    type Query = ();
-    type Answer = (u64, u64);
-
-    fn service_name() -> Option<&'static str> {
-        Some("counter")
-    }
-
-    fn never_blocks(&self) -> bool {
-        self.never_blocks && !self.hangs
-    }
-
-    fn apply(&mut self, _: &Context, command: Bytes) -> u64 {
-        if self.hangs {
-            std::thread::sleep(Duration::MAX);
-        }
-        self.counter.count(&command)
-    }
-
-    fn query(&self, (): ()) -> (u64, u64) {
-        (self.counter.commands, self.counter.check)
-    }
-
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = self.counter.to_image();
-        Box::new(move |writer: &mut dyn Write| writer.write_all(&image))
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        Counter::from_image(image).map(|counter| self.counter = counter)
     }
 }
 

@@ -1,6 +1,5 @@
 //! This library in one process: `raft-rsm` on tokio, with storage in memory.
 
-use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,10 +10,11 @@ use raft_core::{Configuration, Envelope, Member, Message, NodeId, Role, Term};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::storage::MemoryStorage;
 use raft_rsm::transport::{Inbox, Packet, Service};
-use raft_rsm::{Consistency, Context, Options, Raft, SnapshotView, StateMachine, Transport};
+use raft_rsm::{Consistency, Options, Raft, Transport};
 
 use super::contestant::{Cluster, SMALL_BYTES, Settings, eventually};
 use super::load::Load;
+use super::machine::Machine;
 use super::network::{Network, id_of, node_of};
 use crate::Counter;
 
@@ -98,7 +98,7 @@ impl Replicas {
 
 impl Cluster for Replicas {
     async fn start(settings: Settings) -> Result<Replicas> {
-        let machine = Machine { never_blocks: settings.applies_inline, ..Machine::default() };
+        let machine = Machine::new(settings.applies_inline, false);
         Replicas::with(machine, &storages(3), options(settings)?).await
     }
 
@@ -132,41 +132,6 @@ impl Cluster for Replicas {
     async fn counter(&self, node: usize) -> Result<Counter> {
         let (commands, check) = self.nodes[node].query_with((), Consistency::Stale).await?;
         Ok(Counter { commands, check })
-    }
-}
-
-#[derive(Copy, Clone, Default)]
-pub(super) struct Machine {
-    counter: Counter,
-    never_blocks: bool,
-}
-
-impl StateMachine for Machine {
-    type Command = Bytes;
-    type Response = u64;
-    type Query = ();
-    type Answer = (u64, u64);
-
-    fn never_blocks(&self) -> bool {
-        self.never_blocks
-    }
-
-    fn apply(&mut self, _: &Context, command: Bytes) -> u64 {
-        self.counter.count(&command)
-    }
-
-    fn query(&self, (): ()) -> (u64, u64) {
-        (self.counter.commands, self.counter.check)
-    }
-
-    fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let image = self.counter.to_image();
-        Box::new(move |writer: &mut dyn Write| writer.write_all(&image))
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        self.counter = Counter::from_image(image)?;
-        Ok(())
     }
 }
 

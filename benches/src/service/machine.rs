@@ -1,0 +1,57 @@
+//! The counter as a state machine of `raft-rsm`.
+
+use std::io::{self, Read, Write};
+
+use bytes::Bytes;
+use raft_rsm::{Context, SnapshotView, StateMachine};
+
+use crate::Counter;
+
+#[derive(Copy, Clone, Default)]
+pub(super) struct Machine {
+    counter: Counter,
+    hangs: bool,
+    never_blocks: bool,
+}
+
+impl Machine {
+    /// A machine that `hangs` never returns from its first command.
+    pub(super) fn new(never_blocks: bool, hangs: bool) -> Machine {
+        Machine { counter: Counter::default(), hangs, never_blocks }
+    }
+}
+
+impl StateMachine for Machine {
+    type Command = Bytes;
+    type Response = u64;
+    type Query = ();
+    type Answer = (u64, u64);
+
+    fn service_name() -> Option<&'static str> {
+        Some("counter")
+    }
+
+    fn never_blocks(&self) -> bool {
+        self.never_blocks && !self.hangs
+    }
+
+    fn apply(&mut self, _: &Context, command: Bytes) -> u64 {
+        if self.hangs {
+            std::thread::sleep(Duration::MAX);
+        }
+        self.counter.count(&command)
+    }
+
+    fn query(&self, (): ()) -> (u64, u64) {
+        (self.counter.commands, self.counter.check)
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        let image = self.counter.to_image();
+        Box::new(move |writer: &mut dyn Write| writer.write_all(&image))
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        Counter::from_image(image).map(|counter| self.counter = counter)
+    }
+}
