@@ -246,6 +246,7 @@ pub struct Divergence {
 pub struct Refused {
     /// Packets that were dropped because too many were waiting for the node's event loop
     /// ([`crate::Options::packets_pending_max`]).
+    /// On a host, they may also exceed [`crate::host::HostOptions::tail_bytes_max`].
     pub packets: u64,
     /// Misrouted packets: they were meant for another node, or did not come from another member.
     #[doc(alias = "misrouted packets")]

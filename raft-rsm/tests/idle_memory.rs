@@ -23,7 +23,7 @@ use raft_rsm::{Configuration, NodeId, Options, Raft, Role, Runtime, Transport, b
 static ALLOCATOR: PeakAlloc = PeakAlloc;
 
 const GROUPS: usize = 500;
-const BYTES_MAX: usize = 15 * 1024;
+const BYTES_MAX: usize = 13 * 1024;
 
 #[derive(Default)]
 struct OneTask(Mutex<Scheduler>);
@@ -128,7 +128,7 @@ async fn used_group(runtime: &Arc<OneTask>) -> Vec<Raft<Counter>> {
 }
 
 #[test]
-fn idle_replica_takes_at_most_15_kib() {
+fn idle_replica_takes_at_most_13_kib() {
     let (runtime, mut tasks) = (Arc::<OneTask>::default(), FuturesUnordered::new());
     let before = ALLOCATOR.current_usage();
     let groups = runtime.run(&mut tasks, join_all((0..GROUPS).map(|_| used_group(&runtime))));

@@ -63,6 +63,10 @@ pub(crate) async fn refuse_copy_of_host(
             if found.is_ok() || now < began_at.saturating_add(ANSWER_WAIT) || now >= silent_until {
                 break found;
             }
+            tracing::info!(
+                address,
+                "an address of this host is silent; waits whether another process is starting there"
+            );
         };
         if found == Ok(own) {
             return Err(ServeError::Copied { id: own.node, incarnation: own.incarnation, address });

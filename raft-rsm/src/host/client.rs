@@ -168,7 +168,7 @@ impl HostClient {
         }
         let first = match reserved.iter().find_map(|it| it.first.clone()) {
             Some(stored) => {
-                self.skip_removed_founders(id, &stored, &mut reserved).await?;
+                self.skip_removed_founders(id, &stored, has_moved, &mut reserved).await?;
                 stored
             }
             None if has_moved => return Ok(()),
@@ -191,10 +191,14 @@ impl HostClient {
         &self,
         id: GroupId,
         first: &Configuration,
+        has_moved: bool,
         reserved: &mut Vec<Reservation>,
     ) -> Result<(), GroupError> {
-        if reserved.iter().any(|it| it.first.is_none())
-            && let Some(newest) = self.replicas(id).await?.0.into_values().max_by_key(|it| it.last)
+        if reserved.iter().all(|it| it.first.is_some()) {
+            return Ok(());
+        }
+        let (replicas, mut silent) = self.replicas(id).await?;
+        if let Some(newest) = replicas.into_values().max_by_key(|it| it.last)
             && newest.configuration != *first
             && !newest.configuration.voters().is_empty()
         {
@@ -202,6 +206,10 @@ impl HostClient {
                 it.incarnation.is_some_and(|own| newest.configuration.is_voter_as(it.id, own))
             };
             reserved.retain(|it| votes(&it.member));
+        } else if let Some((host, problem)) = silent.pop_first().filter(|_| has_moved) {
+            return Err(GroupError::Unavailable(format!(
+                "group {id} may have moved to host {host}: {problem}"
+            )));
         }
         Ok(())
     }
@@ -441,11 +449,12 @@ impl HostClient {
         request: Request,
     ) -> Result<Vec<GroupStatus>, GroupError> {
         let (timeout, runtime) = (self.options.call_timeout, &*self.runtime);
-        match self
-            .silence
-            .guard(host, runtime, timeout / 4, self.ask(host, request, timeout))
-            .await?
-        {
+        let outcome = if matches!(request, Request::Describe(_)) {
+            self.silence.guard(host, runtime, timeout, self.ask(host, request, timeout)).await
+        } else {
+            self.ask(host, request, timeout).await
+        };
+        match outcome? {
             Answer::Statuses(statuses) => Ok(statuses),
             Answer::Moved => Ok(Vec::new()),
             Answer::Done | Answer::Reserved(_) | Answer::Joined(_) | Answer::Host(_) => {

@@ -25,7 +25,7 @@ use crate::{ClusterId, Identity, Incarnation, Quoted, with_causes};
 const RESERVATIONS_MAX: usize = 4096;
 
 /// The longest wait for the start or the stop of replicas.
-const WAIT_MAX: Duration = Duration::from_secs(30);
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The most replicas that hand over their leadership at the same time in a shutdown.
 const STOPPING_MAX: usize = 1000;

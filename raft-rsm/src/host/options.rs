@@ -10,7 +10,7 @@ use futures::channel::oneshot;
 use raft_core::NodeId;
 
 use super::connector::Hosts;
-use super::groups::Groups;
+use super::groups::{Groups, WAIT_MAX};
 use super::lanes::Lane;
 use super::replica::{Factory, GroupOptions, Parts, factory};
 use super::routes::Routes;
@@ -124,8 +124,8 @@ impl HostOptions {
     }
 
     /// Sets the budget for the log entries that all replicas keep in memory. Default: 512 MiB. Above half of it,
-    /// the replicas drop their durable entries. Above all of it, they accept no entries until the disk has
-    /// caught up, and proposals fail with [`crate::ProposeError::Busy`].
+    /// the replicas begin to drop their durable entries. Above all of it, they accept no entries until the
+    /// disk has caught up, and proposals fail with [`crate::ProposeError::Busy`].
     pub fn tail_bytes_max(self, tail_bytes_max: usize) -> HostOptions {
         HostOptions { tail_bytes_max, ..self }
     }
@@ -216,7 +216,8 @@ impl HostOptions {
         let env = Env::new(storage, Arc::clone(&fs), Arc::clone(&runtime));
         let log = open_log(&env).await?;
         let records = Groups::records(&log, &env.options.dir)?;
-        let silence = SILENCE_EACH.saturating_mul(records.len().try_into().unwrap_or(u32::MAX));
+        let silence =
+            SILENCE_EACH.saturating_mul(records.len().try_into().unwrap_or(u32::MAX)).min(WAIT_MAX);
         refuse_copy_of_host(
             log.identity,
             log.own_addresses(),

@@ -9,7 +9,7 @@ use raft_core::NodeId;
 
 use super::HostClient;
 use crate::host::groups::ids;
-use crate::host::{GroupError, GroupId, GroupStatus, HostStatus};
+use crate::host::{GroupError, GroupId, GroupStatus, HostStatus, hash};
 use crate::sync::lock;
 
 /// The most groups that one call moves at the same time.
@@ -68,9 +68,12 @@ impl HostClient {
         }
         let (targets, all) = (Mutex::new(targets), affected.len());
         let errors = AtomicUsize::new(0);
-        let mut affected = affected.into_iter();
+        // A repeated call must not stop at the same groups.
+        let mut affected = Vec::from_iter(affected);
+        let salt = self.runtime.random();
+        affected.sort_by_cached_key(|id| hash([salt, id.0]));
         let begun = std::iter::from_fn(|| {
-            affected.next().filter(|_| errors.load(Ordering::Relaxed) < ERRORS_MAX)
+            affected.pop().filter(|_| errors.load(Ordering::Relaxed) < ERRORS_MAX)
         });
         let moves = stream::iter(begun).map(|id| self.move_away(id, hosts, &targets));
         let mut moves = moves.buffer_unordered(MOVING_MAX);

@@ -11,29 +11,40 @@ use crate::host::GroupError;
 use crate::host::protocol::Outcome;
 use crate::sync::lock;
 
-/// The hosts whose latest call has failed after a long wait, each with its error. A call that tries the host
-/// again holds a second reference to the error.
+/// The hosts whose latest call has failed after a long wait.
 #[derive(Default)]
-pub(super) struct Silence(Mutex<BTreeMap<NodeId, Arc<GroupError>>>);
+pub(super) struct Silence(Mutex<BTreeMap<NodeId, Silent>>);
+
+struct Silent {
+    /// A call that tries the host again holds a second reference.
+    error: Arc<GroupError>,
+    /// From this time on, the error is too old to replace a call.
+    until: Duration,
+}
 
 impl Silence {
-    /// Awaits `call`. Fails at once if the host is silent, and another call waits for it already.
+    /// Awaits `call`, which ends within `timeout`. Fails at once if the host was silent a moment ago, and
+    /// another call waits for it already.
     pub(super) async fn guard(
         &self,
         host: NodeId,
         runtime: &dyn Runtime,
-        long_wait: Duration,
+        timeout: Duration,
         call: impl Future<Output = Outcome>,
     ) -> Outcome {
-        let _trying = match lock(&self.0).get(&host) {
-            Some(error) if Arc::strong_count(error) > 1 => return Err(GroupError::clone(error)),
-            error => error.cloned(),
+        let began_at = runtime.now();
+        let _trying = match lock(&self.0).get(&host).filter(|it| began_at < it.until) {
+            Some(it) if Arc::strong_count(&it.error) > 1 => return Err((*it.error).clone()),
+            silent => silent.map(|it| Arc::clone(&it.error)),
         };
-        let late_at = runtime.now().saturating_add(long_wait);
-        let outcome = call.await;
+        let (outcome, now) = (call.await, runtime.now());
         match &outcome {
-            Err(error @ GroupError::Unavailable(_)) if runtime.now() >= late_at => {
-                lock(&self.0).entry(host).or_insert_with(|| Arc::new(error.clone()));
+            Err(error @ GroupError::Unavailable(_))
+                if now.saturating_sub(began_at) >= timeout / 4 =>
+            {
+                let until = now.saturating_add(timeout.saturating_mul(2));
+                let new = Silent { error: Arc::new(error.clone()), until };
+                lock(&self.0).entry(host).or_insert(new).until = until;
             }
             Ok(_) | Err(_) => _ = lock(&self.0).remove(&host),
         }

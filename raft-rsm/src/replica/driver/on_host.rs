@@ -51,6 +51,8 @@ pub(super) struct OnHost {
     has_worked: bool,
     /// Whether this round has a request.
     has_new_request: bool,
+    /// When a request has first found this replica awake without a leader.
+    awaited_since: Option<Duration>,
 }
 
 /// The right to send offers (`duties/priorities.rs`).
@@ -97,6 +99,7 @@ impl OnHost {
             tail_bytes: 0,
             has_worked: true,
             has_new_request: false,
+            awaited_since: None,
         })
     }
 
@@ -233,9 +236,6 @@ impl OnHost {
         self.published.is_asleep = self.sleeper.is_asleep();
         self.published.peers = self.sleeper.peers().collect();
         link.publish(self.published);
-        if self.has_new_request && !self.published.is_asleep && state.node.leader().is_none() {
-            *lock(&link.host.awaited_election_at) = state.now;
-        }
         // The host may have judged by the values of the previous round.
         if link.host.contacts.changes() != self.changes {
             link.wake(None);
@@ -243,12 +243,25 @@ impl OnHost {
         let is_settled =
             || self.published.is_asleep && duties.peers.as_ref().is_none_or(|it| !it.is_waiting());
         self.waking.take_if(|(_, until)| is_settled() || *until <= state.now);
+        self.report_awaited_election(state);
         self.pace_heartbeats(state);
         // Durable entries leave a quarter of the budget free, so that only a slow disk can exhaust it.
         let (bytes, quarter) =
             (self.count_tail(state.node.tail_bytes()), self.link.host.tail_bytes_max / 4);
         if bytes > 3 * quarter || (bytes > 2 * quarter && has_queued_all(state)) {
             self.evict(state);
+        }
+    }
+
+    /// Lets the host wake other replicas slowly, unless the election seems to fail.
+    fn report_awaited_election(&mut self, state: &State) {
+        if self.published.is_asleep || state.node.leader().is_some() {
+            self.awaited_since = None;
+        } else if self.has_new_request
+            && state.now.saturating_sub(*self.awaited_since.get_or_insert(state.now))
+                < state.election_timeout()
+        {
+            *lock(&self.link.host.awaited_election_at) = state.now;
         }
     }
 
@@ -309,10 +322,10 @@ fn refuse_entries(Batch { requests, packets, refused, .. }: &mut Batch) {
         refused.requests += 1;
         proposal.refuse(Refusal::Busy);
     }
-    let has_entries = |packet: &mut Packet| {
+    let is_append = |packet: &mut Packet| {
         matches!(packet, Packet::Raft(Envelope { message: Message::AppendEntries { .. }, .. }))
     };
-    refused.packets += packets.extract_if(.., has_entries).count() as u64;
+    refused.packets += packets.extract_if(.., is_append).count() as u64;
 }
 
 /// Replaces a replica's `share` of `total` by `new`, and returns the total.

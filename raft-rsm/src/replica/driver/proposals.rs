@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn proposals_during_a_founding_are_limited_in_bytes_and_time() {
         let (mut proposals, mut state) = (Proposals::default(), leader());
-        (state.is_founded, state.options.requests_pending_bytes_max) = (false, 1000);
+        (state.is_founded, state.options_mut().requests_pending_bytes_max) = (false, 1000);
         let mut late = push(&mut proposals, 600, &mut state);
         let late_at = state.after(state.options.request_timeout);
         state.now += SECOND;

@@ -445,6 +445,10 @@ fn repeated_creation_starts_no_founder_that_was_removed() {
             client.place(id, &[four]).await.unwrap();
             world.roll_back(three, false);
             world.start(two);
+            world.crash(four, Crash::Killed);
+            world.sleep(SECOND).await;
+            world.client(0).create::<Count>(id, &world.ids[..3]).await.unwrap_err();
+            world.start(four);
             client.create::<Count>(id, &world.ids[..3]).await.unwrap();
             world.assert_only_on(id, &[two, four]);
         })
@@ -498,7 +502,7 @@ fn group_with_a_request_elects_before_the_others() {
             world.crash(ONE, Crash::Killed);
             write(world, &lost[..1], 1).await;
             let elected = lost.iter().filter(|id| world.leader(**id).is_some()).count();
-            assert!(elected < lost.len(), "{elected}");
+            assert!(elected < lost.len() / 2, "{elected}");
             world.settle(groups, &[ONE]).await;
         })
     });
