@@ -146,7 +146,7 @@ impl OnHost {
         }
         self.has_new_request = !batch.requests.is_empty();
         if link.host.tail_bytes.load(Ordering::Relaxed) > link.host.tail_bytes_max {
-            refuse_entries(batch);
+            refuse_entries(batch, state.leads());
         }
         if let Some(permit) = self.inputs.waking.take() {
             let wait = state.election_timeout().saturating_mul(WAKING_TIMEOUTS);
@@ -317,8 +317,9 @@ fn has_queued_all(state: &State) -> bool {
 }
 
 /// Refuses the proposals and drops the entries in `batch`. Clients and leaders send them again.
-fn refuse_entries(Batch { requests, packets, refused, .. }: &mut Batch) {
-    for proposal in requests.extract_if(.., |it| matches!(it, Request::Propose { .. })) {
+fn refuse_entries(Batch { requests, packets, refused, .. }: &mut Batch, leads: bool) {
+    // A client stays with a busy node, so a follower must still refer it to the leader.
+    for proposal in requests.extract_if(.., |it| leads && matches!(it, Request::Propose { .. })) {
         refused.requests += 1;
         proposal.refuse(Refusal::Busy);
     }

@@ -477,7 +477,8 @@ fn host_with_a_stuck_disk_keeps_its_budget_for_entries() {
     setup.tail_bytes_max = 2000;
     with_groups_in(setup, 12, |world, groups| {
         Box::pin(async move {
-            world.disks[&ONE].set_stuck_until(Some(world.now() + 2 * SECOND));
+            let stuck_until = world.now() + 2 * SECOND;
+            world.disks[&ONE].set_stuck_until(Some(stuck_until));
             let check = async {
                 world.sleep(SECOND).await;
                 let host = world.host(ONE).unwrap();
@@ -486,6 +487,9 @@ fn host_with_a_stuck_disk_keeps_its_budget_for_entries() {
                     .map(|id| host.group::<Count>(*id).unwrap().status().tail_bytes)
                     .sum();
                 assert!((2000..3000).contains(&bytes), "{bytes}");
+                let other = groups.iter().find(|id| !leads(world, &[**id], ONE)).unwrap();
+                write(world, &[*other], 1).await;
+                assert!(world.now() < stuck_until, "the client has waited at a follower");
             };
             futures::future::join(write(world, groups, 4), check).await;
             world.settle(groups, &[]).await;
