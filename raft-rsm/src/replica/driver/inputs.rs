@@ -229,6 +229,7 @@ impl Driver {
                 if members.is_voter_as(from, incarnation) || !members.is_voter(from) {
                     on_host.answered(from, state.now);
                 }
+                duties.membership.keep_running_voter(from, incarnation, state, &mut self.callers);
             }
         }
         let is_of_leader =

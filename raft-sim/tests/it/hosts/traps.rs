@@ -511,3 +511,20 @@ fn group_with_a_request_elects_before_the_others() {
         })
     });
 }
+
+#[test]
+fn outdated_move_does_not_shut_out_a_running_voter() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let leader = world.leader(groups[0]).unwrap();
+            let mut deleted =
+                leader.configuration.voters().iter().find(|it| it.id != leader.id).unwrap().clone();
+            deleted.incarnation = Some(raft_rsm::Incarnation(7));
+            let change = raft_rsm::MembershipChange::AddVoter(deleted);
+            let group = world.patient_client().group::<Count>(groups[0]);
+            let error = group.change_membership(&change, SECOND).await.unwrap_err();
+            assert!(error.to_string().contains("still runs"), "{error}");
+            world.settle(groups, &[]).await;
+        })
+    });
+}

@@ -95,6 +95,25 @@ impl Membership {
         }
     }
 
+    /// Cancels a change that replaces a voter which has just answered. A host has only one replica of a group,
+    /// so the request is outdated. Otherwise the leader would ignore this voter for `catch_up_max`.
+    pub(crate) fn keep_running_voter(
+        &mut self,
+        host: NodeId,
+        incarnation: Incarnation,
+        state: &mut State,
+        callers: &mut Callers,
+    ) {
+        let members = state.node.configuration();
+        if members.learners().iter().any(|it| it.id == host && !it.is(host, incarnation))
+            && members.is_voter_as(host, incarnation)
+            && state.node.cancel_change()
+        {
+            let problem = format!("the change replaces the voter on host {host}, which still runs");
+            self.ended(Err(MembershipError::Invalid { problem }), state, callers);
+        }
+    }
+
     pub(crate) fn heard_version(&mut self, from: NodeId, version: u32, now: Duration) {
         if let Some(new_voters) = &mut self.new_voters {
             new_voters.heard(from, version, now);
