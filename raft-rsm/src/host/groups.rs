@@ -27,6 +27,9 @@ const RESERVATIONS_MAX: usize = 4096;
 /// The longest wait for the start or the stop of replicas.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
 
+/// The first pause before the host tries again to remove the files of a deleted replica.
+const REMOVE_AGAIN: Duration = Duration::from_millis(10);
+
 /// The most replicas that hand over their leadership at the same time in a shutdown.
 const STOPPING_MAX: usize = 1000;
 
@@ -175,7 +178,7 @@ impl Groups {
         lock(&self.slots).get(&group).cloned()
     }
 
-    pub(super) async fn change(&self, group: GroupId, change: Change) -> Outcome {
+    pub(super) async fn change(self: &Arc<Self>, group: GroupId, change: Change) -> Outcome {
         let turn = self.turn(group).await?;
         let done = |()| Answer::Done;
         let outcome = match change {
@@ -204,7 +207,7 @@ impl Groups {
         }
     }
 
-    async fn destroy(&self, group: GroupId) -> Result<(), GroupError> {
+    async fn destroy(self: &Arc<Self>, group: GroupId) -> Result<(), GroupError> {
         self.stop(group).await?;
         self.remove(group, Record::Destroyed).await
     }
@@ -400,7 +403,12 @@ impl Groups {
 
     /// Another operation may have added the replica again since the entry `at`. But a leader makes it a
     /// voter only after it has stored a later entry. The status shows this, unless the replica has restarted.
-    async fn delete(&self, group: GroupId, run: u64, at: EntryId) -> Result<(), GroupError> {
+    async fn delete(
+        self: &Arc<Self>,
+        group: GroupId,
+        run: u64,
+        at: EntryId,
+    ) -> Result<(), GroupError> {
         let Ok(replica) = self.replica(group) else { return Ok(()) };
         // A later committed entry of an earlier term shows that `at` belongs to another history.
         let is_older = |it: GroupStatus| it.last <= at && it.commit <= at.index;
@@ -415,13 +423,32 @@ impl Groups {
     }
 
     /// Replaces the data of a stopped replica by `record`.
-    async fn remove(&self, group: GroupId, record: Record) -> Result<(), GroupError> {
+    async fn remove(self: &Arc<Self>, group: GroupId, record: Record) -> Result<(), GroupError> {
+        let had_replica = self.replica(group).is_ok();
         if !matches!(self.slot(group), Some(Slot::Destroyed)) {
             let deleted = self.parts.log.delete(group, &record.encode()).await;
             deleted.map_err(|error| self.failed(&error))?;
             self.follow(group, record);
         }
-        self.without_files(group).await.map(drop)
+        let removed = self.without_files(group).await.map(drop);
+        if removed.is_err() && had_replica {
+            let later = Arc::clone(self).remove_files_later(group);
+            self.parts.lane(group).spawn("change", later.boxed());
+        }
+        removed
+    }
+
+    /// Work that hangs can outlast its replica, and keeps the files in use. A repeated move would not come
+    /// back to this host, because it has no replica any more.
+    async fn remove_files_later(self: Arc<Self>, group: GroupId) {
+        let mut pause = REMOVE_AGAIN;
+        while within(&**self.parts.lane(group), pause, self.parts.routes.stopped()).await.is_none()
+            && let Ok(_turn) = self.turn(group).await
+            && self.replica(group).is_err()
+            && self.without_files(group).await.is_err()
+        {
+            pause = (pause * 2).min(WAIT_MAX);
+        }
     }
 
     /// Takes a durable record into account, and begins to start its replica.

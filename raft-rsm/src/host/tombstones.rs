@@ -38,7 +38,7 @@ pub(super) fn start(groups: &Arc<Groups>, runtime: &dyn Runtime) {
     runtime.spawn("tombstones", select(task.boxed(), routes.stopped().boxed()).map(drop).boxed());
 }
 
-async fn take(groups: &Groups, arrival: Arrival) {
+async fn take(groups: &Arc<Groups>, arrival: Arrival) {
     let host = groups.parts.identity.node;
     match arrival {
         Arrival::Packet(from, group) => {

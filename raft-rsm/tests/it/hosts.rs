@@ -26,10 +26,21 @@ const PANIC: u64 = u64::MAX;
 const HANG: u64 = 1 << 40;
 static GATE: RwLock<()> = RwLock::new(());
 static HANGS: AtomicBool = AtomicBool::new(false);
+/// A machine with this sum waits for [`DROP_GATE`] when it is dropped.
+const SLOW_TO_DROP: u64 = 1 << 50;
+static DROP_GATE: RwLock<()> = RwLock::new(());
 
 /// A sum. Each `KIND` is another machine.
 #[derive(Debug)]
 pub(crate) struct Sum<const KIND: usize = 0>(u64);
+
+impl<const KIND: usize> Drop for Sum<KIND> {
+    fn drop(&mut self) {
+        if self.0 == SLOW_TO_DROP {
+            drop(DROP_GATE.read());
+        }
+    }
+}
 
 impl<const KIND: usize> StateMachine for Sum<KIND> {
     type Command = u64;
@@ -264,6 +275,21 @@ fn move_refuses_a_group_that_an_old_copy_leads_too() {
     let once = connect_options(&site.list).deadline(Duration::ZERO).connect_hosts();
     assert_fails(block_on(once.place(ONE, &ids(&[1]))), "both lead");
     site.wait_for(ONE, 2, 5);
+}
+
+#[test]
+fn files_of_a_moved_replica_vanish_when_its_work_ends() {
+    let mut site = Site::stopped(2);
+    site.start(1, |it| it.options(|_, options| options.shutdown_timeout = Duration::ZERO));
+    site.start(2, |it| it);
+    site.create(ONE, &[1]).unwrap();
+    site.add(ONE, SLOW_TO_DROP);
+    let (folder, gate) = (site.path("1/groups/1"), DROP_GATE.write());
+    fs::create_dir_all(&folder).unwrap();
+    block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
+    assert!(folder.exists());
+    drop(gate);
+    eventually("the removal", || (!folder.exists()).then_some(()));
 }
 
 #[test]
