@@ -260,9 +260,13 @@ impl HostClient {
             if voter.is_some() && !replicas.contains_key(host) && !silent.contains_key(host) {
                 self.start_founder(*host, leader, &known).await?;
             }
-            let answer = match voter.filter(|_| silent.contains_key(host)) {
-                Some(voter) => Answer::Joined(voter.clone()),
-                None => {
+            let answer = match (silent.get(host), voter) {
+                (Some(_), Some(voter)) => Answer::Joined(voter.clone()),
+                // The host may be back, with an outdated replica that the check below has not seen.
+                (Some(problem), None) => {
+                    return Err(GroupError::Unavailable(format!("group {id}: {problem}")));
+                }
+                (None, _) => {
                     self.change(
                         *host,
                         id,

@@ -1,5 +1,6 @@
 //! Runs hosts with faults, while operators create, move and destroy their groups.
 
+mod moves;
 mod planted;
 mod traps;
 

@@ -5,21 +5,21 @@ use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
-use futures::{FutureExt, StreamExt, stream};
 use raft_rsm::host::{GroupError, GroupId};
-use raft_rsm::raft_core::{Configuration, Member, Term};
+use raft_rsm::raft_core::Term;
 use raft_rsm::transport::Packet;
 use raft_rsm::{Context, NodeId, SnapshotView, StateMachine};
 use raft_sim::disk::Speed;
 use raft_sim::event::Crash;
 use raft_sim::hosts::{BEATS, PLANNED_PANIC, Setup, World};
 
-const ONE: NodeId = NodeId(1);
-const SECOND: Duration = Duration::from_secs(1);
+pub(super) const ONE: NodeId = NodeId(1);
+pub(super) const SECOND: Duration = Duration::from_secs(1);
 
 /// Counts its commands. The query `true` panics.
-struct Count(u64);
+pub(super) struct Count(u64);
 
 impl StateMachine for Count {
     type Command = String;
@@ -51,7 +51,7 @@ impl StateMachine for Count {
 }
 
 /// Runs `story` when `count` groups sleep on the first three hosts, each under its preferred leader.
-fn with_groups(hosts: u64, count: u64, story: Story) {
+pub(super) fn with_groups(hosts: u64, count: u64, story: Story) {
     with_groups_in(Setup::plain(hosts), count, story);
 }
 
@@ -75,7 +75,7 @@ fn with_groups_in(setup: Setup, count: u64, story: Story) {
 }
 
 /// Five commands suffice for a snapshot.
-async fn write(world: &World, groups: &[GroupId], commands: u64) {
+pub(super) async fn write(world: &World, groups: &[GroupId], commands: u64) {
     let (client, command) = (&world.patient_client(), &"x".repeat(300));
     let write = |id| async move {
         let session = client.group::<Count>(id).session();
@@ -100,7 +100,7 @@ async fn panic_at(world: &World, group: GroupId, host: NodeId) {
     replica.stopped().await;
 }
 
-async fn await_leader(world: &World, group: GroupId) {
+pub(super) async fn await_leader(world: &World, group: GroupId) {
     world.sleep(SECOND / 10).await;
     world.until(3 * SECOND, || world.leader(group).map(drop).ok_or("no leader".to_owned())).await;
 }
@@ -365,112 +365,6 @@ fn dead_lagging_or_full_host_gets_no_leadership() {
     });
 }
 
-async fn create_on_two_of_three(world: &World) -> GroupId {
-    let (client, id, last) = (world.client(0), GroupId(0), NodeId(3));
-    world.disks[&last].set_stuck_until(Some(world.now() + 60 * SECOND));
-    client.create::<Count>(id, &world.ids).await.unwrap_err();
-    world.crash(last, Crash::Killed);
-    world.heal();
-    await_leader(world, id).await;
-    world.assert_only_on(id, &world.ids[..2]);
-    id
-}
-
-#[test]
-fn creation_can_be_completed_after_a_loss_and_a_failed_move() {
-    with_groups(3, 0, |world, _| {
-        Box::pin(async move {
-            let id = create_on_two_of_three(world).await;
-            let follower = NodeId(3 - world.leader(id).unwrap().id.0);
-            [follower, NodeId(3)].into_iter().for_each(|host| world.crash(host, Crash::Killed));
-            world.disks[&follower].wipe();
-            world.start(follower);
-            world.sleep(SECOND / 50).await;
-            world.client(0).place(id, &world.ids).await.unwrap_err();
-            world.assert_only_on(id, &world.ids[..2]);
-            world.sleep(6 * SECOND).await;
-            assert!(world.leader(id).is_none(), "the new replica is no voter");
-            world.heal();
-            world.patient_client().create::<Count>(id, &world.ids).await.unwrap();
-            world.patient_client().place(id, &world.ids).await.unwrap();
-        })
-    });
-}
-
-#[test]
-fn move_completes_an_interrupted_creation() {
-    with_groups(3, 0, |world, _| {
-        Box::pin(async move {
-            let id = create_on_two_of_three(world).await;
-            let first = world.leader(id).unwrap().configuration;
-            world.patient_client().place(id, &world.ids).await.unwrap();
-            world.settle(&[id], &[]).await;
-            assert_eq!(world.leader(id).unwrap().configuration, first);
-        })
-    });
-}
-
-#[test]
-fn learner_without_a_replica_blocks_no_verified_start() {
-    with_groups(4, 1, |world, groups| {
-        Box::pin(async move {
-            let learner = Member::of_incarnation(NodeId(4), raft_rsm::Incarnation(7), "host4:1");
-            let voters = world.leader(groups[0]).unwrap().configuration.voters().to_vec();
-            let change =
-                raft_rsm::MembershipChange::To(Configuration::of_members(voters, [], [learner]));
-            world
-                .patient_client()
-                .group::<Count>(groups[0])
-                .change_membership(&change, 10 * SECOND)
-                .await
-                .unwrap();
-            world.copy_disk(ONE);
-            write(world, groups, 1).await;
-            world.roll_back(ONE, true);
-            world.settle(groups, &[]).await;
-            assert_eq!(world.leader(groups[0]).unwrap().configuration.learners().len(), 1);
-        })
-    });
-}
-
-#[test]
-fn repeated_creation_starts_no_founder_that_was_removed() {
-    with_groups(4, 0, |world, _| {
-        Box::pin(async move {
-            let (client, id, [two, three, four]) =
-                (world.patient_client(), GroupId(0), [2, 3, 4].map(NodeId));
-            world.copy_disk(three);
-            client.create::<Count>(id, &world.ids[..3]).await.unwrap();
-            world.crash(two, Crash::Killed);
-            client.place(id, &[four]).await.unwrap();
-            world.roll_back(three, false);
-            world.start(two);
-            world.crash(four, Crash::Killed);
-            world.sleep(SECOND).await;
-            world.client(0).create::<Count>(id, &world.ids[..3]).await.unwrap_err();
-            world.start(four);
-            client.create::<Count>(id, &world.ids[..3]).await.unwrap();
-            world.assert_only_on(id, &[two, four]);
-        })
-    });
-}
-
-#[test]
-fn silent_host_delays_only_a_few_of_many_moves() {
-    with_groups(4, 24, |world, groups| {
-        Box::pin(async move {
-            world.isolate(ONE);
-            world.settle(groups, &[ONE]).await;
-            let (client, began) = (&world.patient_client(), world.now());
-            let place = |id| async move { client.place(id, &world.ids[1..]).await.unwrap() };
-            stream::iter(groups.to_vec()).for_each_concurrent(2, place).await;
-            // Each call to the silent host takes 300 ms.
-            let took = world.now() - began;
-            assert!((SECOND / 4..3 * SECOND).contains(&took), "{took:?}");
-        })
-    });
-}
-
 #[test]
 fn host_with_a_stuck_disk_keeps_its_budget_for_entries() {
     let mut setup = Setup::plain(3);
@@ -508,23 +402,6 @@ fn group_with_a_request_elects_before_the_others() {
             let elected = lost.iter().filter(|id| world.leader(**id).is_some()).count();
             assert!(elected < lost.len() / 2, "{elected}");
             world.settle(groups, &[ONE]).await;
-        })
-    });
-}
-
-#[test]
-fn outdated_move_does_not_shut_out_a_running_voter() {
-    with_groups(3, 1, |world, groups| {
-        Box::pin(async move {
-            let leader = world.leader(groups[0]).unwrap();
-            let mut deleted =
-                leader.configuration.voters().iter().find(|it| it.id != leader.id).unwrap().clone();
-            deleted.incarnation = Some(raft_rsm::Incarnation(7));
-            let change = raft_rsm::MembershipChange::AddVoter(deleted);
-            let group = world.patient_client().group::<Count>(groups[0]);
-            let error = group.change_membership(&change, SECOND).await.unwrap_err();
-            assert!(error.to_string().contains("still runs"), "{error}");
-            world.settle(groups, &[]).await;
         })
     });
 }

@@ -1,0 +1,146 @@
+//! Creations and moves that meet silent hosts, lost disks and old copies.
+
+use futures::{FutureExt, StreamExt, stream};
+use raft_rsm::NodeId;
+use raft_rsm::host::GroupId;
+use raft_rsm::raft_core::{Configuration, Member};
+use raft_sim::event::Crash;
+use raft_sim::hosts::World;
+
+use super::traps::{Count, ONE, SECOND, await_leader, with_groups, write};
+
+async fn create_on_two_of_three(world: &World) -> GroupId {
+    let (client, id, last) = (world.client(0), GroupId(0), NodeId(3));
+    world.disks[&last].set_stuck_until(Some(world.now() + 60 * SECOND));
+    client.create::<Count>(id, &world.ids).await.unwrap_err();
+    world.crash(last, Crash::Killed);
+    world.heal();
+    await_leader(world, id).await;
+    world.assert_only_on(id, &world.ids[..2]);
+    id
+}
+
+#[test]
+fn creation_can_be_completed_after_a_loss_and_a_failed_move() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            let id = create_on_two_of_three(world).await;
+            let follower = NodeId(3 - world.leader(id).unwrap().id.0);
+            [follower, NodeId(3)].into_iter().for_each(|host| world.crash(host, Crash::Killed));
+            world.disks[&follower].wipe();
+            world.start(follower);
+            world.sleep(SECOND / 50).await;
+            world.client(0).place(id, &world.ids).await.unwrap_err();
+            world.assert_only_on(id, &world.ids[..2]);
+            world.sleep(6 * SECOND).await;
+            assert!(world.leader(id).is_none(), "the new replica is no voter");
+            world.heal();
+            world.patient_client().create::<Count>(id, &world.ids).await.unwrap();
+            world.patient_client().place(id, &world.ids).await.unwrap();
+        })
+    });
+}
+
+#[test]
+fn move_completes_an_interrupted_creation() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            let id = create_on_two_of_three(world).await;
+            let first = world.leader(id).unwrap().configuration;
+            world.patient_client().place(id, &world.ids).await.unwrap();
+            world.settle(&[id], &[]).await;
+            assert_eq!(world.leader(id).unwrap().configuration, first);
+        })
+    });
+}
+
+#[test]
+fn learner_without_a_replica_blocks_no_verified_start() {
+    with_groups(4, 1, |world, groups| {
+        Box::pin(async move {
+            let learner = Member::of_incarnation(NodeId(4), raft_rsm::Incarnation(7), "host4:1");
+            let voters = world.leader(groups[0]).unwrap().configuration.voters().to_vec();
+            let change =
+                raft_rsm::MembershipChange::To(Configuration::of_members(voters, [], [learner]));
+            world
+                .patient_client()
+                .group::<Count>(groups[0])
+                .change_membership(&change, 10 * SECOND)
+                .await
+                .unwrap();
+            world.copy_disk(ONE);
+            write(world, groups, 1).await;
+            world.roll_back(ONE, true);
+            world.settle(groups, &[]).await;
+            assert_eq!(world.leader(groups[0]).unwrap().configuration.learners().len(), 1);
+        })
+    });
+}
+
+#[test]
+fn repeated_creation_starts_no_founder_that_was_removed() {
+    with_groups(4, 0, |world, _| {
+        Box::pin(async move {
+            let (client, id, [two, three, four]) =
+                (world.patient_client(), GroupId(0), [2, 3, 4].map(NodeId));
+            world.copy_disk(three);
+            client.create::<Count>(id, &world.ids[..3]).await.unwrap();
+            world.crash(two, Crash::Killed);
+            client.place(id, &[four]).await.unwrap();
+            world.roll_back(three, false);
+            world.start(two);
+            world.crash(four, Crash::Killed);
+            world.sleep(SECOND).await;
+            world.client(0).create::<Count>(id, &world.ids[..3]).await.unwrap_err();
+            world.start(four);
+            client.create::<Count>(id, &world.ids[..3]).await.unwrap();
+            world.assert_only_on(id, &[two, four]);
+        })
+    });
+}
+
+#[test]
+fn silent_host_delays_only_a_few_of_many_moves() {
+    with_groups(4, 24, |world, groups| {
+        Box::pin(async move {
+            world.isolate(ONE);
+            world.settle(groups, &[ONE]).await;
+            let (client, began) = (&world.patient_client(), world.now());
+            let place = |id| async move { client.place(id, &world.ids[1..]).await.unwrap() };
+            stream::iter(groups.to_vec()).for_each_concurrent(2, place).await;
+            // Each call to the silent host takes 300 ms.
+            let took = world.now() - began;
+            assert!((SECOND / 4..3 * SECOND).contains(&took), "{took:?}");
+        })
+    });
+}
+
+#[test]
+fn outdated_move_does_not_shut_out_a_running_voter() {
+    with_groups(3, 1, |world, groups| {
+        Box::pin(async move {
+            let leader = world.leader(groups[0]).unwrap();
+            let mut deleted =
+                leader.configuration.voters().iter().find(|it| it.id != leader.id).unwrap().clone();
+            deleted.incarnation = Some(raft_rsm::Incarnation(7));
+            let change = raft_rsm::MembershipChange::AddVoter(deleted);
+            let group = world.patient_client().group::<Count>(groups[0]);
+            let error = group.change_membership(&change, SECOND).await.unwrap_err();
+            assert!(error.to_string().contains("still runs"), "{error}");
+            world.settle(groups, &[]).await;
+        })
+    });
+}
+
+#[test]
+fn move_checks_the_old_replica_of_a_host_that_answers_late() {
+    with_groups(4, 1, |world, groups| {
+        Box::pin(async move {
+            let client = world.patient_client();
+            world.isolate(ONE);
+            client.place(groups[0], &[NodeId(4)]).await.unwrap();
+            let returns = world.sleep(SECOND / 10).map(|()| world.heal());
+            futures::future::join(client.place(groups[0], &[ONE]), returns).await.0.unwrap();
+        })
+    });
+}
