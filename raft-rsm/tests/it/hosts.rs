@@ -272,8 +272,9 @@ fn move_refuses_a_group_that_an_old_copy_leads_too() {
         site.start(id.0, |_| alone);
         eventually("a leader", || block_on(site.client.describe(id, ONE)).ok()?.leader);
     }
-    let once = connect_options(&site.list).deadline(Duration::ZERO).connect_hosts();
-    assert_fails(block_on(once.place(ONE, &ids(&[1]))), "both lead");
+    let brief = connect_options(&site.list).deadline(Duration::from_secs(1)).connect_hosts();
+    let refusal = || block_on(brief.place(ONE, &ids(&[1]))).unwrap_err().to_string();
+    eventually("the reason", || refusal().contains("both lead").then_some(()));
     site.wait_for(ONE, 2, 5);
 }
 

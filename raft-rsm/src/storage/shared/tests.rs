@@ -313,7 +313,7 @@ fn restore_that_fills_the_disk_leaves_no_live_data() {
         disk.set_free_bytes(Some(free_bytes));
         let is_restored = new.import(b"restored").is_ok();
         disk.set_free_bytes(None);
-        host.log.flush(&mut lock(&host.log.writer), false);
+        while host.log.flush(&mut lock(&host.log.writer), false) == Some(true) {}
         assert_eq!(host.log.usage().live_bytes > live_bytes, is_restored, "{free_bytes}");
         is_restored
     };

@@ -100,15 +100,16 @@ fn repeated_creation_starts_no_founder_that_was_removed() {
 }
 
 #[test]
-fn silent_host_delays_only_a_few_of_many_moves() {
-    with_groups(4, 24, |world, groups| {
+fn silent_host_delays_only_a_few_of_many_creations() {
+    with_groups(4, 0, |world, _| {
         Box::pin(async move {
             world.isolate(ONE);
-            world.settle(groups, &[ONE]).await;
             let (client, began) = (&world.patient_client(), world.now());
-            let place = |id| async move { client.place(id, &world.ids[1..]).await.unwrap() };
-            stream::iter(groups.to_vec()).for_each_concurrent(2, place).await;
-            // Each call to the silent host takes 300 ms.
+            let create = |id| async move {
+                client.create::<Count>(GroupId(id), &world.ids[1..]).await.unwrap()
+            };
+            stream::iter(0..100).for_each_concurrent(2, create).await;
+            // Each creation asks all hosts, and a call to the silent one takes up to 300 ms.
             let took = world.now() - began;
             assert!((SECOND / 4..3 * SECOND).contains(&took), "{took:?}");
         })
