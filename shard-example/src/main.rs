@@ -11,7 +11,7 @@ use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::{NodeId, with_causes};
 use raft_service::{ClientArgs, Failure, Service};
 use serde_json::json;
-use shard_example::{Clerk, Error, Store, add_machines};
+use shard_example::{Clerk, Store, add_machines};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -80,20 +80,13 @@ struct Change {
 }
 
 fn main() -> ExitCode {
-    let run = async |command| run(command).await.map_err(|error| failure(&*error));
+    let run = async |command| {
+        run(command).await.map_err(|error| match error.downcast() {
+            Ok(failure) => *failure,
+            Err(error) => Failure::environment(with_causes(&*error)),
+        })
+    };
     Service::host(add_machines).about(ABOUT).commands(run).run()
-}
-
-fn failure(error: &(dyn std::error::Error + 'static)) -> Failure {
-    match error.downcast_ref() {
-        Some(Error::Refused(problem)) => Failure::refused(problem),
-        Some(Error::Client(error)) => error.clone().into(),
-        Some(Error::Group(error)) => error.clone().into(),
-        _ => error
-            .downcast_ref()
-            .cloned()
-            .unwrap_or_else(|| Failure::environment(with_causes(error))),
-    }
 }
 
 async fn run(command: Command) -> Result<()> {
