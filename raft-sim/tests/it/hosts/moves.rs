@@ -104,14 +104,16 @@ fn silent_host_delays_only_a_few_of_many_creations() {
     with_groups(4, 0, |world, _| {
         Box::pin(async move {
             world.isolate(ONE);
-            let (client, began) = (&world.patient_client(), world.now());
-            let create = |id| async move {
-                client.create::<Count>(GroupId(id), &world.ids[1..]).await.unwrap()
+            let client = &world.patient_client();
+            let is_slow = |id| async move {
+                let began = world.now();
+                client.create::<Count>(GroupId(id), &world.ids[1..]).await.unwrap();
+                world.now() - began > SECOND / 4
             };
-            stream::iter(0..100).for_each_concurrent(2, create).await;
-            // Each creation asks all hosts, and a call to the silent one takes up to 300 ms.
-            let took = world.now() - began;
-            assert!((SECOND / 4..3 * SECOND).contains(&took), "{took:?}");
+            // Each creation asks all hosts, and most calls to the silent one take 300 ms.
+            let all: Vec<_> = stream::iter(0..100).map(is_slow).buffer_unordered(2).collect().await;
+            let slow = all.iter().filter(|it| **it).count();
+            assert!((1..30).contains(&slow), "{slow}");
         })
     });
 }
