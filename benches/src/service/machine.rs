@@ -1,6 +1,7 @@
 //! The counter as a state machine of `raft-rsm`.
 
 use std::io::{self, Read, Write};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raft_rsm::{Context, SnapshotView, StateMachine};
