@@ -65,7 +65,7 @@ pub(crate) async fn refuse_copy_of_host(
             }
             tracing::info!(
                 address,
-                "an address of this host is silent; waits whether another process is starting there"
+                "no answer from an address of this host; asking again in case it is starting there"
             );
         };
         if found == Ok(own) {
