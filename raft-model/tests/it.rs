@@ -24,13 +24,13 @@ fn exhaust(name: &str) -> usize {
     states
 }
 
-/// Returns a sequence of events by which `fault` violates `claim`. It is the shortest such
-/// sequence, or not much longer.
+/// Returns a shortest sequence of events by which `fault` violates `claim`. The search uses one thread,
+/// because several would return different sequences from run to run.
 fn find(fault: impl Into<Option<Fault>>, claim: Claim, bounds: Bounds) -> Vec<Action> {
     let fault = fault.into();
     let cluster = Cluster { bounds, fault };
     let wanted = HasDiscoveries::AllOf(BTreeSet::from([claim.name()]));
-    let checker = cluster.checker().threads(THREADS).finish_when(wanted).spawn_bfs().join();
+    let checker = cluster.checker().finish_when(wanted).spawn_bfs().join();
     let found = checker.discoveries().remove(claim.name());
     let path = found.unwrap_or_else(|| panic!("{fault:?} is not found to break {claim:?}"));
     path.into_actions()
