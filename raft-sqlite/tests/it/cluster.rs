@@ -204,6 +204,11 @@ fn lost_or_damaged_database_is_rebuilt_from_a_stream() {
     for (damage, count) in damages.into_iter().zip([100, 200, 300]) {
         nodes.add(count - 99..=count);
         nodes.wait_for_file(3, COUNT, &count.to_string());
+        // A node that lags would get a snapshot of its own later.
+        let commit = three.status().commit;
+        for node in [&one, &two] {
+            eventually("the catch-up", || (node.status().applied >= commit).then_some(()));
+        }
         [&one, &two, &three].into_iter().for_each(wait_for_stub);
         stop([three]);
         damage();
@@ -334,7 +339,7 @@ fn recover_from_damaged_log(times: usize) -> (Nodes, Vec<u8>) {
     let raft = nodes.start(1, Begin::Anew);
     nodes.add(1..=100);
     wait_for_stub(&raft);
-    block_on(nodes.client.propose(&"INSERT INTO notes (text) VALUES ('cut off')".to_owned()))
+    block_on(raft.propose("INSERT INTO notes (text) VALUES ('cut off')".to_owned()))
         .unwrap()
         .unwrap();
     stop([raft.clone()]);
@@ -402,7 +407,10 @@ fn digest_finds_a_row_that_no_response_shows() {
     file.execute_batch("UPDATE notes SET text = 'changed by hand' WHERE id = 1").unwrap();
     let three = nodes.start(3, Begin::Again);
     nodes.add(4..=4);
-    nodes.wait_for_file(3, COUNT, "4");
+    // Node 3 may notice the divergence before it stores the note.
+    eventually("the note or the stop", || {
+        (!three.status().running || nodes.read(3, COUNT).as_deref() == Some("4")).then_some(())
+    });
     nodes.add(5..=20);
     assert!(matches!(block_on(three.stopped()), StopReason::Diverged { .. }));
     stop([one, two]);
