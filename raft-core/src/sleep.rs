@@ -73,6 +73,7 @@ pub struct Sleeper {
     /// committed and stored by all. The response to a later round shows that a follower knows this.
     settled: Option<(LogIndex, u64)>,
     is_asleep: bool,
+    is_throttled: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -127,7 +128,38 @@ impl Sleeper {
     /// Replaces [`Node::next_tick`].
     #[must_use]
     pub fn next_tick(&self, node: &Node) -> Duration {
-        if self.is_asleep { node.reads.next_deadline() } else { node.next_tick() }
+        if self.is_asleep || self.is_throttled {
+            node.reads.next_deadline()
+        } else {
+            node.next_tick()
+        }
+    }
+
+    /// Stops the timers of a node that is awake until its next round, and returns whether it has done so.
+    /// A leader keeps them for a read or a transfer, or if it may have to step down. Follows
+    /// [`Sleeper::end_round`].
+    pub fn throttle(&mut self, node: &Node) -> bool {
+        let needs_timers = |leader: &Leader| {
+            leader.transfer.is_some()
+                || !leader.reads.is_empty()
+                || !self.is_quorum(node, |peer| peer.has_promised)
+        };
+        self.is_throttled =
+            !matches!(&node.role, RoleState::Leader(leader) if needs_timers(leader));
+        self.is_throttled
+    }
+
+    /// Keeps the next tick from sending vote requests or heartbeats.
+    pub fn postpone_timers(node: &mut Node, now: Duration) {
+        let due = now.saturating_add(node.options.heartbeat_interval);
+        node.election_deadline = node.election_deadline.max(due);
+        match &mut node.role {
+            RoleState::Leader(leader) => leader.heartbeat_due = due,
+            RoleState::PreCandidate(votes) | RoleState::Candidate(votes) => {
+                votes.ask_again_at = due
+            }
+            RoleState::Follower => {}
+        }
     }
 
     /// Returns the peers. The replica needs a round after each change of its contact with one of them.
@@ -160,11 +192,11 @@ impl Sleeper {
         session_of: impl Fn(NodeId) -> Session,
         mut emit: impl FnMut(Event),
     ) {
-        let mut has_changed = false;
+        let (mut has_changed, was_throttled) = (false, core::mem::take(&mut self.is_throttled));
         for peer in &mut self.peers {
             let (before, session) = (peer.session, session_of(peer.id));
             peer.session = session;
-            if self.is_asleep {
+            if self.is_asleep || was_throttled {
                 peer.answered_at = now;
             }
             let is_same = session.number == before.number;

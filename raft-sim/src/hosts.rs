@@ -226,6 +226,7 @@ impl World {
         HostOptions::new(ClusterId(1), &list.join(",").parse().unwrap(), id, "/")
             .segment_bytes(self.setup.segment_bytes)
             .tail_bytes_max(self.setup.tail_bytes_max)
+            .turns_max(self.setup.turns_max)
             .probe(Arc::new(self.probe(id)))
             .options(move |group, options| {
                 (options.snapshot_log_bytes, options.snapshot_chunk_bytes) = (log_bytes, 256);

@@ -18,9 +18,6 @@ use crate::Runtime;
 use crate::sync::{Permits, Watcher, lock};
 use crate::transport::host_link::HostSet;
 
-/// The most replicas that wake at the same time without a caller. Each may begin an election.
-const WAKING_MAX: usize = 256;
-
 /// For this time after a change of a session, or after a request to a replica without a leader, the host
 /// wakes only [`STEP`] replicas in each [`STEP_PAUSE`]. So the awaited elections find short queues.
 const SLOW_FOR: Duration = Duration::from_millis(50);
@@ -69,7 +66,7 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
 }
 
 async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
-    let (changed, permits) = (&routes.host.contacts.changed, Permits::new(WAKING_MAX));
+    let (changed, permits) = (&routes.host.contacts.changed, Permits::new(routes.host.turns_max));
     let has_changed = async || Watcher::new(changed).until(|it| !it.is_empty()).await;
     let mut hosts = HostSet::default();
     loop {
@@ -102,12 +99,12 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
     }
 }
 
-/// Wakes the replicas that are awake or have callers. Returns the others that share a group with `hosts`,
+/// Wakes the replicas that run their timers or have callers. Returns the others that share a group with `hosts`,
 /// with their priorities.
 fn wake_awaited(routes: &Routes, hosts: HostSet, now: Duration) -> BinaryHeap<(u32, GroupId)> {
     let (mut awaited, mut sleeping) = (Vec::new(), Vec::new());
     for (group, it) in lock(&routes.host.published).iter() {
-        if !it.is_asleep || (it.peers.meets(hosts) && now < it.awaited_until) {
+        if !(it.is_asleep || it.is_throttled) || (it.peers.meets(hosts) && now < it.awaited_until) {
             awaited.push(*group);
         } else if it.peers.meets(hosts) {
             sleeping.push((it.priority, *group));

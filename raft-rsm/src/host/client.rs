@@ -382,6 +382,8 @@ impl HostClient {
         if replicas.is_empty() && silent.is_empty() {
             return Err(GroupError::Unknown(id));
         }
+        let wake = |host: &NodeId| self.ask(*host, Request::Wake(id), self.options.call_timeout);
+        join_all(replicas.keys().map(wake)).await;
         let problem = |(host, it): (_, GroupStatus)| Some(format!("host {host}: {}", it.problem?));
         let causes = replicas.into_iter().filter_map(problem).chain(silent.into_values());
         let text = causes

@@ -24,6 +24,8 @@ use crate::storage::shared::SharedLog;
 use crate::storage::{Env, FileStorageOptions, StorageError};
 use crate::sync::Permits;
 use crate::transport::TcpLimits;
+use crate::transport::contacts::Contacts;
+use crate::transport::host_link::HostParts;
 use crate::{Cluster, ClusterId, Options, Ports, Runtime, ServeError, StartError, StateMachine};
 
 /// A host accepts connections when it has started its replicas, or after this time for each replica. The
@@ -32,6 +34,7 @@ const SILENCE_EACH: Duration = Duration::from_micros(300);
 
 const GROUPS_MAX: usize = 250_000;
 const TAIL_BYTES_MAX: usize = 512 * 1024 * 1024;
+const TURNS_MAX: usize = 256;
 
 /// The most replicas that read their data at the same time.
 const STARTING_MAX: usize = 64;
@@ -51,6 +54,7 @@ pub struct HostOptions {
     options: GroupOptions,
     groups_max: usize,
     tail_bytes_max: usize,
+    turns_max: usize,
     probe: Option<Arc<dyn Probe>>,
 }
 
@@ -84,6 +88,7 @@ impl HostOptions {
             options,
             groups_max: GROUPS_MAX,
             tail_bytes_max: TAIL_BYTES_MAX,
+            turns_max: TURNS_MAX,
             probe: None,
         }
     }
@@ -184,6 +189,12 @@ impl HostOptions {
         self
     }
 
+    /// Scales the limits on replicas that work without a request, so that a test with few groups reaches them.
+    #[doc(hidden)]
+    pub fn turns_max(self, turns_max: usize) -> HostOptions {
+        HostOptions { turns_max: turns_max.max(1), ..self }
+    }
+
     /// Lets a simulator watch the replicas.
     #[doc(hidden)]
     pub fn probe(self, probe: Arc<dyn Probe>) -> HostOptions {
@@ -207,6 +218,7 @@ impl HostOptions {
             options,
             groups_max,
             tail_bytes_max,
+            turns_max,
             probe,
         } = self;
         let Some(address) = sockets.cluster.address(id).map(str::to_owned) else {
@@ -229,8 +241,9 @@ impl HostOptions {
 
         let (identity, starting) = (log.identity, Permits::new(STARTING_MAX));
         let transport = ports.listen(identity).await?;
-        let routes =
-            Routes::new(id, transport, &sockets.cluster, Arc::clone(&runtime), tail_bytes_max);
+        let contacts = Contacts::new(id, Arc::clone(&transport), Arc::clone(&runtime));
+        let shared = HostParts::new(contacts, tail_bytes_max, turns_max);
+        let routes = Routes::new(transport, &sockets.cluster, shared);
         let (hosts, lanes) =
             (Hosts::new(ports.connector(Some(cluster))), Lane::start_all(&runtime));
         let parts = Parts {

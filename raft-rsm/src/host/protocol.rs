@@ -30,6 +30,8 @@ pub(super) enum Request {
     Status,
     /// Sends a part of a backup, for a new group of the named machine.
     Upload(GroupId, String, Upload),
+    /// Lets a replica look for its leader at once, because an operation needs one.
+    Wake(GroupId),
 }
 
 /// The steps of a restore. `names` lead from the top of the backup to a folder or a file.

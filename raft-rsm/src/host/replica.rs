@@ -89,6 +89,7 @@ struct Progress {
 trait AnyRaft: Any + Send {
     fn read_status(&self, read: &mut dyn FnMut(&Status));
     fn is_asleep(&self) -> bool;
+    fn mark_awaited(&self);
     fn begin_shutdown(&self);
 }
 
@@ -99,6 +100,10 @@ impl<M: StateMachine> AnyRaft for Raft<M> {
 
     fn is_asleep(&self) -> bool {
         Raft::is_asleep(self)
+    }
+
+    fn mark_awaited(&self) {
+        Raft::mark_awaited(self);
     }
 
     fn begin_shutdown(&self) {
@@ -131,6 +136,10 @@ impl Replica {
         self.reach(|it| it.must_stop = true);
         lock(&self.state).raft.iter().for_each(|raft| raft.begin_shutdown());
         self.until(|it| it.has_ended)
+    }
+
+    pub(super) fn mark_awaited(&self) {
+        lock(&self.state).raft.iter().for_each(|raft| raft.mark_awaited());
     }
 
     fn reach(&self, change: fn(&mut Progress)) {

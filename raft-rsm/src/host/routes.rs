@@ -12,10 +12,9 @@ use super::tombstones::Arrival;
 use crate::codec::beat::HostMessage;
 use crate::identity::GroupMap;
 use crate::sync::{Watch, Watcher, lock};
-use crate::transport::contacts::Contacts;
 use crate::transport::host_link::HostParts;
 use crate::transport::{HostLink, Inbox, Packet, Service, TransportCounters};
-use crate::{Cluster, Runtime, TlsStatus, Transport};
+use crate::{Cluster, TlsStatus, Transport};
 
 pub(super) struct Routes {
     pub(super) transport: Arc<dyn Transport>,
@@ -38,17 +37,12 @@ struct Receiver {
 
 impl Routes {
     pub(super) fn new(
-        own: NodeId,
         transport: Arc<dyn Transport>,
         hosts: &Cluster,
-        runtime: Arc<dyn Runtime>,
-        tail_bytes_max: usize,
+        host: Arc<HostParts>,
     ) -> Arc<Routes> {
         Arc::new(Routes {
-            host: HostParts::new(
-                Contacts::new(own, Arc::clone(&transport), runtime),
-                tail_bytes_max,
-            ),
+            host,
             transport,
             tombstones: Mutex::default(),
             disk_hangs: AtomicBool::new(false),

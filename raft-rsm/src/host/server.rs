@@ -52,7 +52,7 @@ impl Server {
             Request::Replica(_) | Request::Describe(_) | Request::List(_) | Request::Status => {
                 Access::Read
             }
-            Request::Change(..) | Request::Upload(..) => Access::Operator,
+            Request::Change(..) | Request::Upload(..) | Request::Wake(_) => Access::Operator,
         };
         if let Some(Err(problem)) = client.map(|client| client.require(access)) {
             answer(reply, &Err(GroupError::Refused(problem.clone())));
@@ -76,6 +76,10 @@ impl Server {
             Request::Describe(group) => answer(reply, &groups.describe(group)),
             Request::List(from) => {
                 answer(reply, &Ok(Answer::Statuses(groups.list(from, LISTED_MAX))))
+            }
+            Request::Wake(group) => {
+                let replica = groups.replica(group).inspect(|it| it.mark_awaited());
+                answer(reply, &replica.map(|_| Answer::Done));
             }
             Request::Status => self.status(reply),
             Request::Change(group, change) => self

@@ -166,6 +166,9 @@ impl<T> Forward<'_, T> {
         loop {
             let view = self.handle.published.read(View::of);
             let timeout = first_timeout.take().unwrap_or_else(left);
+            if view.leader != Some(view.own) {
+                self.handle.mark_awaited();
+            }
             let attempt = match view.leader {
                 _ if !view.is_running => return Err(ProposeError::Stopped),
                 leader if timeout.is_zero() => {

@@ -15,7 +15,7 @@ use crate::deduplication::TableLimits;
 use crate::error::StopReason;
 use crate::options::Options;
 use crate::replica::forwarder::Forwarder;
-use crate::replica::intake::Intake;
+use crate::replica::intake::{Completion, Intake};
 use crate::replica::metrics::Recorded;
 use crate::status::Status;
 use crate::sync::{Watch, Watcher, lock};
@@ -68,6 +68,13 @@ impl Handle {
 
     pub(crate) fn transport(&self) -> Option<Arc<dyn Transport>> {
         self.transport.get()?.upgrade()
+    }
+
+    /// Lets a replica on a host look for its leader before the replicas without callers do.
+    pub(crate) fn mark_awaited(&self) {
+        if self.transport().is_some_and(|transport| transport.host_link().is_some()) {
+            self.intake.complete(Completion::Awaited);
+        }
     }
 
     pub(crate) fn status(&self) -> Status {

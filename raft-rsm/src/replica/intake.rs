@@ -39,6 +39,8 @@ pub(crate) enum Completion {
     PeerStatus(NodeId, Option<Box<Status>>),
     /// A host was asked for a status, and has no replica of this group.
     NoReplica(NodeId),
+    /// A caller waits for the leader of this replica on a host, without a request to the replica.
+    Awaited,
     /// The node must stop.
     Stop(StopReason),
 }

@@ -51,6 +51,10 @@ impl<M: StateMachine> Raft<M> {
         self.handle.published.read(read);
     }
 
+    pub(crate) fn mark_awaited(&self) {
+        self.handle.mark_awaited();
+    }
+
     pub(crate) fn is_asleep(&self) -> bool {
         let link = self.handle.transport().and_then(|transport| transport.host_link());
         link.is_some_and(|link| link.published().is_asleep)

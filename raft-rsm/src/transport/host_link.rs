@@ -13,10 +13,6 @@ use crate::Options;
 use crate::identity::{GroupId, GroupMap};
 use crate::sync::{Pace, Permit, Permits, lock};
 
-/// The most replicas of a host that offer to take over a leadership at the same time.
-const OFFERING_MAX: usize = 128;
-/// The most starting replicas of a host that look for their leaders at the same time, without a request.
-const JOINING_MAX: usize = 512;
 /// The most snapshots that a host sends at the same time.
 const SNAPSHOTS_SENDING_MAX: usize = 16;
 /// The most distinct options that a host remembers.
@@ -27,7 +23,13 @@ const SIGNALS_MAX: usize = 4 * raft_core::Configuration::MEMBERS_MAX;
 /// The parts that all replicas of a host share.
 pub(crate) struct HostParts {
     pub(crate) contacts: Contacts,
+    /// The number of permits in `awake`. It also sets those for offers, starts and wake-ups.
+    pub(crate) turns_max: usize,
+    /// For the replicas that are awake without a request.
+    pub(crate) awake: Arc<Permits>,
+    /// For the replicas that offer to take over a leadership.
     pub(crate) offering: Arc<Permits>,
+    /// For the starting replicas that look for their leaders without a request.
     pub(crate) joining: Arc<Permits>,
     pub(crate) sending: Arc<Permits>,
     /// The first replica's `Options::snapshot_bytes_per_second_max` limits all transfers together.
@@ -50,14 +52,19 @@ pub(crate) struct HostParts {
 }
 
 impl HostParts {
-    pub(crate) fn new(contacts: Contacts, tail_bytes_max: usize) -> Arc<HostParts> {
-        let (offering, sending) = (Permits::new(OFFERING_MAX), Permits::new(SNAPSHOTS_SENDING_MAX));
+    pub(crate) fn new(
+        contacts: Contacts,
+        tail_bytes_max: usize,
+        turns_max: usize,
+    ) -> Arc<HostParts> {
         let (pace, replicas, busy_leaders, tail_bytes, timing) = Default::default();
         Arc::new(HostParts {
             contacts,
-            offering,
-            joining: Permits::new(JOINING_MAX),
-            sending,
+            turns_max,
+            awake: Permits::new(turns_max),
+            offering: Permits::new(turns_max.div_ceil(2)),
+            joining: Permits::new(turns_max.saturating_mul(2)),
+            sending: Permits::new(SNAPSHOTS_SENDING_MAX),
             pace,
             replicas,
             busy_leaders,
@@ -143,6 +150,8 @@ pub(crate) struct HostInputs {
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Published {
     pub(crate) is_asleep: bool,
+    /// Whether the replica is awake, but waits for its turn.
+    pub(crate) is_throttled: bool,
     pub(crate) peers: HostSet,
     pub(crate) priority: u32,
     /// Until this time, on the runtime's clock, a caller may wait for the replica.

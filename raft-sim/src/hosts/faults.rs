@@ -233,7 +233,8 @@ impl World {
         lock(&self.restarts).insert(id);
     }
 
-    fn wipe(&self, id: NodeId) {
+    /// Restarts the host with an empty disk.
+    pub fn wipe(&self, id: NodeId) {
         self.crash(id, Crash::PowerLost);
         self.disks[&id].wipe();
         *lock(&self.copy) = None;

@@ -29,6 +29,8 @@ pub struct Setup {
     pub segment_bytes: u64,
     pub snapshot_log_bytes: u64,
     pub tail_bytes_max: usize,
+    /// Scales the limits on the replicas of a host that work without a request.
+    pub turns_max: usize,
     pub batch_delay_max: Duration,
     /// How long the clients and the operators work.
     pub busy_for: Duration,
@@ -46,6 +48,7 @@ impl Setup {
             segment_bytes: 16 * 1024,
             snapshot_log_bytes: 500,
             tail_bytes_max: 1 << 29,
+            turns_max: 256,
             batch_delay_max: Duration::from_millis(2),
             busy_for: Duration::ZERO,
             traces: std::env::var_os("HOST_TRACE").is_some(),
@@ -64,6 +67,7 @@ impl Setup {
             busy_for: Duration::from_secs(*random.choose(&[2, 2, 3, 3, 4, 4, 7, 15])),
             batch_delay_max: Duration::from_millis(*random.choose(&[2, 2, 2, 20, 150])),
             tail_bytes_max: *random.choose(&[300, 2000, 1 << 29, 1 << 29]),
+            turns_max: *random.choose(&[1, 2, 256, 256]),
             ..Setup::plain(hosts)
         }
     }

@@ -3,6 +3,7 @@
 mod moves;
 mod planted;
 mod traps;
+mod turns;
 
 use std::process::Command;
 

@@ -174,6 +174,8 @@ impl Driver {
                     peers.take_status(peer, status.map(|status| *status), state);
                 }
             }
+            // `OnHost::begin_round` has seen it.
+            Completion::Awaited => {}
             Completion::NoReplica(host) => {
                 if let Some(peers) = &mut duties.peers {
                     peers.host_answered(host, false);

@@ -1,7 +1,8 @@
 //! The part of the driver that only a replica on a host has. It lets the replica sleep, by the rules of
 //! `raft_core::sleep`, and keeps it within the budgets of its host.
 
-use std::future::poll_fn;
+mod turn;
+
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,9 +14,11 @@ use futures::channel::oneshot;
 use raft_core::sleep::{Event, Sleeper};
 use raft_core::{Envelope, Message, NodeId};
 
+use self::turn::Turn;
+pub(crate) use self::turn::await_turn;
 use super::duties::Duties;
 use super::state::State;
-use crate::replica::intake::{Batch, Intake};
+use crate::replica::intake::{Batch, Completion};
 use crate::replica::request::{Refusal, Request};
 use crate::sync::{Permit, lock};
 use crate::transport::host_link::{Delivered, HostInputs, Published};
@@ -26,20 +29,13 @@ use crate::transport::{HostLink, Packet};
 const LOG_BYTES_MAX: u64 = 256 * 1024 * 1024;
 const LOG_SHARE_BYTES_MIN: u64 = 8 * 1024;
 
-/// From this number on, the replicas of a host do not fit into the processor's cache together.
-const MANY_REPLICAS: usize = 256;
-
-/// A woken replica that does not sleep again lets the next one wake after this many election timeouts.
-const WAKING_TIMEOUTS: u32 = 4;
-
 pub(super) struct OnHost {
     link: Arc<HostLink>,
     sleeper: Sleeper,
     inputs: HostInputs,
     /// The host's count of changed contacts, from before this round read them.
     changes: u64,
-    /// The permit with which the host has woken this replica, and until when it may keep it.
-    waking: Option<(Permit, Duration)>,
+    turn: Turn,
     /// The priority in the latest promise of a leader.
     leader_priority: u32,
     offering: Offering,
@@ -66,17 +62,6 @@ enum Offering {
     },
 }
 
-/// Waits until the host lets a starting replica take part in Raft, or until a packet or a request needs it.
-/// Otherwise the calls and elections of all replicas together would overload a host after its restart.
-pub(crate) async fn await_turn(link: &HostLink, intake: &Intake) {
-    let mut turn = link.host.joining.acquire();
-    poll_fn(|cx| match turn.poll_unpin(cx) {
-        Poll::Pending => intake.poll_ready(cx),
-        ready @ Poll::Ready(_) => ready.map(|permit| link.wake(permit.ok())),
-    })
-    .await;
-}
-
 impl OnHost {
     pub(super) fn new(link: Arc<HostLink>, state: &mut State) -> Box<OnHost> {
         let (interval, timeout) = (state.options.core.heartbeat_interval, state.election_timeout());
@@ -91,7 +76,7 @@ impl OnHost {
             sleeper: Sleeper::default(),
             inputs: HostInputs::default(),
             changes: 0,
-            waking: None,
+            turn: Turn::default(),
             leader_priority: u32::MAX,
             offering: Offering::No,
             published: Published { priority: state.priority, ..Published::default() },
@@ -108,8 +93,10 @@ impl OnHost {
         tracing::error_span!(parent: None, "group", id = self.link.group.0)
     }
 
+    /// Whether the replicas do not fit into the processor's cache together. The threshold is `turns_max`
+    /// only so that the simulator reaches it.
     pub(super) fn has_many_replicas(&self) -> bool {
-        self.link.host.replicas.load(Ordering::Relaxed) >= MANY_REPLICAS
+        self.link.host.replicas.load(Ordering::Relaxed) >= self.link.host.turns_max
     }
 
     pub(super) fn in_contact_since(&self, host: NodeId) -> Option<Duration> {
@@ -117,7 +104,10 @@ impl OnHost {
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let polled = self.link.poll_take(cx).map(|inputs| self.inputs = inputs);
+        let mut polled = self.link.poll_take(cx).map(|inputs| self.inputs = inputs);
+        if let Some(permit) = self.turn.poll_next(cx) {
+            (self.inputs.waking, polled) = (Some(permit), Poll::Ready(()));
+        }
         if let Offering::Waits(waiting) = &mut self.offering
             && let Poll::Ready(permit) = waiting.poll_unpin(cx)
         {
@@ -141,16 +131,25 @@ impl OnHost {
         let replicas = link.host.replicas.load(Ordering::Relaxed).max(1) as u64;
         state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
         self.has_worked |= !batch.packets.is_empty() || !batch.requests.is_empty();
-        if !batch.requests.is_empty() {
+        self.has_new_request = !batch.requests.is_empty()
+            || batch.completions.iter().any(|it| matches!(it, Completion::Awaited));
+        if self.has_new_request {
             self.published.awaited_until = state.after(state.options.request_timeout);
+        } else if self.published.is_throttled
+            && batch.packets.iter().any(|it| is_futile_campaign(it, state))
+        {
+            self.published.awaited_until = state.after(state.election_timeout());
         }
-        self.has_new_request = !batch.requests.is_empty();
         if link.host.tail_bytes.load(Ordering::Relaxed) > link.host.tail_bytes_max {
             refuse_entries(batch, state.leads());
         }
+        state.is_throttled = self.published.is_throttled
+            && self.published.awaited_until <= now
+            && self.inputs.waking.is_none();
         if let Some(permit) = self.inputs.waking.take() {
-            let wait = state.election_timeout().saturating_mul(WAKING_TIMEOUTS);
-            self.waking.get_or_insert((permit, state.after(wait)));
+            self.turn.begin(permit, state);
+        } else if state.is_throttled {
+            Sleeper::postpone_timers(&mut state.node, now);
         }
         let (State { node, clock, .. }, priority) = (state, self.published.priority);
         let session_of = |host| link.host.contacts.session(host);
@@ -218,9 +217,9 @@ impl OnHost {
         let Published { is_asleep, awaited_until, .. } = self.published;
         let is_busy = state.leads() && !is_asleep && state.now < awaited_until;
         let all = count(&self.link.host.busy_leaders, &mut self.busy_leaders, is_busy.into());
-        let turns = if is_busy { u32::try_from(all).unwrap_or(u32::MAX) } else { 0 };
-        let wait = state.options.batch_delay_max.saturating_mul(turns);
-        state.holds_notices = turns > 1 && wait >= state.options.core.heartbeat_interval / 4;
+        let leaders = if is_busy { u32::try_from(all).unwrap_or(u32::MAX) } else { 0 };
+        let wait = state.options.batch_delay_max.saturating_mul(leaders);
+        state.holds_notices = leaders > 1 && wait >= state.options.core.heartbeat_interval / 4;
         self.sleeper.delay_heartbeat(&mut state.node, wait);
     }
 
@@ -235,14 +234,12 @@ impl OnHost {
         self.sleeper.end_round(&state.node, session_of, send(link, self.published.priority));
         self.published.is_asleep = self.sleeper.is_asleep();
         self.published.peers = self.sleeper.peers().collect();
-        link.publish(self.published);
+        self.plan_turn(state, duties);
+        self.link.publish(self.published);
         // The host may have judged by the values of the previous round.
-        if link.host.contacts.changes() != self.changes {
-            link.wake(None);
+        if self.link.host.contacts.changes() != self.changes {
+            self.link.wake(None);
         }
-        let is_settled =
-            || self.published.is_asleep && duties.peers.as_ref().is_none_or(|it| !it.is_waiting());
-        self.waking.take_if(|(_, until)| is_settled() || *until <= state.now);
         self.report_awaited_election(state);
         self.pace_heartbeats(state);
         // Durable entries leave a quarter of the budget free, so that only a slow disk can exhaust it.
@@ -250,6 +247,21 @@ impl OnHost {
             (self.count_tail(state.node.tail_bytes()), self.link.host.tail_bytes_max / 4);
         if bytes > 3 * quarter || (bytes > 2 * quarter && has_queued_all(state)) {
             self.evict(state);
+        }
+    }
+
+    /// Throttles a replica that is awake without a request, unless it has a turn.
+    fn plan_turn(&mut self, state: &State, duties: &Duties) {
+        let Published { is_asleep, is_throttled: was_throttled, awaited_until, .. } =
+            self.published;
+        let checks_start = || duties.peers.as_ref().is_some_and(|it| it.is_waiting());
+        self.turn.end_if_due(is_asleep && !checks_start(), state.now);
+        self.published.is_throttled = false;
+        if is_asleep {
+            // A throttled replica has kept its entries.
+            self.has_worked |= was_throttled;
+        } else if awaited_until <= state.now && !self.turn.acquire(&self.link.host.awake, state) {
+            self.published.is_throttled = self.sleeper.throttle(&state.node);
         }
     }
 
@@ -287,28 +299,39 @@ impl OnHost {
         if self.sleeper.is_asleep() && has_queued_all(state) {
             self.evict(state);
         }
-        self.has_worked = !self.sleeper.is_asleep();
+        self.has_worked = !self.sleeper.is_asleep() && !self.published.is_throttled;
     }
 
     /// Returns the deadline of the core and the duties.
     pub(super) fn next_deadline(&self, state: &State, duties: &Duties) -> Duration {
+        let Published { is_asleep, is_throttled, .. } = self.published;
+        let may_ask = |peer| !is_throttled && self.sleeper.reaches(peer);
         // The periodic checks of a busy leader can wait for its next heartbeat.
-        let duties_at = match self.sleeper.is_asleep() || state.holds_notices {
-            true => duties.next_deadline_asleep(state, |peer| self.sleeper.reaches(peer)),
+        let duties_at = match is_asleep || is_throttled || state.holds_notices {
+            true => duties.next_deadline_asleep(state, may_ask),
             false => duties.next_deadline(),
         };
-        let waking_until = self.waking.as_ref().map_or(Duration::MAX, |(_, until)| *until);
+        let turn_until = self.turn.ends_at();
         let offer_at = if let Offering::At(at) = self.offering { at } else { Duration::MAX };
-        self.sleeper.next_tick(&state.node).min(duties_at).min(waking_until).min(offer_at)
+        self.sleeper.next_tick(&state.node).min(duties_at).min(turn_until).min(offer_at)
     }
 
     pub(super) fn stop(&mut self) {
         self.sleeper.stop(send(&self.link, self.published.priority));
-        (self.waking, self.offering, self.inputs) = (None, Offering::No, HostInputs::default());
+        (self.turn, self.offering, self.inputs) =
+            (Turn::default(), Offering::No, HostInputs::default());
         self.count_tail(0);
         count(&self.link.host.busy_leaders, &mut self.busy_leaders, 0);
         self.link.close();
     }
+}
+
+/// Whether `packet` asks for a vote that this replica refuses, because it leads or has a newer log. The
+/// candidate then waits for a heartbeat or a campaign of this replica.
+fn is_futile_campaign(packet: &Packet, state: &State) -> bool {
+    let Packet::Raft(Envelope { message, .. }) = packet else { return false };
+    matches!(message, Message::PreVote { last, .. } | Message::RequestVote { last, .. }
+        if state.leads() || *last < state.node.last())
 }
 
 /// Whether the applier has got all durable entries. Otherwise evicted ones would be read again soon.

@@ -54,6 +54,8 @@ pub(super) struct State {
     pub(super) may_offer: bool,
     /// Whether commit notices wait for the next entries or heartbeat, because the host is busy.
     pub(super) holds_notices: bool,
+    /// Whether this round repeats no message or call, because the replica waits for its turn on a host.
+    pub(super) is_throttled: bool,
     pub(super) refused: Refused,
     /// The actions that the effects phase of this round starts.
     pub(super) actions: Vec<Action>,
@@ -113,6 +115,7 @@ impl State {
             is_on_host: false,
             may_offer: true,
             holds_notices: false,
+            is_throttled: false,
             refused: Refused::default(),
             actions: Vec::new(),
         }

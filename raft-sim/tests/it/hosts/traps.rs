@@ -55,9 +55,9 @@ pub(super) fn with_groups(hosts: u64, count: u64, story: Story) {
     with_groups_in(Setup::plain(hosts), count, story);
 }
 
-type Story = for<'a> fn(&'a World, &'a [GroupId]) -> BoxFuture<'a, ()>;
+pub(super) type Story = for<'a> fn(&'a World, &'a [GroupId]) -> BoxFuture<'a, ()>;
 
-fn with_groups_in(setup: Setup, count: u64, story: Story) {
+pub(super) fn with_groups_in(setup: Setup, count: u64, story: Story) {
     let run =
         World::run(setup, Box::new(|host, _, _| host.machine(|_| Count(0))), |world| async move {
             let (client, groups) =
@@ -90,7 +90,7 @@ fn leaders(world: &World, groups: &[GroupId]) -> Vec<(NodeId, Term)> {
     groups.iter().map(|id| world.leader(*id).map(|it| (it.id, it.term)).unwrap()).collect()
 }
 
-fn leads(world: &World, groups: &[GroupId], host: NodeId) -> bool {
+pub(super) fn leads(world: &World, groups: &[GroupId], host: NodeId) -> bool {
     leaders(world, groups).iter().any(|it| it.0 == host)
 }
 

@@ -180,7 +180,9 @@ impl Peers {
 
     /// Asks the nodes whose turn it is.
     fn ask(&mut self, state: &mut State) {
-        let due = self.calls.begin(self.check.unanswered(), state.now);
+        let may_repeat = !state.is_throttled || self.check.is_waiting();
+        let unanswered = if may_repeat { self.check.unanswered() } else { &[] };
+        let due = self.calls.begin(unanswered, state.now);
         if due.is_empty() {
             return;
         }

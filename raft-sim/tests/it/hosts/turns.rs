@@ -1,0 +1,95 @@
+//! Hosts with far more replicas awake than they have turns.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use raft_rsm::NodeId;
+use raft_rsm::host::GroupId;
+use raft_sim::event::Crash;
+use raft_sim::hosts::{BEATS, Setup, World};
+
+use super::traps::{Count, ONE, SECOND, Story, leads, with_groups_in, write};
+
+const GROUPS: u64 = 40;
+
+fn with_one_turn(story: Story) {
+    let mut setup = Setup::plain(3);
+    setup.turns_max = 1;
+    with_groups_in(setup, GROUPS, story);
+}
+
+/// Returns how many groups send a packet within a second. These packets are lost.
+async fn active_groups(world: &World) -> usize {
+    let groups = Arc::new(Mutex::new(BTreeSet::new()));
+    let seen = Arc::clone(&groups);
+    world.filter_packets(move |group, _| {
+        seen.lock().unwrap().extend((group != BEATS).then_some(group));
+        group == BEATS
+    });
+    world.sleep(SECOND).await;
+    world.filter_packets(|_, _| true);
+    groups.lock().unwrap().len()
+}
+
+/// Lost packets stand for the late ones of an overloaded host.
+#[test]
+fn failing_elections_take_turns_and_then_succeed() {
+    with_one_turn(|world, groups| {
+        Box::pin(async move {
+            world.ids.iter().for_each(|host| world.crash(*host, Crash::Killed));
+            world.heal();
+            world.filter_packets(|group, _| group == BEATS);
+            world.sleep(100 * SECOND).await;
+            // On each host, one turn can end and the next one can begin.
+            let active = active_groups(world).await;
+            assert!((1..=6).contains(&active), "{active}");
+            world.settle(groups, &[]).await;
+        })
+    });
+}
+
+#[test]
+fn leaders_with_a_lost_follower_take_turns() {
+    with_one_turn(|world, groups| {
+        Box::pin(async move {
+            world.wipe(ONE);
+            world.sleep(200 * SECOND).await;
+            let terms = || Vec::from_iter(groups.iter().map(|id| world.leader(*id).unwrap().term));
+            let (before, active) = (terms(), active_groups(world).await);
+            assert!((1..=4).contains(&active), "{active}");
+            write(world, groups, 1).await;
+            assert_eq!(terms(), before);
+        })
+    });
+}
+
+/// Wipes a host. Returns a group that this host has led, and that has not had a turn since.
+async fn group_without_leader(world: &World, groups: &[GroupId]) -> GroupId {
+    let led = Vec::from_iter(groups.iter().copied().filter(|id| leads(world, &[*id], ONE)));
+    world.wipe(ONE);
+    world.sleep(SECOND).await;
+    led.into_iter().find(|id| world.leader(*id).is_none()).unwrap()
+}
+
+#[test]
+fn forwarded_proposal_waits_for_no_turn() {
+    with_one_turn(|world, groups| {
+        Box::pin(async move {
+            let (id, began) = (group_without_leader(world, groups).await, world.now());
+            let raft = world.host(NodeId(2)).unwrap().group::<Count>(id).unwrap();
+            assert_eq!(raft.forwarding().propose(String::new()).await, Ok(1));
+            assert!(world.now() - began < 2 * SECOND);
+        })
+    });
+}
+
+#[test]
+fn placement_waits_for_no_turn() {
+    with_one_turn(|world, groups| {
+        Box::pin(async move {
+            let (id, began) = (group_without_leader(world, groups).await, world.now());
+            world.patient_client().place(id, &world.ids).await.unwrap();
+            assert!(world.now() - began < 4 * SECOND);
+        })
+    });
+}
