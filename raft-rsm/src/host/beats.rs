@@ -99,17 +99,22 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
     }
 }
 
-/// Wakes the replicas that run their timers or have callers. Returns the others that share a group with `hosts`,
-/// with their priorities.
+/// Wakes the replicas that run their timers or have had the latest requests. Returns the others that share a
+/// group with `hosts`, with their priorities.
 fn wake_awaited(routes: &Routes, hosts: HostSet, now: Duration) -> BinaryHeap<(u32, GroupId)> {
-    let (mut awaited, mut sleeping) = (Vec::new(), Vec::new());
+    let (mut awake, mut awaited, mut sleeping) = (Vec::new(), BinaryHeap::new(), Vec::new());
     for (group, it) in lock(&routes.host.published).iter() {
-        if !(it.is_asleep || it.is_throttled) || (it.peers.meets(hosts) && now < it.awaited_until) {
-            awaited.push(*group);
+        if !it.is_asleep && !it.is_throttled {
+            awake.push(*group);
+        } else if it.peers.meets(hosts) && now < it.awaited_until {
+            awaited.push((it.awaited_until, it.priority, *group));
         } else if it.peers.meets(hosts) {
             sleeping.push((it.priority, *group));
         }
     }
-    awaited.into_iter().filter_map(|group| routes.link(group)).for_each(|link| link.wake(None));
+    let latest = std::iter::from_fn(|| awaited.pop()).take(routes.host.turns_max);
+    let at_once = latest.map(|(.., group)| group).chain(awake);
+    at_once.filter_map(|group| routes.link(group)).for_each(|link| link.wake(None));
+    sleeping.extend(awaited.into_iter().map(|(_, priority, group)| (priority, group)));
     sleeping.into()
 }

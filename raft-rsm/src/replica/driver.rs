@@ -274,7 +274,8 @@ impl Driver {
         }
         self.start_effects(cx)?;
         if let Some(on_host) = &mut self.on_host {
-            on_host.end_round(&mut self.state, &self.duties);
+            let Pending { queries, others } = self.callers.pending();
+            on_host.end_round(&mut self.state, &self.duties, queries.count + others > 0);
         }
         if self.state.now >= self.shrink_at
             && self.on_host.as_ref().is_none_or(|it| it.may_shrink(&self.state))

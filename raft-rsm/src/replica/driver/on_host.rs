@@ -131,24 +131,30 @@ impl OnHost {
         let replicas = link.host.replicas.load(Ordering::Relaxed).max(1) as u64;
         state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
         self.has_worked |= !batch.packets.is_empty() || !batch.requests.is_empty();
-        self.has_new_request = !batch.requests.is_empty()
-            || batch.completions.iter().any(|it| matches!(it, Completion::Awaited));
+        let is_awaited = batch.completions.iter().any(|it| matches!(it, Completion::Awaited));
+        self.has_new_request = is_awaited || !batch.requests.is_empty();
         if self.has_new_request {
             self.published.awaited_until = state.after(state.options.request_timeout);
-        } else if self.published.is_throttled
-            && batch.packets.iter().any(|it| is_futile_campaign(it, state))
-        {
-            self.published.awaited_until = state.after(state.election_timeout());
+        }
+        if is_awaited && state.node.leader().is_none() {
+            self.turn.exempt_until(self.published.awaited_until);
         }
         if link.host.tail_bytes.load(Ordering::Relaxed) > link.host.tail_bytes_max {
             refuse_entries(batch, state.leads());
         }
-        state.is_throttled = self.published.is_throttled
-            && self.published.awaited_until <= now
-            && self.inputs.waking.is_none();
         if let Some(permit) = self.inputs.waking.take() {
             self.turn.begin(permit, state);
-        } else if state.is_throttled {
+        }
+        let was_throttled = self.published.is_throttled;
+        if self.has_new_request
+            || (was_throttled && batch.packets.iter().any(|it| is_futile_campaign(it, state)))
+        {
+            self.turn.exempt_briefly();
+        } else if self.sleeper.next_tick(&state.node) <= now {
+            self.turn.timer_expired();
+        }
+        state.is_throttled = was_throttled && !self.turn.may_run_timers(now);
+        if state.is_throttled {
             Sleeper::postpone_timers(&mut state.node, now);
         }
         let (State { node, clock, .. }, priority) = (state, self.published.priority);
@@ -224,7 +230,10 @@ impl OnHost {
     }
 
     /// Follows the effects. Decides whether the replica sleeps.
-    pub(super) fn end_round(&mut self, state: &mut State, duties: &Duties) {
+    pub(super) fn end_round(&mut self, state: &mut State, duties: &Duties, has_callers: bool) {
+        if has_callers {
+            self.turn.exempt_briefly();
+        }
         if self.published.peers.is_empty() {
             self.plan_first_election(state);
         }
@@ -252,15 +261,16 @@ impl OnHost {
 
     /// Throttles a replica that is awake without a request, unless it has a turn.
     fn plan_turn(&mut self, state: &State, duties: &Duties) {
-        let Published { is_asleep, is_throttled: was_throttled, awaited_until, .. } =
-            self.published;
-        let checks_start = || duties.peers.as_ref().is_some_and(|it| it.is_waiting());
-        self.turn.end_if_due(is_asleep && !checks_start(), state.now);
+        let Published { is_asleep, is_throttled: was_throttled, .. } = self.published;
+        // A follower sleeps before it has caught up. If its turn ended then, a restarted host would wake
+        // the leaders faster than they can send their entries.
+        let is_behind = || duties.peers.as_ref().is_some_and(|it| it.may_be_behind(state));
+        self.turn.end_if_due(is_asleep && !is_behind(), state.now);
         self.published.is_throttled = false;
         if is_asleep {
             // A throttled replica has kept its entries.
             self.has_worked |= was_throttled;
-        } else if awaited_until <= state.now && !self.turn.acquire(&self.link.host.awake, state) {
+        } else if !self.turn.acquire(&self.link.host.awake, state) {
             self.published.is_throttled = self.sleeper.throttle(&state.node);
         }
     }

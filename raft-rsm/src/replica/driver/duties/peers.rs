@@ -147,9 +147,11 @@ impl Peers {
         self.check.next_deadline().min(self.calls.next_deadline())
     }
 
-    /// Whether the node waits for other nodes before it takes part in Raft.
-    pub(crate) fn is_waiting(&self) -> bool {
+    /// Whether the node still waits for the other nodes, or for its leader to send the entries that they
+    /// have reported as committed.
+    pub(crate) fn may_be_behind(&self, state: &State) -> bool {
         self.check.is_waiting()
+            || (state.node.leader().is_some() && state.node.durable() < self.check.vote_limit().1)
     }
 
     /// Like the result of [`Peers::run`], without the calls that are only repeated.

@@ -19,6 +19,9 @@ use crate::transport::HostLink;
 /// The longest turn, in election timeouts.
 const TURN_TIMEOUTS: u32 = 4;
 
+/// After a request, this many timers expire without a turn. A leader usually sleeps after the first one.
+const FREE_TIMERS: u8 = 2;
+
 /// Waits until the host lets a starting replica take part in Raft, or until a packet or a request needs it.
 /// Otherwise the calls and elections of all replicas together would overload a host after its restart.
 pub(crate) async fn await_turn(link: &HostLink, intake: &Intake) {
@@ -36,6 +39,9 @@ pub(super) struct Turn {
     current: Option<(Permit, Duration)>,
     /// The place in the host's queue. The replica keeps it while it sleeps, so the queue has no duplicates.
     next: Option<oneshot::Receiver<Permit>>,
+    /// How many more timers expire without a turn.
+    free_timers: u8,
+    exempt_until: Duration,
 }
 
 impl Turn {
@@ -55,15 +61,31 @@ impl Turn {
         self.current.take_if(|(_, until)| is_settled || *until <= now);
     }
 
-    /// Returns whether it is this replica's turn. Otherwise the replica is in the queue afterwards.
+    pub(super) fn exempt_briefly(&mut self) {
+        self.free_timers = FREE_TIMERS;
+    }
+
+    pub(super) fn exempt_until(&mut self, until: Duration) {
+        self.exempt_until = until;
+    }
+
+    pub(super) fn timer_expired(&mut self) {
+        self.free_timers = self.free_timers.saturating_sub(1);
+    }
+
+    pub(super) fn may_run_timers(&self, now: Duration) -> bool {
+        self.current.is_some() || self.free_timers > 0 || now < self.exempt_until
+    }
+
+    /// Returns whether the replica may run its timers. Otherwise it is in the queue afterwards.
     pub(super) fn acquire(&mut self, permits: &Arc<Permits>, state: &State) -> bool {
-        if self.current.is_none()
+        if !self.may_run_timers(state.now)
             && let Ok(Some(permit)) = self.next.get_or_insert_with(|| permits.acquire()).try_recv()
         {
             self.next = None;
             self.begin(permit, state);
         }
-        self.current.is_some()
+        self.may_run_timers(state.now)
     }
 
     pub(super) fn ends_at(&self) -> Duration {
