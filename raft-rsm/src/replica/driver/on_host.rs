@@ -220,8 +220,8 @@ impl OnHost {
     /// If writes are spread over many groups, their heartbeats and commit notices would cost more than the
     /// writes. So all busy leaders together begin about one round in each `Options::batch_delay_max`.
     fn pace_heartbeats(&mut self, state: &mut State) {
-        let Published { is_asleep, awaited_until, .. } = self.published;
-        let is_busy = state.leads() && !is_asleep && state.now < awaited_until;
+        let Published { is_asleep, is_throttled, awaited_until, .. } = self.published;
+        let is_busy = state.leads() && !is_asleep && !is_throttled && state.now < awaited_until;
         let all = count(&self.link.host.busy_leaders, &mut self.busy_leaders, is_busy.into());
         let leaders = if is_busy { u32::try_from(all).unwrap_or(u32::MAX) } else { 0 };
         let wait = state.options.batch_delay_max.saturating_mul(leaders);
@@ -321,9 +321,8 @@ impl OnHost {
             true => duties.next_deadline_asleep(state, may_ask),
             false => duties.next_deadline(),
         };
-        let turn_until = self.turn.ends_at();
         let offer_at = if let Offering::At(at) = self.offering { at } else { Duration::MAX };
-        self.sleeper.next_tick(&state.node).min(duties_at).min(turn_until).min(offer_at)
+        self.sleeper.next_tick(&state.node).min(duties_at).min(self.turn.ends_at()).min(offer_at)
     }
 
     pub(super) fn stop(&mut self) {

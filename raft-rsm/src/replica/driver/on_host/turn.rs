@@ -41,6 +41,7 @@ pub(super) struct Turn {
     next: Option<oneshot::Receiver<Permit>>,
     /// How many more timers expire without a turn.
     free_timers: u8,
+    /// Until this time, the replica needs no turn.
     exempt_until: Duration,
 }
 
