@@ -174,6 +174,8 @@ pub struct GroupStatus {
     pub commit: LogIndex,
     /// See `record::Stored`.
     origin: u64,
+    /// The first configuration of the group, if this replica is one of its founders.
+    first: Option<Configuration>,
     /// A random number that changes each time the host starts this replica.
     run: u64,
 }

@@ -257,8 +257,11 @@ impl HostClient {
         let mut voters = Vec::new();
         for host in hosts {
             let voter = known.configuration.voters().iter().find(|voter| voter.id == *host);
-            if voter.is_some() && !replicas.contains_key(host) && !silent.contains_key(host) {
-                self.start_founder(*host, leader, &known).await?;
+            if let Some(voter) = voter
+                && !replicas.contains_key(host)
+                && !silent.contains_key(host)
+            {
+                self.start_founder(voter, &replicas).await?;
             }
             let answer = match (silent.get(host), voter) {
                 (Some(_), Some(voter)) => Answer::Joined(voter.clone()),
@@ -307,22 +310,14 @@ impl HostClient {
 
     /// Completes an interrupted creation on `host`. Another replica there would take the place of this voter,
     /// without which the group may lack a majority.
-    async fn start_founder(
-        &self,
-        host: NodeId,
-        leader: NodeId,
-        known: &GroupStatus,
-    ) -> Result<(), GroupError> {
-        let (id, machine) = (known.id, known.machine.clone());
-        let reserve =
-            Change::Reserve { machine: machine.clone(), hosts: ids(&known.configuration) };
-        let first = match self.change(leader, id, reserve.clone()).await {
-            Ok(Answer::Reserved(reservation)) => reservation.first,
-            // The group has changed its hosts.
-            Ok(_) | Err(GroupError::Refused(_)) => None,
-            Err(error) => return Err(error),
+    async fn start_founder(&self, voter: &Member, replicas: &Replicas) -> Result<(), GroupError> {
+        let Some((founder, first)) = replicas.values().find_map(|it| Some((it, it.first.clone()?)))
+        else {
+            return Ok(());
         };
-        if let Some(first) = first
+        let (host, id, machine) = (voter.id, founder.id, founder.machine.clone());
+        let reserve = Change::Reserve { machine: machine.clone(), hosts: ids(&first) };
+        if voter.incarnation.is_some_and(|it| first.is_voter_as(host, it))
             && let Answer::Reserved(own) = self.change(host, id, reserve).await?
         {
             self.change(host, id, Change::Bootstrap { machine, first, token: own.token }).await?;

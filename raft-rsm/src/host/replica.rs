@@ -180,6 +180,7 @@ impl Replica {
             warning: None,
             is_voter: false,
             origin: self.stored.origin,
+            first: self.stored.first.clone(),
             run: self.run,
             term: Default::default(),
             last: Default::default(),

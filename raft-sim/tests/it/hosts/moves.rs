@@ -55,6 +55,23 @@ fn move_completes_an_interrupted_creation() {
 }
 
 #[test]
+fn move_starts_a_missing_founder_after_the_leader_is_lost() {
+    with_groups(3, 0, |world, _| {
+        Box::pin(async move {
+            let (id, client) = (create_on_two_of_three(world).await, world.patient_client());
+            world.sleep(10 * SECOND).await;
+            let mut moving = client.place(id, &world.ids).boxed();
+            // The first poll asks all hosts. The move reads their answers only after the loss.
+            assert!((&mut moving).now_or_never().is_none());
+            world.sleep(SECOND / 10).await;
+            world.wipe(world.leader(id).unwrap().id);
+            world.sleep(SECOND / 10).await;
+            moving.await.unwrap();
+        })
+    });
+}
+
+#[test]
 fn learner_without_a_replica_blocks_no_verified_start() {
     with_groups(4, 1, |world, groups| {
         Box::pin(async move {
