@@ -108,7 +108,17 @@ impl Layout {
 
     /// Releases the output folder if this job owns it. Another job can then claim the folder.
     pub(crate) fn release(&self) -> Result<(), DataError> {
-        if self.is_owned()? { self.owner().delete() } else { Ok(()) }
+        if !self.is_owned()? {
+            return Ok(());
+        }
+        // The local store first writes `owner#1`, which stays if the worker is killed during its claim.
+        let entries = self.all_intermediate().local_path().and_then(|it| it.read_dir().ok());
+        for entry in entries.into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().starts_with(&format!("{OWNER}#")) {
+                let _ = std::fs::remove_file(entry.path());
+            }
+        }
+        self.owner().delete()
     }
 
     fn owner(&self) -> Location {

@@ -164,6 +164,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn abandon_removes_the_claim_of_a_killed_worker() {
+        let (stores, dir) = (Stores::new(), tempfile::tempdir().unwrap());
+        let spec = JobSpec::of_nothing(dir.path().to_str().unwrap(), 7);
+        Layout::new(&stores, &spec).unwrap().claim().unwrap();
+        fs::write(dir.path().join("_mapreduce/owner#1"), "").unwrap();
+        abandon(&stores, &spec);
+        assert!(is_empty(&stores, &spec.output).unwrap());
+    }
+
+    #[test]
     fn abandon_keeps_the_files_of_other_jobs() {
         let (stores, dir) = (Stores::new(), tempfile::tempdir().unwrap());
         for output in [dir.path().to_str().unwrap(), "memory:///abandoned"] {

@@ -124,7 +124,9 @@ impl Folder {
     #[track_caller]
     fn assert_nothing_is_left(&self) {
         let path = |name: &str| Path::new(&self.output()).join(name);
-        assert!(path("_SUCCESS").exists() && !path("_mapreduce").exists());
+        assert!(path("_SUCCESS").exists());
+        let left = path("_mapreduce");
+        assert!(!left.exists(), "{:?}", left.read_dir().map(Vec::from_iter));
     }
 }
 
