@@ -69,7 +69,7 @@ fn clients_of_all_kinds_leave_files_to_storage_and_peers() {
     let node = restart_limited(&mut cluster, 0);
     cluster.options.clear();
     for part in ["of 16384 client connections", "of 1024 HTTP connections"] {
-        assert!(node.logged().contains(part), "{}", node.logged());
+        eventually(part, || node.logged().find(part));
     }
     cluster.run(&["put", "key", "before"]).ok();
 
