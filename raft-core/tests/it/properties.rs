@@ -95,6 +95,8 @@ enum Event {
     Read {
         node: u8,
     },
+    /// The leader gets a command, and the other nodes store it first.
+    SlowLeaderDisk,
     /// For four times `ms` milliseconds, messages arrive in order and writes complete. Cut links
     /// and stopped nodes stay as they are.
     Calm {
@@ -105,7 +107,7 @@ enum Event {
 impl Arbitrary for Event {
     fn arbitrary(g: &mut Gen) -> Event {
         let byte = u8::arbitrary;
-        match u16::arbitrary(g) % 115 {
+        match u16::arbitrary(g) % 116 {
             0..7 => Event::Tick { ms: byte(g) % 64 },
             7 => Event::Tick { ms: byte(g) },
             8 => Event::Calm { ms: byte(g) },
@@ -130,6 +132,7 @@ impl Arbitrary for Event {
             104 => Event::Wipe { node: byte(g), runs_on: bool::arbitrary(g) },
             105 => Event::BringBack { at: byte(g), as_it_was: bool::arbitrary(g) },
             106..109 => Event::TransferLeadership { node: byte(g), to: Option::arbitrary(g) },
+            109 => Event::SlowLeaderDisk,
             _ => Event::Read { node: byte(g) },
         }
     }
@@ -277,11 +280,27 @@ fn tell(story: &Story, configuration: &Configuration, spares: u64) -> Happened {
                 cluster.transfer_leadership(asked(&cluster, n), to.as_ref().map(node));
             }
             Event::Read { node: n } => cluster.read(node(n)),
+            Event::SlowLeaderDisk => propose_with_slow_disk(&mut cluster),
             Event::Calm { ms } => cluster.run(Duration::from_millis(u64::from(*ms) * 4)),
         }
     }
     heal_and_go_on(&mut cluster, story.settings);
     cluster.happened
+}
+
+fn propose_with_slow_disk(cluster: &mut Cluster) {
+    let Some(leader) = cluster.leader() else { return };
+    cluster.propose(leader, 8);
+    cluster.drain(leader);
+    // The first pass delivers the entry, and the second one its acknowledgements.
+    for _ in 0..2 {
+        for _ in 0..cluster.network.len() {
+            cluster.deliver(0, false, true);
+        }
+        for id in cluster.ids().into_iter().filter(|id| *id != leader) {
+            cluster.persist(id, true);
+        }
+    }
 }
 
 /// Repairs all faults, and checks that the cluster works again: it has a leader within 10 s of
