@@ -444,7 +444,7 @@ fn assert_that_all_kinds_happened(happened: &Happened) {
 
 #[test]
 fn three_nodes_and_two_spares_keep_the_properties_of_figure_3() {
-    assert_that_all_kinds_happened(&check(voters(3), 2, 250));
+    assert_that_all_kinds_happened(&check(voters(3), 2, 500));
 }
 
 #[test]
