@@ -110,6 +110,8 @@
 //! In all comments, section numbers (§) are those of the extended Raft paper, and "diss." is
 //! Ongaro's dissertation.
 #![no_std]
+// On docs.rs, each item shows the feature that it needs.
+#![cfg_attr(docsrs, feature(doc_cfg))]
 extern crate alloc;
 
 mod append;

@@ -101,6 +101,9 @@
 //! | `tls` | off | adds mutual TLS on rustls: `transport::Tls`, `ServeOptions::tls` and `connect_with_tls` |
 //! | `redb` | off | adds `storage::RedbStorage`, a [`Storage`] in a redb database |
 
+// On docs.rs, each item shows the feature that it needs.
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 // Each module may use the layers with lower numbers. `tests/it/layers.rs` checks the order.
 //
 // 1. ids, errors, options, the status and small tools: all modules that are not named below

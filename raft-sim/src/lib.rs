@@ -79,6 +79,9 @@
 //! network, and observes them from outside: their status, their writes, their messages and the
 //! commands that their state machines apply.
 
+// On docs.rs, each item shows the feature that it needs.
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 pub mod checkers;
 #[cfg(feature = "cli")]
 pub mod cli;

@@ -4,16 +4,24 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by a panic")]
 
 mod chromium;
+mod length;
 pub mod nginx;
 mod ports;
 mod process;
 mod ran;
+pub mod released;
 mod skip;
 mod wait;
 
 pub use self::chromium::Browser;
+pub use self::length::{is_long, seeds, short_or_long};
 pub use self::ports::{free_address, free_members};
 pub use self::process::{Process, is_ignored, signal};
 pub use self::ran::Ran;
 pub use self::skip::skip;
 pub use self::wait::{TIME_LIMIT, eventually};
+
+/// Returns whether an environment variable has a value that is neither empty nor `0`.
+fn is_set(variable: &str) -> bool {
+    std::env::var_os(variable).is_some_and(|value| !value.is_empty() && value != "0")
+}

@@ -21,7 +21,7 @@ pub fn skip(why: impl Display) {
     let thread = thread::current();
     let test = thread.name().unwrap_or("(unnamed thread)");
     let why = why.to_string().trim().replace('\n', " ");
-    if env::var_os("FAIL_ON_SKIP").is_some_and(|value| !value.is_empty() && value != "0") {
+    if crate::is_set("FAIL_ON_SKIP") {
         panic!("FAIL_ON_SKIP is set, and {package}{test} cannot run: {why}");
     }
 
