@@ -23,6 +23,6 @@ pub(crate) mod packet_codec;
 pub(crate) mod payload;
 pub(crate) mod protocol;
 #[cfg(test)]
-mod released;
+pub(crate) mod released;
 pub(crate) mod state;
 pub mod wire;

@@ -31,6 +31,8 @@ mod pool;
 mod probe;
 mod protocol;
 mod record;
+#[cfg(test)]
+mod released;
 mod replica;
 mod routes;
 mod server;

@@ -1,10 +1,9 @@
 //! Tests of rolling upgrades, with nodes and clients of each earlier release. `.ci/released` builds
 //! the programs of the releases, and runs these tests.
 
-use std::path::Path;
 use std::process::Command;
 
-use test_support::{Ran, eventually};
+use test_support::{Ran, eventually, released};
 
 use crate::load::Load;
 use crate::process::{Cluster, PROGRAM};
@@ -13,8 +12,7 @@ use crate::process::{Cluster, PROGRAM};
 const OPTIONS: [&str; 2] = ["--snapshot-log-bytes", "20000"];
 
 fn program_of(release: &str) -> String {
-    let name = format!("examples/node-{}", release.replace('.', "-"));
-    Path::new(PROGRAM).with_file_name(name).display().to_string()
+    released::program("node", release).display().to_string()
 }
 
 /// A cluster that was created by the program of a release, and its clients.
@@ -128,18 +126,27 @@ fn upgrade_from_0_1_1_and_back_serves_both_clients() {
     upgrade_and_return("0.1.1", "2");
 }
 
-/// Each of the three programs leads while the nodes compare their checksums at least twice.
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
-fn upgrade_with_both_releases_at_once_shows_no_divergence() {
+fn upgrade_from_0_1_2_and_back_serves_both_clients() {
+    upgrade_and_return("0.1.2", "2");
+}
+
+/// The current program runs beside two releases, and then beside the first and the latest one. Each
+/// program leads while the nodes compare their checksums at least twice.
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_with_several_releases_shows_no_divergence() {
     let mut upgrade = Upgrade::start("0.1.0", 16);
-    upgrade.replace(&[2], &program_of("0.1.1"), &[]);
     upgrade.replace(&[3], PROGRAM, &[]);
     let distance = raft_rsm::Options::new(raft_rsm::NodeId(1)).divergence_check_entries;
-    for id in 1..=3 {
-        upgrade.lead(id);
-        let enough = upgrade.load.writes() + 2 * distance;
-        eventually("the clients write", || (upgrade.load.writes() > enough).then_some(()));
+    for release in ["0.1.1", "0.1.2"] {
+        upgrade.replace(&[2], &program_of(release), &[]);
+        for id in 1..=3 {
+            upgrade.lead(id);
+            let enough = upgrade.load.writes() + 2 * distance;
+            eventually("the clients write", || (upgrade.load.writes() > enough).then_some(()));
+        }
     }
     upgrade.end();
 }

@@ -1,6 +1,6 @@
 //! Nodes and clients of different releases send each other the same bytes. The library of release
-//! 0.1.0 encoded the values below as `released/0.1.0.txt` shows. `released/0.1.1.txt` has the forms
-//! that release 0.1.1 added.
+//! 0.1.0 encoded the values below as `released/0.1.0.txt` shows. The file of each later release has
+//! the forms that this release added. `host/released.rs` does the same for the requests to hosts.
 //!
 //! These tests only encode, because the tests of each codec show that decoding is the reverse.
 
@@ -16,18 +16,21 @@ use raft_core::{
 use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::codec::protocol::{
-    Failure, Kind, encode_machine_request, encode_request, encode_response, encode_response_in,
+    BackupRequest, Begun, Chunk, Failure, Forwarded, Kind, Manifest, Origin,
+    encode_machine_request, encode_request, encode_response, encode_response_in,
+    encode_status_request, for_service, with_position,
 };
 use crate::codec::wire::encode_packet;
 use crate::deduplication::{SessionId, SessionRequest, TableLimits};
 use crate::error::{MembershipError, SnapshotError, TransferError, Uncertain};
+use crate::subscription::Position;
 use crate::transport::net::frame::{self, FrameKind};
 use crate::transport::net::handshake::{
-    Dialler, Hello, HelloAnswer, PROTOCOL_VERSION, Refusal, Refused,
+    Dialler, HOST_PROTOCOL_VERSION, Hello, HelloAnswer, PROTOCOL_VERSION, Refusal, Refused,
 };
 use crate::{
-    ClusterId, Consistency, Divergence, Identity, MembershipChange, Remembered, Status,
-    TableStatus, TlsStatus,
+    Access, ClusterId, Consistency, Divergence, Identity, MembershipChange, Principal, Remembered,
+    Status, TableStatus, TlsStatus,
 };
 
 const FROM: NodeId = NodeId(1);
@@ -37,7 +40,7 @@ const INDEX: LogIndex = LogIndex(5);
 const SESSION: SessionRequest =
     SessionRequest { session: SessionId(300), sequence: 17, answered_below: 15 };
 
-fn configuration() -> Configuration {
+pub(crate) fn configuration() -> Configuration {
     let known = Member::of_incarnation(FROM, Incarnation(6), "a:1");
     Configuration::of_members([known, Member::new(TO, "b:2")], [], [Member::new(NodeId(7), "c:3")])
 }
@@ -286,7 +289,7 @@ fn serialize(packet: &Packet) -> Bytes {
 }
 
 #[track_caller]
-fn assert_same_bytes(released: &str, sections: &[(&str, Vec<Bytes>)]) {
+pub(crate) fn assert_same_bytes(released: &str, sections: &[(&str, Vec<Bytes>)]) {
     let mut text = String::new();
     for (name, encoded) in sections {
         writeln!(text, "# {name}").unwrap();
@@ -314,8 +317,8 @@ fn messages_have_the_same_bytes_as_in_release_0_1_0() {
     assert_same_bytes(include_str!("released/0.1.0.txt"), &sections);
 }
 
-#[test]
-fn status_has_progress_only_in_its_third_form() {
+/// Returns the status with the fields that release 0.1.2 added.
+fn third_status() -> Status {
     let follower = crate::CatchUp {
         id: TO,
         entries_behind: 62,
@@ -323,7 +326,12 @@ fn status_has_progress_only_in_its_third_form() {
         snapshot_bytes: Some(64),
         stalled: Some("why".to_owned()),
     };
-    let sent = Status { catching_up: vec![follower], priority: 65, ..second_status() };
+    Status { catching_up: vec![follower], priority: 65, ..second_status() }
+}
+
+#[test]
+fn status_has_progress_only_in_its_third_form() {
+    let sent = third_status();
     for (version, expected) in [(1, status()), (2, second_status()), (3, sent.clone())] {
         let response = encode_response_in(version, Ok(&sent));
         assert_eq!(response, encode_response_in(version, Ok(&expected)));
@@ -350,4 +358,53 @@ fn messages_have_the_same_bytes_as_in_release_0_1_1() {
         ("a response, and a status, in version 2", responses.into()),
     ];
     assert_same_bytes(include_str!("released/0.1.1.txt"), &sections);
+}
+
+fn requests_of_release_0_1_2() -> Vec<Bytes> {
+    let poll = encode_machine_request(Kind::Subscribe, 2, &26_u8).unwrap();
+    let member = Member::of_incarnation(TO, Incarnation(9), "b:2");
+    let mut requests = vec![
+        encode_status_request(),
+        encode_request(Kind::Rejoin, Some(&member)).unwrap(),
+        encode_request(Kind::IsEmpty, Some(&true)).unwrap(),
+        for_service("service", &encode_request(Kind::Propose, Some(&26_u8)).unwrap()),
+        with_position(&poll, Position { index: INDEX, digest: Some(66) }),
+    ];
+    let draft = Draft::command(Deduplicated::Not, &26_u8).unwrap();
+    let client = Origin::Client(Principal::new("client", Access::Write));
+    for origin in [Origin::Node, Origin::Anonymous, client] {
+        requests.push(Forwarded::encode(Some(Incarnation(6)), &origin, 2, &draft).unwrap());
+    }
+    let read = BackupRequest::Read { backup: 67, chunk: Chunk { file: 68, offset: 69, bytes: 70 } };
+    for step in [BackupRequest::Begin, read, BackupRequest::End { backup: 67 }] {
+        requests.push(encode_request(Kind::Backup, Some(&step)).unwrap());
+    }
+    requests
+}
+
+#[test]
+fn messages_have_the_same_bytes_as_in_release_0_1_2() {
+    let manifest = Manifest {
+        identity: "identity".to_owned(),
+        marker: Some(vec![71]),
+        files: vec![("file".to_owned(), 72)],
+    };
+    let other_service =
+        Failure::OtherService { own: "own".to_owned(), wanted: "wanted".to_owned() };
+    let responses = vec![
+        encode_response_in(3, Ok(&third_status())),
+        encode_response(Ok(&Begun { backup: 67, chunk_bytes_max: 73, manifest })),
+        encode_response::<()>(Err(other_service)),
+    ];
+    let between_hosts = vec![
+        Bytes::copy_from_slice(&HOST_PROTOCOL_VERSION.to_le_bytes()),
+        Bytes::copy_from_slice(&frame::header(FrameKind::GroupPacket, 74, 2, &[&[1, 2]])),
+    ];
+    let sections = [
+        ("a payload", vec![Draft::recovered_to(75).stamp(Duration::from_nanos(27))]),
+        ("requests", requests_of_release_0_1_2()),
+        ("responses", responses),
+        ("the version between hosts, and the header of a group's frame", between_hosts),
+    ];
+    assert_same_bytes(include_str!("released/0.1.2.txt"), &sections);
 }

@@ -5,6 +5,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+#[path = "released.rs"]
+mod released;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::{self, ExitCode};
@@ -46,11 +49,15 @@ struct Site {
 }
 
 impl Site {
-    fn new(count: u64) -> Site {
-        let (dir, members) =
-            (tempfile::tempdir().unwrap(), free_members(count.try_into().unwrap()));
+    /// Returns a site whose nodes have addresses, but no directories yet.
+    fn empty(count: u64) -> Site {
+        let members = free_members(count.try_into().unwrap());
         let client = raft_rsm::connect(&members.parse().unwrap());
-        let mut site = Site { nodes: BTreeMap::new(), dir, members, client };
+        Site { nodes: BTreeMap::new(), dir: tempfile::tempdir().unwrap(), members, client }
+    }
+
+    fn new(count: u64) -> Site {
+        let mut site = Site::empty(count);
         for id in 1..=count {
             fs::create_dir(site.path(&format!("node{id}"))).unwrap();
             site.start(id);
@@ -69,10 +76,13 @@ impl Site {
         command
     }
 
-    fn start(&mut self, id: u64) {
+    fn node_line(&self, id: u64) -> String {
         let options = format!("--snapshot-log-bytes 64KiB --cluster {}", self.members);
-        let line = format!("node --auto --id {id} --data node{id} {options}");
-        self.nodes.insert(id, Process::start(&mut self.command(&line)));
+        format!("node --auto --id {id} --data node{id} {options}")
+    }
+
+    fn start(&mut self, id: u64) {
+        self.nodes.insert(id, Process::start(&mut self.command(&self.node_line(id))));
     }
 
     fn stock(&self) -> i64 {
@@ -96,6 +106,14 @@ impl Site {
             [schema, rows("SELECT rowid, * FROM items")?, rows("SELECT rowid, * FROM shipments")?]
                 .concat(),
         )
+    }
+
+    /// Waits until three nodes have the same schema and rows, and returns these.
+    fn common_dump(&self) -> Vec<Vec<Value>> {
+        eventually("equal dumps", || {
+            let [one, two, three] = [1, 2, 3].map(|id| self.dump(id));
+            (one == two && two == three).then_some(one).flatten()
+        })
     }
 }
 
@@ -154,10 +172,7 @@ fn killed_nodes_lose_and_double_no_command() {
     });
     let shipped = i64::try_from(shipped.into_inner()).unwrap();
     assert_eq!(site.stock(), i64::from(STOCK) - shipped);
-    let dump = eventually("equal dumps", || {
-        let [one, two, three] = [1, 2, 3].map(|id| site.dump(id));
-        (one == two && two == three).then_some(one).flatten()
-    });
+    let dump = site.common_dump();
     let is_shipment = |row: &&Vec<Value>| row.len() == 5;
     assert_eq!(i64::try_from(dump.iter().filter(is_shipment).count()), Ok(shipped));
     println!("{rounds} rounds, {shipped} commands");

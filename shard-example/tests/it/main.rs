@@ -1,6 +1,8 @@
 //! Runs the store as processes, and in the simulator.
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod released;
+
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -9,7 +11,7 @@ use std::time::Duration;
 use futures::future::{join_all, join3};
 use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
-use raft_sim::hosts::{Setup, World, run_seeds};
+use raft_sim::hosts::{Counts, Setup, World, run_seeds};
 use shard_example::{Clerk, Store, add_machines};
 use test_support::{Process, Ran, free_members};
 
@@ -146,9 +148,20 @@ async fn story(world: Arc<World>) {
     }
 }
 
+fn simulate(seed: u64) -> Result<Counts, String> {
+    World::run(Setup::draw(seed), Box::new(|host, _, _| add_machines(host)), story)
+}
+
 #[test]
+fn store_is_linearizable_in_the_first_seeds() {
+    for seed in 0..3 {
+        simulate(seed).unwrap_or_else(|problem| panic!("seed {seed}: {problem}"));
+    }
+}
+
+/// This also asserts that each kind of fault and of work occurs, which takes 40 seeds.
+#[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn simulated_store_is_linearizable_while_shards_move() {
-    run_seeds(&["answers", "join", "leave", "place"], |seed| {
-        World::run(Setup::draw(seed), Box::new(|host, _, _| add_machines(host)), story)
-    });
+    run_seeds(&["answers", "join", "leave", "place"], simulate);
 }

@@ -1,0 +1,140 @@
+//! Hosts open the data of release 0.1.2, and work together with its hosts and clients.
+//!
+//! `stored/0.1.2.tar.gz` has the directories of three hosts, their keys and values in `keys.txt`,
+//! and a backup of group 2. Group 1 was destroyed.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use test_support::{Process, Ran, eventually, free_members, released};
+
+use crate::PROGRAM;
+
+const IDS: [u64; 3] = [1, 2, 3];
+
+/// Three hosts on the stored data, at new addresses.
+struct Hosts {
+    running: BTreeMap<u64, Process>,
+    dir: tempfile::TempDir,
+    members: String,
+    /// The keys and values that the store must have.
+    expected: BTreeMap<String, String>,
+}
+
+impl Hosts {
+    fn start(program: &Path) -> Hosts {
+        let dir = tempfile::tempdir().unwrap();
+        released::unpack(include_bytes!("stored/0.1.2.tar.gz"), dir.path());
+        let keys = fs::read_to_string(dir.path().join("keys.txt")).unwrap();
+        let pairs = keys.lines().map(|line| line.split_once(' ').unwrap());
+        let expected = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        let mut hosts = Hosts { running: BTreeMap::new(), dir, members: free_members(3), expected };
+        assert_eq!(hosts.expected.len(), 30);
+        IDS.into_iter().for_each(|id| hosts.restart(id, program));
+        hosts
+    }
+
+    fn command(&self, program: &Path, line: &str) -> Command {
+        let cluster_id = fs::read_to_string(self.dir.path().join("cluster-id")).unwrap();
+        let mut command = Command::new(program);
+        command.args(line.split(' ')).current_dir(self.dir.path());
+        command.env("RAFT_CLUSTER", &self.members).env("RAFT_CLUSTER_ID", cluster_id.trim());
+        command
+    }
+
+    /// Kills a host if it runs, and starts it with `program`.
+    fn restart(&mut self, id: u64, program: &Path) {
+        self.running.remove(&id);
+        let line = format!("host --id {id} --data n{id}");
+        let host = Process::start(&mut self.command(program, &line));
+        assert!(host.becomes_ready(), "{:?}", host.end());
+        self.running.insert(id, host);
+    }
+
+    #[track_caller]
+    fn run(&self, program: &Path, line: &str) -> Ran {
+        Ran::of(&mut self.command(program, line))
+    }
+
+    fn wait_until_healthy(&self, program: &Path) {
+        let is_healthy = || self.run(program, "hosts --check").code == Some(0);
+        eventually("no host needs attention", || is_healthy().then_some(()));
+    }
+
+    fn append(&mut self, program: &Path, key: &str) {
+        self.run(program, &format!("append {key} more")).ok();
+        self.expected.get_mut(key).unwrap().push_str("more");
+    }
+
+    #[track_caller]
+    fn assert_is_complete(&self, program: &Path) {
+        for (key, value) in &self.expected {
+            assert_eq!(self.run(program, &format!("get {key}")).ok().text().trim_end(), value);
+        }
+    }
+}
+
+#[test]
+fn hosts_open_complete_data_of_release_0_1_2() {
+    let program = Path::new(PROGRAM);
+    let mut hosts = Hosts::start(program);
+    hosts.wait_until_healthy(program);
+    hosts.assert_is_complete(program);
+    let created = hosts.run(program, "group create 1 --machine shards --on 1,2,3");
+    assert!(created.code != Some(0) && created.stderr.contains("destroyed"), "{created:?}");
+
+    // The log now has records of both programs.
+    hosts.append(program, "key1");
+    IDS.into_iter().for_each(|id| hosts.restart(id, program));
+    hosts.wait_until_healthy(program);
+    hosts.assert_is_complete(program);
+}
+
+/// The keys of group 2 can be read only together with the other groups, which get new backups.
+#[test]
+fn group_backup_of_release_0_1_2_is_restored_completely() {
+    let program = Path::new(PROGRAM);
+    let mut hosts = Hosts::start(program);
+    hosts.wait_until_healthy(program);
+    hosts.run(program, "group backup 0 --to backup0").ok();
+    hosts.run(program, "group backup 3 --to backup3").ok();
+    hosts.running.clear();
+    for id in IDS {
+        fs::remove_dir_all(hosts.dir.path().join(format!("n{id}/shared"))).unwrap();
+        hosts.restart(id, program);
+    }
+    for (group, backup, machine) in
+        [(0, "backup0", "shard controller"), (2, "backup", "shards"), (3, "backup3", "shards")]
+    {
+        let restore = format!("group restore {group} --from {backup} --on 1,2,3 --machine");
+        Ran::of(hosts.command(program, &restore).arg(machine)).ok();
+    }
+    hosts.assert_is_complete(program);
+}
+
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_of_hosts_from_0_1_2_and_back_serves_both_clients() {
+    let old = &*released::program("host", "0.1.2");
+    let new = Path::new(PROGRAM);
+    let mut hosts = Hosts::start(old);
+    let mut group = 10;
+    for program in [new, old, new] {
+        for id in IDS {
+            hosts.restart(id, program);
+            for (writer, reader) in [(old, new), (new, old)] {
+                hosts.wait_until_healthy(writer);
+                hosts.append(writer, &format!("key{group}"));
+                // A group is created, moved and destroyed on hosts of both programs.
+                hosts.run(writer, &format!("join {group} --on {id}")).ok();
+                hosts.run(reader, &format!("group place {group} --on 1,2,3")).ok();
+                hosts.assert_is_complete(reader);
+                hosts.run(reader, &format!("leave {group}")).ok();
+                group += 1;
+            }
+        }
+    }
+    hosts.assert_is_complete(new);
+}
