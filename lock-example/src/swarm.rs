@@ -388,7 +388,7 @@ mod tests {
     }
 
     fn pass_simulation(seeds: std::ops::Range<u64>) {
-        for seed in seeds {
+        for seed in test_support::seeds(seeds) {
             let run = Simulation::new(seed).machine(Store::default).workload(Locks::default());
             let report = run.run().unwrap_or_else(|failure| panic!("{failure}"));
             assert!(report.counts.calls_answered > 0);

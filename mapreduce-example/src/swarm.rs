@@ -370,13 +370,14 @@ mod tests {
     #[test]
     fn simulated_jobs_end_with_correct_results() {
         let (mut succeeded, mut lost) = (0, 0);
-        for seed in 0..20 {
+        for seed in test_support::seeds(0..20) {
             let run = Simulation::new(seed).machine(Coordinator::default).workload(Jobs::default());
             let report = run.run().unwrap_or_else(|failure| panic!("{failure}"));
             let count = |what| report.counts.workload.get(what).copied().unwrap_or(0);
             succeeded += count("jobs succeeded");
             lost += count("maps lost");
         }
-        assert!(succeeded > 100 && lost > 10, "{succeeded} jobs, {lost} losses");
+        assert!(succeeded > test_support::short_or_long(5, 100), "{succeeded} jobs");
+        assert!(lost > 10 || !test_support::is_long(), "{lost} losses");
     }
 }

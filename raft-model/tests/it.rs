@@ -6,6 +6,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, RandomState};
 use raft_core::{AppendOutcome, LogIndex, Message, NodeId};
 use raft_model::{Action, Bounds, Claim, Cluster, Fault, sleep};
 use stateright::{Checker, HasDiscoveries, Model};
+use test_support::short_or_long;
 
 const THREADS: usize = 2;
 
@@ -47,16 +48,19 @@ fn checker_finds_no_violation_with_slow_disks() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checker_finds_no_violation_with_a_crash() {
     assert!(exhaust("crash") > 50_000);
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checker_finds_no_violation_with_early_applies() {
     assert!(exhaust("early-apply") > 20_000);
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checker_finds_no_violation_with_an_old_copy() {
     assert!(exhaust("old-copy-join") > 20_000);
 }
@@ -84,6 +88,7 @@ fn bounds_reach_overlapping_read_rounds() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checker_finds_no_violation_in_a_readmission() {
     assert!(exhaust("readmission") > 20_000);
 }
@@ -135,6 +140,7 @@ fn checker_finds_lost_acknowledged_entry() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checker_finds_commit_of_old_term_by_counting() {
     let story = find(Fault::CountsOldTerms, Claim::LeaderCompleteness, bounds("figure-8"));
     let campaigns = story.iter().filter(|action| matches!(action, Action::TimeOut(_))).count();
@@ -142,6 +148,7 @@ fn checker_finds_commit_of_old_term_by_counting() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checker_finds_forgotten_configuration() {
     let bounds = Bounds { crashes: 1, ..bounds("alone") };
     let story = find(Fault::ForgetsConfiguration, Claim::LeaderCompleteness, bounds);
@@ -222,7 +229,8 @@ fn new_group_sleeps_after_each_disturbance() {
 #[test]
 fn sleeping_group_recovers_from_random_disturbances() {
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    let runs = std::env::var("SLEEP_RUNS").map_or(1000_u32, |it| it.parse().unwrap());
+    let runs =
+        std::env::var("SLEEP_RUNS").map_or(short_or_long(100_u32, 1000), |it| it.parse().unwrap());
     for run in 0..runs {
         let (hosts, mut draws) = (sleep::Hosts::new(2 + (run % 7) as u8), 0_u64);
         let mut below = |limit: usize| {

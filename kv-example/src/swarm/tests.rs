@@ -45,13 +45,16 @@ fn found<M: StateMachine, W: Workload<Machine = M>>(
 #[test]
 fn store_passes_simulation_of_many_seeds() {
     let mut counts = BTreeMap::<String, u64>::new();
-    for seed in 0..20 {
+    for seed in test_support::seeds(0..20) {
         let run = Simulation::new(seed).machine(store).workload(Clerks::default());
         let report = run.run().unwrap_or_else(|failure| panic!("{failure}"));
         assert_eq!(report.undecided, None);
         for (what, count) in report.counts.workload {
             *counts.entry(what).or_default() += count;
         }
+    }
+    if !test_support::is_long() {
+        return;
     }
     // Each of these events must occur. Otherwise the simulation does not test them.
     for what in [

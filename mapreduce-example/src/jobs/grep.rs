@@ -139,7 +139,7 @@ fn divided(line: &[u8]) -> Option<(&[u8], u64, &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    use quickcheck::quickcheck;
+    use quickcheck::QuickCheck;
 
     use super::*;
 
@@ -173,13 +173,19 @@ mod tests {
         assert_eq!(compare(b"/in/a:7:b:9:x", b"/in/a:7:b:10:x"), Ordering::Less);
     }
 
-    quickcheck! {
-        fn line_order_is_consistent(draws: Vec<Vec<u8>>) -> bool {
+    #[test]
+    fn line_order_is_consistent() {
+        fn holds(draws: Vec<Vec<u8>>) -> bool {
             let mut lines = lines(&draws);
             lines.sort_by(|one, other| compare(one, other));
-            (0..lines.len()).all(|at| (at..lines.len()).all(|later| {
-                compare(&lines[at], &lines[later]).is_le() && compare(&lines[later], &lines[at]).is_ge()
-            }))
+            (0..lines.len()).all(|at| {
+                (at..lines.len()).all(|later| {
+                    compare(&lines[at], &lines[later]).is_le()
+                        && compare(&lines[later], &lines[at]).is_ge()
+                })
+            })
         }
+        let cases = test_support::short_or_long(5, 100);
+        QuickCheck::new().tests(cases).quickcheck(holds as fn(Vec<Vec<u8>>) -> bool);
     }
 }

@@ -10,6 +10,7 @@ use raft_rsm::raft_core::{
     SnapshotMeta, Term, TermRuns, Vote, Write, WriteId,
 };
 use raft_rsm::storage::{FileStorage, FileStorageOptions, MemoryStorage, StorageError};
+use test_support::short_or_long;
 
 use crate::storage_disk::TestDisk;
 use crate::storage_stand::{create, mix, open, options};
@@ -277,7 +278,7 @@ fn crash_at_each_file_operation_leaves_allowed_state() {
         });
         let Some(allowed) = failed else { return assert!(operation > 600, "{operation}") };
         // Each seed chooses which unsynced changes are lost, kept or torn.
-        for seed in 0..16 {
+        for seed in 0..short_or_long(2, 16) {
             let disk = disk.copy(mix(seed) ^ operation as u64);
             disk.crash();
             let storage = open(&disk, &options).unwrap();

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raft_sim::Report;
 use raft_sim::plan::Bounds;
+use test_support::short_or_long;
 
 use crate::swarm::subject;
 
@@ -20,7 +21,7 @@ fn run(seed: u64) -> Report {
 #[test]
 fn same_seed_gives_same_report() {
     let mut digests = BTreeSet::new();
-    for seed in 0..8 {
+    for seed in 0..short_or_long(2, 8) {
         let report = run(seed);
         assert_eq!(report, run(seed));
         assert!(report.events > 100, "{report:?}");
@@ -58,8 +59,9 @@ fn swarm_summary_does_not_depend_on_thread_count() {
         let summary = subject().run_all(seeds, &bounds(), jobs, 1, &|_, _| ()).unwrap();
         serde_json::to_string(&summary).unwrap()
     };
-    let one = run_all(1, 0..10);
-    assert_eq!(one, run_all(2, 0..10));
-    assert_eq!(one, run_all(5, 0..10));
-    assert_ne!(one, run_all(1, 1..11));
+    let count = short_or_long(2, 10);
+    let one = run_all(1, 0..count);
+    assert_eq!(one, run_all(2, 0..count));
+    assert_eq!(one, run_all(5, 0..count));
+    assert_ne!(one, run_all(1, 1..count + 1));
 }

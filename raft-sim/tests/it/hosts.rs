@@ -10,6 +10,15 @@ use std::process::Command;
 use raft_sim::hosts::{Setup, run_groups, run_seeds};
 
 #[test]
+fn groups_survive_the_first_seeds() {
+    for seed in 0..4 {
+        run_groups(Setup::draw(seed), |_| ()).unwrap_or_else(|it| panic!("seed {seed}: {it}"));
+    }
+}
+
+/// This also asserts that each kind of fault and of work occurs, which takes 40 seeds.
+#[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn groups_survive_faults_and_overlapping_operators() {
     let work = [
         "create",

@@ -46,6 +46,7 @@ use std::time::Duration;
 use raft_rsm::StateMachine;
 use raft_sim::plan::Bounds;
 use raft_sim::{Cluster, Failure, Faults, Simulation, Violated, Workload};
+use test_support::seeds;
 
 /// The number of seeds within which each fault must cause a violation.
 const SEEDS: u64 = 200;
@@ -121,7 +122,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Planted<M, W> {
 
     /// Asserts that ten runs without the injected fault have no violation.
     pub(crate) fn would_be_fine_without(&self) -> &Planted<M, W> {
-        for seed in 0..10 {
+        for seed in seeds(0..10) {
             let simulation = Simulation::new(seed).bounds(self.bounds.clone());
             let simulation = simulation.machine(self.machine).workload((self.workload)());
             simulation.run().unwrap_or_else(|failure| panic!("{failure}"));

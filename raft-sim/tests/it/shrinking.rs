@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use raft_sim::plan::{Bounds, Plan};
 use raft_sim::{Failure, Subject, Violated, Workload, shrink};
+use test_support::short_or_long;
 
 use crate::planted::accounts::{Accounts, Merges, requests};
 use crate::planted::bounds;
@@ -27,7 +28,7 @@ fn are_made_small<W: Workload>(subject: &Subject<W>, bounds: &Bounds) {
     let found = large.filter_map(|plan| violated(subject, plan.seed, bounds).map(|v| (plan, v)));
     // A client may also wait too long because several outages add up. Such a run needs them all.
     let found = found.filter(|(_, found)| found.violation.checker != "liveness");
-    let plans = found.take(8).map(|(plan, found)| {
+    let plans = found.take(short_or_long(1, 8)).map(|(plan, found)| {
         let small = made_small(subject, bounds, &plan, &found);
         (plan, small)
     });
@@ -60,6 +61,7 @@ fn made_small<W: Workload>(
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn shrink_reduces_run_with_merging_restore() {
     let subject = Subject { machine: Arc::new(Merges::default), workload: Arc::new(requests) };
     are_made_small(&subject, &bounds(15, "all"));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raft_sim::plan::Bounds;
 use raft_sim::registers::{self, ReadsAndWrites};
-use raft_sim::{Subject, cli};
+use raft_sim::{Subject, Summary, cli};
 
 /// The names of the kinds of faults in the report.
 const KINDS: [&str; 48] = [
@@ -65,7 +65,8 @@ pub(crate) fn subject() -> Subject<ReadsAndWrites> {
     Subject { machine: registers::factory(), workload: Arc::new(ReadsAndWrites::default) }
 }
 
-fn swarm(seeds: Range<u64>) {
+/// Runs the seeds, and asserts that none has a violation.
+fn passes(seeds: Range<u64>) -> Summary {
     let count = seeds.end - seeds.start;
     let bounds = Bounds { duration: Duration::from_secs(15), ..Bounds::default() };
     let summary = subject().run_all(seeds, &bounds, 1, 3, &|_, _| ()).unwrap();
@@ -74,8 +75,14 @@ fn swarm(seeds: Range<u64>) {
         println!("{}: {}\nreplay: {replay} --trace", bad.violation.checker, bad.violation.problem);
     }
     assert!(summary.violations.is_empty());
-
     assert_eq!(summary.seeds, count);
+    summary
+}
+
+/// Also asserts that each kind of fault and each important event occurs, which takes 80 seeds.
+fn swarm(seeds: Range<u64>) {
+    let summary = passes(seeds);
+    let count = summary.seeds;
     let sizes: Vec<usize> = summary.cluster_sizes.keys().copied().collect();
     assert_eq!(sizes, [1, 2, 3, 4, 5, 6, 7]);
     let counts = &summary.counts;
@@ -175,21 +182,30 @@ fn swarm(seeds: Range<u64>) {
 }
 
 #[test]
+fn swarm_of_seeds_320_to_335_has_no_violation() {
+    passes(320..336);
+}
+
+#[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn swarm_of_seeds_0_to_79_has_no_violation() {
     swarm(0..80);
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn swarm_of_seeds_80_to_159_has_no_violation() {
     swarm(80..160);
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn swarm_of_seeds_160_to_239_has_no_violation() {
     swarm(160..240);
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn swarm_of_seeds_240_to_319_has_no_violation() {
     swarm(240..320);
 }

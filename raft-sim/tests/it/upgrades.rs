@@ -10,6 +10,7 @@ use raft_rsm::{Context, MembershipChange, MembershipError, Since, SnapshotView, 
 use raft_sim::plan::Bounds;
 use raft_sim::{Cluster, Failure, NodeSetup, Operation, Random, Requests, Simulation};
 use serde::{Deserialize, Serialize};
+use test_support::seeds;
 
 /// The number of pieces of each item.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -128,7 +129,7 @@ fn run(seed: u64, is_hasty: bool) -> Result<(), Failure> {
 
 #[test]
 fn upgrades_at_random_lose_and_contradict_nothing() {
-    for seed in 0..60 {
+    for seed in seeds(0..60) {
         run(seed, false).unwrap_or_else(|violated| panic!("{violated}"));
     }
 }
@@ -176,7 +177,7 @@ fn old_program_becomes_a_voter_only_after_its_upgrade() {
             (setup.is_spare, setup.options.version_max) = (true, 2);
         }
     };
-    for seed in 0..10 {
+    for seed in seeds(0..10) {
         let simulation = Simulation::new(seed).nodes(2).machine(Stock::default);
         let story = |cluster| add_old_program(cluster, seed % 2 == 1);
         simulation.scenario(set_up, story).unwrap_or_else(|violated| panic!("{violated}"));

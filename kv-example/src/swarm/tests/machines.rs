@@ -5,6 +5,7 @@ use std::io;
 
 use raft_rsm::raft_core::LogIndex;
 use raft_rsm::{Admission, Context, SnapshotView};
+use test_support::seeds;
 
 use super::*;
 use crate::store::{Changes, Cursor};
@@ -130,7 +131,7 @@ fn is_found(fault: Fault, first: &[&str]) {
 
 #[test]
 fn wrapper_without_fault_passes_simulation() {
-    for seed in 0..10 {
+    for seed in seeds(0..10) {
         let run = Simulation::new(seed).bounds(bounds()).machine(faulty(Fault::None));
         run.workload(Clerks::default()).run().unwrap_or_else(|failure| panic!("{failure}"));
     }
@@ -160,6 +161,7 @@ fn checker_finds_wrong_report_of_forgotten_events() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checker_finds_watch_that_never_advances() {
     is_found(Fault::StandsStill, &["workload", "liveness"]);
 }

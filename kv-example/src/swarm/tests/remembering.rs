@@ -5,6 +5,7 @@
 use std::io::{self, Read};
 
 use raft_rsm::{Context, SnapshotView};
+use test_support::seeds;
 
 use super::*;
 
@@ -141,7 +142,7 @@ impl Workload for Trusting {
 fn correct_session_table_passes_simulation() {
     // The clients resend commands, so the log can contain a command once for each transmission. The
     // exactly-once checker must accept this.
-    for seed in 0..20 {
+    for seed in seeds(0..20) {
         let run = Simulation::new(seed).bounds(bounds()).machine(remembering(Fault::None));
         run.workload(Trusting).run().unwrap_or_else(|failure| panic!("{failure}"));
     }

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
 
 use raft_sim::Random;
-use test_support::{TIME_LIMIT, eventually};
+use test_support::{TIME_LIMIT, eventually, short_or_long};
 
 use super::nodes::Nodes;
 use crate::load::Load;
@@ -157,8 +157,10 @@ impl Round<'_> {
 fn run_rounds(count: usize) {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let (rounds, seed) =
-        (number("AUTO_ROUNDS").unwrap_or(3), number("AUTO_SEED").unwrap_or_else(now));
+    let (rounds, seed) = (
+        number("AUTO_ROUNDS").unwrap_or(short_or_long(1, 3)),
+        number("AUTO_SEED").unwrap_or_else(now),
+    );
     println!("{count} nodes, seed {seed}");
     let (mut random, mut counts) = (Random::new(seed), Counts::default());
     for _ in 0..rounds {

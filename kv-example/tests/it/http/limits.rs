@@ -133,6 +133,7 @@ fn declared_body_lengths_reserve_no_memory() {
 /// consist of zero bytes. As JSON text they would be six times as large, so the node sends them
 /// only as base64.
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn watchers_that_do_not_read_hold_little_memory() {
     let mut cluster = cluster(1, &[]);
     let node = leader(&cluster).to_owned();

@@ -69,7 +69,7 @@ pub(super) fn play_seeds<F: Future<Output = ()> + Send + 'static>(
     threshold: Option<u64>,
     scenario: impl Fn(Harness) -> F,
 ) -> Vec<Report> {
-    seeds
+    test_support::seeds(seeds)
         .map(|seed| play_seed(seed, servers, |setup| compact(setup, threshold), &scenario))
         .collect()
 }

@@ -8,6 +8,7 @@ use raft_rsm::raft_core::NodeId;
 use raft_sim::event::Crash;
 use raft_sim::network::{Conditions, Lie};
 use raft_sim::{Random, Report};
+use test_support::is_long;
 
 use super::harness::{
     ELECTION_TIMEOUT, Harness, MS, SECOND, THRESHOLD, TestClient, during, play_seed, play_seeds,
@@ -15,9 +16,6 @@ use super::harness::{
 
 /// The number of rounds in a scenario. Faults happen in each round.
 const ROUNDS: usize = 2;
-
-/// The length of a round.
-const ROUND: std::time::Duration = SECOND.saturating_mul(5);
 
 /// The number of keys in scenarios with random keys.
 const KEYS: usize = 10;
@@ -93,6 +91,13 @@ impl Scenario {
         reports.iter().for_each(|report| self.check_report(report));
     }
 
+    /// Returns the length of a round. Clients on a reliable network write so fast that a short
+    /// run can afford only the time that its faults need.
+    fn round_length(self) -> std::time::Duration {
+        let needs_time = self.is_unreliable || self.partitions;
+        if needs_time || is_long() { 5 * SECOND } else { 400 * MS }
+    }
+
     /// Checks that the faults of the scenario have really happened.
     fn check_report(self, report: &Report) {
         let counts = &report.counts;
@@ -130,7 +135,7 @@ impl Scenario {
 
     async fn round(self, harness: &Harness, round: usize, puts: &mut Puts) {
         let random = harness.random.fork(&format!("round {round}"));
-        let until = harness.cluster.now() + ROUND;
+        let until = harness.cluster.now() + self.round_length();
         let clients = (0..self.clients).map(|number| {
             let client = match self.in_sessions {
                 true => harness.client_in_session(number),
@@ -149,7 +154,7 @@ impl Scenario {
         };
         let rest = async {
             if self.crashes {
-                harness.sleep(ROUND / 2).await;
+                harness.sleep(self.round_length() / 2).await;
                 crash_all(harness, random.fork("crashes")).await;
             }
             harness.sleep(until.saturating_sub(harness.cluster.now())).await;
@@ -232,6 +237,7 @@ fn kv_many_partitions_one_client() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn kv_many_partitions_many_clients() {
     scenario(5, 5).partitions().play();
 }
@@ -252,6 +258,7 @@ fn kv_persist_concurrent_unreliable() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn kv_persist_partition() {
     scenario(5, 5).crashes().partitions().play();
 }
@@ -312,6 +319,7 @@ fn kv_session_unreliable() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn kv_session_many_partitions_many_clients() {
     scenario(5, 5).in_sessions().partitions().play();
 }

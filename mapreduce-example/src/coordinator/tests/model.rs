@@ -200,5 +200,6 @@ fn play(steps: Vec<Step>) -> bool {
 #[test]
 fn coordinator_matches_the_reference_model() {
     let generator = Gen::new(150);
-    QuickCheck::new().rng(generator).tests(400).quickcheck(play as fn(Vec<Step>) -> bool);
+    let cases = test_support::short_or_long(40, 400);
+    QuickCheck::new().rng(generator).tests(cases).quickcheck(play as fn(Vec<Step>) -> bool);
 }

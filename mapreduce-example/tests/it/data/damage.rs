@@ -8,6 +8,7 @@ use mapreduce_example::data::Stores;
 use mapreduce_example::execute::Limits;
 use mapreduce_example::task::TaskError;
 use tempfile::{TempDir, tempdir};
+use test_support::short_or_long;
 
 use super::harness::{Harness, JobRequest, TINY, histories, sorted};
 
@@ -98,7 +99,7 @@ fn truncated_run_is_reported_lost() {
             let sound = fs::read(run).unwrap();
             let is_last = run.file_name().unwrap() == "map-00001-1";
             let end = if is_last { sound.len() } else { blocks_end(&sound) };
-            for len in (0..end).step_by(97).chain([end - 1]) {
+            for len in (0..end).step_by(short_or_long(997, 97)).chain([end - 1]) {
                 fs::write(run, &sound[..len]).unwrap();
                 assert_eq!(mapped.reduce_all(), Err(TaskError::LostMap(1)), "{run:?}, {len} bytes");
             }

@@ -3,8 +3,9 @@
 
 use mapreduce_example::data::Stores;
 use mapreduce_example::execute::Limits;
-use quickcheck::quickcheck;
+use quickcheck::QuickCheck;
 use tempfile::tempdir;
+use test_support::short_or_long;
 
 use super::harness::{Harness, JobRequest, TINY, histories, sorted};
 
@@ -89,9 +90,14 @@ fn odd_text(draws: &[u8]) -> Vec<u8> {
     text
 }
 
-quickcheck! {
-    fn results_equal_sequential_run_on_random_text(
-        one: Vec<u8>, other: Vec<u8>, split_bytes: u8, read_bytes: u8, table_bytes: u16
+#[test]
+fn results_equal_sequential_run_on_random_text() {
+    fn holds(
+        one: Vec<u8>,
+        other: Vec<u8>,
+        split_bytes: u8,
+        read_bytes: u8,
+        table_bytes: u16,
     ) -> bool {
         let stores = Stores::new();
         for (name, draws) in [("one", &one), ("other", &other)] {
@@ -124,6 +130,9 @@ quickcheck! {
         }
         true
     }
+    QuickCheck::new()
+        .tests(short_or_long(3, 100))
+        .quickcheck(holds as fn(Vec<u8>, Vec<u8>, u8, u8, u16) -> bool);
 }
 
 #[test]

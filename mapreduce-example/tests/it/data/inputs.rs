@@ -116,7 +116,7 @@ fn many_small_files_share_splits() {
     for number in 0..1000 {
         fs::write(dir.path().join(format!("{number:04}")), text(number)).unwrap();
     }
-    fs::write(dir.path().join("0500"), "large\n".repeat(1_000_000)).unwrap();
+    fs::write(dir.path().join("0500"), format!("{:59}\n", "large").repeat(100_000)).unwrap();
     let output = dir.path().join("out").display().to_string();
     let asked = JobRequest {
         job: "sort",
@@ -128,7 +128,7 @@ fn many_small_files_share_splits() {
     };
     let harness = Harness::new(&Stores::new(), &asked, Limits::default());
     assert!((64..130).contains(&harness.maps()), "{} splits", harness.maps());
-    assert_eq!(harness.run().records, 1_000_999);
+    assert_eq!(harness.run().records, 100_999);
     assert!(harness.parts() == harness.expected());
 }
 

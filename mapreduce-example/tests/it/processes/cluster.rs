@@ -229,7 +229,7 @@ fn automatic_nodes_keep_a_job_through_loss_of_each_disk() {
 #[test]
 fn workers_exit_only_after_output_is_final() {
     let mut cluster = Cluster::start();
-    let folder = Folder::of_the_book(8, 2);
+    let folder = Folder::of_the_book(8, 1);
     let workers = [cluster.worker("1"), cluster.worker("1"), cluster.worker("1")];
     cluster.submit(&folder, &[]).ok();
     cluster.run("close", &[]).ok();

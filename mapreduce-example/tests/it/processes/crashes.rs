@@ -1,19 +1,25 @@
 //! Tests that kill the command `run` or its child processes.
 
-use test_support::{Process, signal};
+use test_support::{Process, short_or_long, signal};
 
 use super::{Folder, PROGRAM, child_of, start};
+
+/// Returns how often the inputs repeat their text. The optimised programs of a long run need more.
+fn copies() -> usize {
+    short_or_long(2, 12)
+}
 
 /// Creates enough text for dozens of map tasks, which take up to 0.2 s each. The test therefore has
 /// time to kill processes before the job ends.
 fn folder() -> Folder {
-    Folder::of_the_book(8, 12)
+    Folder::of_the_book(8, copies())
 }
 
 fn count_words(folder: &Folder, more: &[&str]) -> Process {
     let (pattern, output) = (folder.pattern(), folder.output());
     let args = ["run", "--job", "word-count", "--input", &pattern, "--output", &output];
-    start(PROGRAM, &[&args[..], &["--split-bytes", "250000"], more].concat())
+    let split_bytes = (20_000 * copies()).to_string();
+    start(PROGRAM, &[&args[..], &["--split-bytes", &split_bytes], more].concat())
 }
 
 /// Kills each worker twice, each time as soon as its process has started. Tests in `staged.rs` kill

@@ -10,6 +10,7 @@ use raft_sim::network;
 use raft_sim::plan::Bounds;
 use raft_sim::registers::{ReadsAndWrites, Registers};
 use raft_sim::{Cluster, Workload};
+use test_support::{seeds, short_or_long};
 
 use super::accounts::{Accounts, requests};
 use super::{Planted, SECOND, bounds};
@@ -157,7 +158,7 @@ fn checkers_report_majority_that_never_recovers() {
     };
     let faults: [fn(&Cluster<Registers>, NodeId); 3] = [stuck, Cluster::pause, cut_off];
     for fault in faults {
-        for seed in 0..10 {
+        for seed in seeds(0..10) {
             // Without a majority, no node can answer the clients, not even a remaining leader. So
             // the checker must report a violation for every seed.
             let violated = for_ever(&[1, 2], fault).run(seed, None).unwrap_err();
@@ -246,7 +247,7 @@ fn checkers_report_clock_drift_beyond_lease_limit() {
 
 #[test]
 fn leases_tolerate_clock_drift_within_their_limit() {
-    for seed in 0..40 {
+    for seed in 0..short_or_long(1, 40) {
         let planted = leases([-200_000, 50_000], 200_000);
         planted.run(seed, None).unwrap_or_else(|violated| panic!("{violated}"));
     }

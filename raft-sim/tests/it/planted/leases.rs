@@ -13,6 +13,7 @@ use raft_sim::model::machine::{MachineModel, Request};
 use raft_sim::workload::{Factory, command_failed};
 use raft_sim::{Failure, Operation, Random, Requests, Session, Simulation, Violated, Workload};
 use serde::{Deserialize, Serialize};
+use test_support::short_or_long;
 
 use super::{SEEDS, bounds};
 
@@ -180,7 +181,7 @@ fn run<W: Workload<Machine = Leases>>(
 
 #[test]
 fn checkers_accept_machine_with_leases() {
-    for seed in 0..40 {
+    for seed in 0..short_or_long(1, 40) {
         let violated = run(seed, Requests::new(draw), None, None).err();
         let violated = violated.or_else(|| run(seed, AllCalls, None, None).err());
         assert!(violated.is_none(), "{}", violated.unwrap());

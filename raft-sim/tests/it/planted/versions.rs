@@ -5,6 +5,7 @@ use std::io;
 use raft_rsm::{Context, Since, SnapshotView, StateMachine};
 use raft_sim::{Operation, Requests, Simulation};
 use serde::{Deserialize, Serialize};
+use test_support::short_or_long;
 
 use super::bounds;
 
@@ -68,7 +69,7 @@ impl StateMachine for Total {
 
 #[test]
 fn checkers_accept_response_without_fields_of_later_version() {
-    for seed in 0..40 {
+    for seed in 0..short_or_long(2, 40) {
         let workload = Requests::new(|random| match random.index(6) {
             3.. => Operation::Query(()),
             bonus => Operation::Command(Add {

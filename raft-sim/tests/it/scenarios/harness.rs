@@ -35,7 +35,7 @@ struct State {
 /// A proposal. It contains the answer as soon as the node has given one.
 pub(super) struct Proposal<T>(Arc<Mutex<Option<Result<T, ProposeError>>>>);
 
-/// Runs a scenario with each seed, on `nodes` nodes and a reliable network. Returns a report for
+/// Runs a scenario with each of its [seeds](test_support::seeds), on `nodes` nodes and a reliable network. Returns a report for
 /// each seed.
 pub(super) fn run<M: StateMachine, F: Future<Output = ()> + Send + 'static>(
     nodes: usize,
@@ -45,7 +45,7 @@ pub(super) fn run<M: StateMachine, F: Future<Output = ()> + Send + 'static>(
     scenario: impl Fn(Harness<M>) -> F,
 ) -> Vec<Report> {
     let (seeds, is_story) = match std::env::var(SEEDS_VARIABLE) {
-        Err(_) => (seeds, false),
+        Err(_) => (test_support::seeds(seeds), false),
         Ok(asked) => match asked.split_once("..") {
             Some((first, end)) => (first.parse().unwrap()..end.parse().unwrap(), false),
             None => (asked.parse().unwrap()..asked.parse::<u64>().unwrap() + 1, true),

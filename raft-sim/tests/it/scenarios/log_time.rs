@@ -238,7 +238,7 @@ async fn next_leader(harness: &Harness<Alarms>, leaderless: &mut Duration) -> No
 /// each change. No alarm may be early.
 fn change_leaders(nodes: usize, change: Change, loss_first: Duration, loss_each: Duration) {
     let tenures = [300 * MS, SECOND, 2500 * MS];
-    for (seed, tenure) in (0..6).zip(tenures.into_iter().cycle()) {
+    for (seed, tenure) in (0..test_support::short_or_long(3, 6)).zip(tenures.into_iter().cycle()) {
         run(
             nodes,
             seed..seed + 1,

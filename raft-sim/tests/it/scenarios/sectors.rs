@@ -105,7 +105,7 @@ fn outcomes(seeds: Range<u64>, failure: Failure) -> BTreeMap<Outcome, u64> {
 fn destroyed_sector_loses_no_command_if_the_peers_decide() {
     for (late, verify_start) in [(0, true), (3, true), (0, false), (3, false)] {
         let failure = Failure { destroys_sector: true, late: late * SECOND, verify_start };
-        let outcomes = outcomes(0..40, failure);
+        let outcomes = outcomes(test_support::seeds(0..40), failure);
         println!("{failure:?}: {outcomes:?}");
         if verify_start {
             assert!(!outcomes.contains_key(&Outcome::Lost), "{failure:?}: {outcomes:?}");
