@@ -7,9 +7,12 @@
 //! manual, such as `docs/performance.md`, the simulator `raft-sim`, and the folder `deploy`. The
 //! examples are in `raft-service/examples` and `raft-rsm/examples`.
 
-// Each page is a symbolic link into `docs`, so that `cargo package` includes it. A page defines its
-// links as paths in the repository. `links.txt` defines the same labels for rustdoc, and comes first
-// because the first definition of a label wins.
+// Each page is a generated copy of a page in `docs`, because a package cannot include files outside
+// its folder, and a clone on Windows has no symbolic links. Edit the page in `docs`, and run
+// `BLESS=1 cargo test -p raft-service --test it guides`.
+//
+// A page defines its links as paths in the repository. `links.txt` defines the same labels for
+// rustdoc, and comes first because the first definition of a label wins.
 
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/getting-started")]

@@ -5,11 +5,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
+const FOLDERS: [&str; 2] = ["raft-rsm/src/guide", "raft-service/src/guide"];
+
+/// With the variable `BLESS`, this test writes the copies.
+#[test]
+fn guides_are_copies_of_their_pages_in_docs() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    for entry in FOLDERS.iter().flat_map(|folder| fs::read_dir(root.join(folder)).unwrap()) {
+        let copy = entry.unwrap().path();
+        let name = copy.file_name().unwrap().to_str().unwrap();
+        if name.contains('.') {
+            continue;
+        }
+        let page = read(&root.join(format!("docs/{name}.md")));
+        if read(&copy) != page {
+            assert!(
+                std::env::var_os("BLESS").is_some(),
+                "the guide {name} differs from docs/{name}.md; edit only that page, and run \
+                 `BLESS=1 cargo test -p raft-service --test it guides`"
+            );
+            fs::write(&copy, page).unwrap();
+        }
+    }
+}
+
 #[test]
 fn links_of_guides_work_in_repository_and_rustdoc() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let docs = root.join("docs");
-    for folder in ["raft-rsm/src/guide", "raft-service/src/guide"] {
+    for folder in FOLDERS {
         let links = read(&root.join(folder).join("links.txt"));
         let for_rustdoc = definitions(&links);
         let mut unused: BTreeSet<_> = for_rustdoc.keys().collect();
