@@ -154,7 +154,7 @@ pub(super) fn resume(env: &Env, dir: &mut DataDir) -> Result<(), StorageError> {
 
 fn remove_damage(env: &Env, dir: &mut DataDir, term: Term) -> Result<(), StorageError> {
     let Env { fs, runtime, .. } = env;
-    let scan = Scan::at_start(env, dir)?;
+    let mut scan = Scan::at_start(env, dir)?;
     scan.remove_damage(fs.as_ref(), runtime.as_ref(), dir)?;
     let log = Wal::open(env, &dir.path, &dir.owner, None)?;
     let hard_state = Some(HardState { term, vote: None, ..log.state()?.hard_state });

@@ -85,7 +85,7 @@ impl Scan {
 
     /// Removes the damaged data, and the part of the log that cannot be used without it.
     pub(super) fn remove_damage(
-        &self,
+        &mut self,
         fs: &dyn FileSystem,
         runtime: &dyn Runtime,
         dir: &DataDir,

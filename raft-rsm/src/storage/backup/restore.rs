@@ -79,6 +79,8 @@ impl Restore {
         if !self.found.iter().flatten().any(|name| name == LOCK) {
             let _ = StdFileSystem.remove(&self.dir.join(LOCK));
         }
+        // On Windows, the open lock file may keep the directory from being removed.
+        drop(self.lock);
         if self.found.is_none() {
             let _ = std::fs::remove_dir(&self.dir);
         }

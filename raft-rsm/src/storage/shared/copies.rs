@@ -140,12 +140,15 @@ impl GroupStorage {
             self.log.write_now(sections, &self.lease)?;
             next = LogIndex(next.0.saturating_add(entries.len() as u64));
         }
-        let log = Log { identity: found.identity, former: found.owner.former, state, lost: None };
+        let former = std::mem::take(&mut found.owner.former);
+        let log = Log { identity: found.identity, former, state, lost: None };
         let mut sections = Sections::default().with(group, base(label, Some(&log)));
         if let Some(meta) = snapshot {
             sections = sections.with(group, Change::Snapshot(meta));
         }
         self.log.write_now(sections, &self.lease)?;
+        // On Windows, a folder with an open file may be impossible to remove.
+        drop(found);
         // The replica exists now, so a failure only leaves unused files.
         let remove = |name| empty_if_missing(fs.remove(&dir.join(name)));
         let removed = [IDENTITY, SYNC_MARKER, LOCK].into_iter().try_for_each(remove);

@@ -110,7 +110,7 @@ impl Replay {
     /// Removes all records from the first damage on. If [`Replay::state`] is `None`, replaces the log
     /// by an empty one without members. After a crash, read the log and cut it again.
     pub(in super::super) fn cut(
-        &self,
+        &mut self,
         fs: &dyn FileSystem,
         runtime: &dyn Runtime,
         dir: &Path,
@@ -122,8 +122,10 @@ impl Replay {
             create_dirs(fs, dir)?;
         }
         segment::remove_unfinished(fs, dir)?;
-        let kept = self.tail.as_ref().filter(|_| self.state.is_some());
-        let is_cut = |number: &&u64| kept.is_none_or(|tail| **number > tail.last.segment);
+        // This closes a last segment that is not kept. On Windows, a removed file may keep its name
+        // while it is open, and the new log needs that name.
+        let kept = self.tail.take().filter(|_| self.state.is_some());
+        let is_cut = |number: &&u64| kept.as_ref().is_none_or(|tail| **number > tail.last.segment);
         for number in self.numbers.iter().rev().filter(is_cut) {
             segment::remove(fs, dir, *number)?;
         }
