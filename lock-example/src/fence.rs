@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use kv_example::store::Revision;
+use raft_rsm::storage::fs::{FileSystem, StdFileSystem};
 
 /// A fencing token. It is greater than the tokens of all earlier holders of the lock.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -202,13 +203,9 @@ impl FencedFile {
 
 /// Makes the name of an existing file durable, by syncing its directory.
 fn sync_directory_of(path: &Path) -> io::Result<()> {
-    // Only Unix systems can open a directory to sync it.
-    if !cfg!(unix) {
-        return Ok(());
-    }
     // If `path` is a symbolic link, the directory of the file that it points to must be synced.
     let path = path.canonicalize()?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    path.parent().map_or(Ok(()), |directory| StdFileSystem.sync_dir(directory))
 }
 
 fn is_line_feed(byte: &u8) -> bool {

@@ -22,6 +22,7 @@ use raft_rsm::raft_core::{
     Restored, SnapshotMeta, TermRuns, Write,
 };
 use raft_rsm::runtime::{ThreadRuntime, blocking};
+use raft_rsm::storage::fs::{FileSystem, StdFileSystem};
 use raft_rsm::storage::{SnapshotReader, SnapshotWriter, Storage, StorageError};
 use raft_rsm::transport::memory::{MemoryNetwork, MemoryOptions};
 use raft_rsm::{
@@ -241,7 +242,7 @@ impl SnapshotWriter for OwnSnapshotWriter {
             if newest.is_none_or(|newest| newest.meta.last.index <= self.meta.last.index) {
                 fs::rename(&self.temporary, self.dir.join("snapshot"))?;
             }
-            File::open(&self.dir)?.sync_all()
+            StdFileSystem.sync_dir(&self.dir)
         };
         let path = self.temporary.clone();
         finish().map_err(|source| StorageError::Io { action: "finish", path, source })
@@ -317,7 +318,7 @@ fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&temporary, dir.join(name))?;
-    File::open(dir)?.sync_all()
+    StdFileSystem.sync_dir(dir)
 }
 
 fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {

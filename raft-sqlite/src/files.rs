@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use raft_rsm::storage::fs::{FileSystem, StdFileSystem};
 use rusqlite::{Connection, OpenFlags, StatementStatus};
 
 use crate::checkpoints::{Checkpoints, WalLength};
@@ -205,6 +206,6 @@ impl Folder {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if cfg!(unix) { File::open(&self.path)?.sync_all() } else { Ok(()) }
+        StdFileSystem.sync_dir(&self.path)
     }
 }

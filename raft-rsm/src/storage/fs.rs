@@ -241,13 +241,26 @@ impl FileSystem for StdFileSystem {
         fs::create_dir(dir)
     }
 
+    #[cfg(not(windows))]
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        // Only Unix systems can open a directory to sync it. On other systems, a rename is durable
-        // without a sync.
-        if !cfg!(unix) {
-            return Ok(());
-        }
         wait_for_descriptor(dir, || fs::File::open(dir))?.sync_all()
+    }
+
+    #[cfg(windows)]
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        use std::os::windows::fs::OpenOptionsExt;
+        const FILE_FLAG_BACKUP_SEMANTICS: u32 = 0x0200_0000;
+        const ERROR_INVALID_FUNCTION: i32 = 1;
+        const ERROR_NOT_SUPPORTED: i32 = 50;
+        // Windows opens a directory only with this flag, and syncs it only with write access.
+        let mut options = fs::OpenOptions::new();
+        let dir = options.write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(dir)?;
+        dir.sync_all().or_else(|error| match error.raw_os_error() {
+            // Some network shares cannot sync a directory. Earlier releases accept data and backups
+            // on them, so a refusal would break an upgrade.
+            Some(ERROR_INVALID_FUNCTION | ERROR_NOT_SUPPORTED) => Ok(()),
+            _ => Err(error),
+        })
     }
 
     #[cfg(unix)]
