@@ -3,6 +3,8 @@
 use std::io;
 
 use raft_rsm::transport::Tls;
+#[cfg(windows)]
+use tokio::signal::windows;
 
 /// Reads the certificate again at each SIGHUP. Without TLS, the signal keeps its default action.
 pub(super) fn reload_at_hangup(tls: Option<Tls>) -> io::Result<()> {
@@ -29,6 +31,14 @@ pub(crate) struct Signals {
     terminate: tokio::signal::unix::Signal,
     #[cfg(unix)]
     interrupt: tokio::signal::unix::Signal,
+    #[cfg(windows)]
+    ctrl_c: windows::CtrlC,
+    #[cfg(windows)]
+    ctrl_break: windows::CtrlBreak,
+    #[cfg(windows)]
+    close: windows::CtrlClose,
+    #[cfg(windows)]
+    shutdown: windows::CtrlShutdown,
 }
 
 #[cfg(unix)]
@@ -50,18 +60,25 @@ impl Signals {
     }
 }
 
-#[cfg(not(unix))]
+/// When the console closes or the system shuts down, Windows ends the process after a few seconds.
+#[cfg(windows)]
 impl Signals {
-    #[expect(clippy::unnecessary_wraps, reason = "as on unix")]
     pub(crate) fn new() -> io::Result<Signals> {
-        Ok(Signals {})
+        Ok(Signals {
+            ctrl_c: windows::ctrl_c()?,
+            ctrl_break: windows::ctrl_break()?,
+            close: windows::ctrl_close()?,
+            shutdown: windows::ctrl_shutdown()?,
+        })
     }
 
     pub(crate) async fn next(&mut self) -> &'static str {
-        // An error means that there is no console, so Ctrl-C can never arrive.
-        match tokio::signal::ctrl_c().await {
-            Ok(()) => "Ctrl-C",
-            Err(_) => std::future::pending().await,
+        tokio::select! {
+            biased;
+            _ = self.ctrl_c.recv() => "Ctrl-C",
+            _ = self.ctrl_break.recv() => "Ctrl-Break",
+            _ = self.close.recv() => "CTRL_CLOSE_EVENT",
+            _ = self.shutdown.recv() => "CTRL_SHUTDOWN_EVENT",
         }
     }
 }
