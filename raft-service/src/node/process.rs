@@ -197,8 +197,13 @@ fn allow_open_files() {
     #[cfg(unix)]
     {
         use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        // After an error, the old limit applies.
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+        // Older versions of macOS report an infinite hard limit, but may refuse more than this.
+        const OPEN_MAX: u64 = 10_240;
+        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+        let raise_to = |current| setrlimit(Resource::Nofile, Rlimit { current, maximum });
+        if raise_to(maximum).is_err() && current.is_some_and(|current| current < OPEN_MAX) {
+            // After an error, the old limit applies.
+            let _ = raise_to(Some(OPEN_MAX));
+        }
     }
 }
