@@ -28,6 +28,7 @@ use mapreduce_example::data::SPLIT_BYTES_MAX;
 use mapreduce_example::generate::generate;
 use mapreduce_example::job::Registry;
 use mapreduce_example::jobs::words;
+#[cfg(unix)]
 use rustix::time::{ClockId, clock_gettime};
 
 const THREADS: usize = 2;
@@ -271,6 +272,7 @@ fn plain_cost(arguments: &Options, text: &Path, output: &Path) -> Outcome<Cost> 
 }
 
 /// Prints the CPU time of this process in nanoseconds, and its peak memory in bytes.
+#[cfg(unix)]
 fn say_cost() -> Outcome<()> {
     let cpu = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime))?;
     let status = fs::read_to_string("/proc/self/status")?;
@@ -278,6 +280,11 @@ fn say_cost() -> Outcome<()> {
     let kib: u64 = peak.unwrap_or_default().trim().trim_end_matches(" kB").parse()?;
     println!("{} {}", cpu.as_nanos(), kib * 1024);
     Ok(())
+}
+
+#[cfg(not(unix))]
+fn say_cost() -> Outcome<()> {
+    Err("this measurement needs Linux".into())
 }
 
 fn plain(

@@ -13,6 +13,7 @@ use raft_rsm::raft_core::NodeId;
 use raft_rsm::{Addresses, Begin, Cluster, Raft, ServeOptions, StopReason, with_causes};
 use raft_service::parts::{Process, Settings, Task};
 use serde_json::json;
+#[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::coordinator::Coordinator;
@@ -210,7 +211,7 @@ pub(crate) const ALL_IS_DONE: u8 = 10;
 /// The CPU time and memory that a process has used.
 #[derive(Copy, Clone, Debug, Default, PartialEq)]
 pub(crate) struct Used {
-    /// The CPU time of all threads, in seconds.
+    /// The CPU time of all threads, in seconds. 0 on Windows.
     pub(crate) cpu_seconds: f64,
     /// The peak resident memory, in bytes. 0 if the system does not report it.
     pub(crate) peak_bytes: u64,
@@ -221,8 +222,13 @@ impl Used {
 
     /// Returns the usage of this process.
     pub(crate) fn now() -> Used {
-        let clock = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-        let cpu_seconds = clock.tv_sec as f64 + clock.tv_nsec as f64 / 1e9;
+        #[cfg(unix)]
+        let cpu_seconds = {
+            let clock = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+            clock.tv_sec as f64 + clock.tv_nsec as f64 / 1e9
+        };
+        #[cfg(not(unix))]
+        let cpu_seconds = 0.0;
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
         let kibibytes = peak.and_then(|text| text.trim().strip_suffix(" kB")?.parse::<u64>().ok());
@@ -298,6 +304,7 @@ fn told_to_stop(with_parent: bool) -> Result<impl Future<Output = ()>, Failure> 
 /// Listens for SIGTERM, SIGINT and SIGHUP from this call on. Completes at the first signal, and
 /// returns its name. The system sends SIGHUP when the terminal is closed. A process that was
 /// started by `nohup` keeps ignoring SIGHUP.
+#[cfg(unix)]
 pub(crate) fn stop_signal() -> Result<impl Future<Output = &'static str>, Failure> {
     let listen = |kind| {
         signal(kind)
@@ -322,8 +329,30 @@ pub(crate) fn stop_signal() -> Result<impl Future<Output = &'static str>, Failur
     })
 }
 
+/// Listens for the events of the console from this call on. Completes at the first event, and
+/// returns its name.
+#[cfg(windows)]
+pub(crate) fn stop_signal() -> Result<impl Future<Output = &'static str>, Failure> {
+    use tokio::signal::windows;
+    let failure = |error| Failure::environment(format!("cannot listen for signals: {error}"));
+    let mut ctrl_c = windows::ctrl_c().map_err(failure)?;
+    let mut ctrl_break = windows::ctrl_break().map_err(failure)?;
+    let mut close = windows::ctrl_close().map_err(failure)?;
+    let mut shutdown = windows::ctrl_shutdown().map_err(failure)?;
+    Ok(async move {
+        tokio::select! {
+            biased;
+            _ = ctrl_c.recv() => "Ctrl-C",
+            _ = ctrl_break.recv() => "Ctrl-Break",
+            _ = close.recv() => "CTRL_CLOSE_EVENT",
+            _ = shutdown.recv() => "CTRL_SHUTDOWN_EVENT",
+        }
+    })
+}
+
 /// Whether the process was started with SIGHUP ignored. Only Linux provides this information, so
 /// the result is `true` on other systems.
+#[cfg(unix)]
 fn may_ignore_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -16,7 +16,6 @@ use raft_rsm::{
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::signal::unix::{SignalKind, signal};
 
 const USAGE: &str = "wrong arguments; usage:
   node --id ID --cluster LIST --data DIR --health HOST:PORT [--auto | --init]
@@ -84,7 +83,7 @@ async fn run(mut args: Vec<String>) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Runs a node until SIGTERM or Ctrl-C.
+/// Runs a node until Ctrl-C, SIGTERM on Unix, or Ctrl-Break on Windows.
 async fn node(cluster: &Cluster, mut args: Vec<String>) -> Result<(), Box<dyn Error>> {
     let id = NodeId(flag(&mut args, "--id")?);
     let data: PathBuf = flag(&mut args, "--data")?;
@@ -95,7 +94,10 @@ async fn node(cluster: &Cluster, mut args: Vec<String>) -> Result<(), Box<dyn Er
         [] => ServeOptions::new(cluster, id, data, Begin::Again),
         _ => return Err(USAGE.into()),
     };
-    let mut terminate = signal(SignalKind::terminate())?;
+    #[cfg(unix)]
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut terminate = tokio::signal::windows::ctrl_break()?;
     let probes = TcpListener::bind(&health).await;
     let probes = probes.map_err(|error| format!("cannot listen on --health {health}: {error}"))?;
     let raft = options.tokio(Handle::current()).serve(Counter(0)).await?;
