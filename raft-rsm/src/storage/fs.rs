@@ -270,6 +270,12 @@ impl FileSystem for StdFileSystem {
         Some(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
+    #[cfg(windows)]
+    fn available_bytes(&self, dir: &Path) -> Option<u64> {
+        let disk = fs4::statvfs(dir).ok().filter(|disk| disk.total_space() > 0)?;
+        Some(disk.available_space())
+    }
+
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>> {
         try_lock(open_for_writing(path, fs::OpenOptions::new().create(true).truncate(false))?)
     }
