@@ -40,6 +40,7 @@ const SIGNALLED: u8 = 128;
 
 /// A signal that this process can receive.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(not(unix), expect(dead_code, reason = "other systems have only Ctrl-C"))]
 pub(super) enum Signal {
     Hangup,
     Interrupt,

@@ -341,7 +341,13 @@ impl Children {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         // Give the child its own process group, so that Ctrl-C in the terminal does not reach it.
         // Only this process receives the SIGINT, and then stops the children in the right order.
+        #[cfg(unix)]
         command.process_group(0);
+        #[cfg(windows)]
+        {
+            const CREATE_NEW_PROCESS_GROUP: u32 = 0x200;
+            command.creation_flags(CREATE_NEW_PROCESS_GROUP);
+        }
         let mut child = command.spawn().map_err(|error| cannot_start(&role, &error.to_string()))?;
         let stdout = child.stdout.take().ok_or_else(|| cannot_start(&role, "no pipe"))?;
         let (sender, reports) = watch::channel(Reports::default());

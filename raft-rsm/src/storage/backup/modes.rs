@@ -2,6 +2,8 @@
 //!
 //! A backup may get another group than its source, so the rights of a group are not copied. Either
 //! all users can read the source, or only the owner can read the backup.
+//!
+//! On Windows, a backup inherits the access rules of its parent folder instead.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -12,6 +14,7 @@ use super::super::fs::{File, FileSystem, Lock, StdFileSystem};
 
 /// The file system of the operating system, which limits the modes of new files and directories.
 #[derive(Debug)]
+#[cfg_attr(not(unix), expect(dead_code, reason = "only Unix has modes"))]
 pub(super) struct PrivateFileSystem {
     /// The greatest mode of a directory. Files get the same without the right to execute.
     mode: u32,

@@ -264,7 +264,7 @@ fn cannot_sign(error: rcgen::Error) -> String {
     format!("cannot create a certificate: {error}")
 }
 
-/// Replaces a file atomically. A file with a private key is readable only by its owner.
+/// Replaces a file atomically. On Unix, a file with a private key is readable only by its owner.
 /// Certificates and revocation lists are public, and get the default permissions.
 fn replace(path: &Path, text: &str) -> Result<(), String> {
     let write = || {
