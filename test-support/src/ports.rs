@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
-use std::net::{Shutdown, TcpListener, TcpStream, UdpSocket};
+#[cfg(unix)]
+use std::net::{Shutdown, TcpStream};
+use std::net::{TcpListener, UdpSocket};
 use std::ops::Range;
 use std::sync::Mutex;
 
@@ -67,6 +69,8 @@ impl Reserved {
 fn close(listener: TcpListener) {
     #[cfg(unix)]
     let _ = TcpStream::from(std::os::fd::OwnedFd::from(listener)).shutdown(Shutdown::Both);
+    #[cfg(not(unix))]
+    drop(listener);
 }
 
 /// Returns the members 1 to `count` with free addresses, in the form of `--cluster`.

@@ -194,7 +194,16 @@ impl Stream {
 
 /// Sends a signal to a process, or to a process group if `process` is negative. Returns whether the
 /// receiver exists. This uses the `kill` of the shell, because a separate program may be missing.
+///
+/// # Panics
+///
+/// On Windows, for any signal but `KILL`.
 pub fn signal(name: &str, process: impl Display) -> bool {
+    if cfg!(windows) {
+        assert_eq!(name, "KILL", "Windows has no signals");
+        let killed = Command::new("taskkill").args(["/F", "/PID", &process.to_string()]).output();
+        return killed.expect("taskkill").status.success();
+    }
     let kill = format!("kill -{name} {process} 2> /dev/null");
     Command::new("sh").args(["-c", &kill]).status().expect("a shell").success()
 }

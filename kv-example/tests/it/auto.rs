@@ -21,6 +21,7 @@ fn missing_directory_is_refused_and_not_created() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn founding_waits_for_all_nodes_and_names_the_missing() {
     let mut nodes = Nodes::new(3);
     nodes.start(1);

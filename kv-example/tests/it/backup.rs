@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
-use test_support::{Process, Ran, eventually};
+#[cfg(unix)]
+use test_support::Ran;
+use test_support::{Process, eventually};
 
 use crate::process::{Cluster, PROGRAM, run};
 
@@ -140,6 +142,7 @@ fn backup_to_url_is_restored_or_names_the_feature() {
 
 #[cfg(feature = "cloud")]
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn backup_to_url_aborts_its_upload_at_a_signal() {
     use std::io::{BufRead, BufReader, Write};
 

@@ -190,6 +190,7 @@ fn damaged_file_is_reported_with_position() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn node_stops_on_disk_failure_without_data_loss() {
     let mut cluster = stopped();
     let args = cluster.command(1, false);
@@ -267,6 +268,7 @@ fn invalid_options_and_files_are_refused() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs /dev/stdin")]
 fn import_reads_a_pipe_only_up_to_a_too_long_line() {
     let cluster = Cluster::start(1, &[]);
     let import = |file: &str, text: &[u8]| {

@@ -36,6 +36,7 @@ fn seconds() -> Duration {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn chaos_over_the_binary_protocol() {
     let chaos = Chaos::start(&[]);
     let dir = tempfile::tempdir().unwrap();
@@ -53,6 +54,7 @@ fn chaos_over_the_binary_protocol() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn chaos_over_http() {
     let chaos = Chaos::start(&["--http", "127.0.0.1:0"]);
     let told = Mutex::new(Told::new());

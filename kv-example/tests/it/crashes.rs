@@ -85,6 +85,7 @@ fn lagging_node_gets_snapshot_and_keeps_it() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn node_stops_on_signal_and_restarts() {
     let mut cluster = Cluster::start(1, &[]);
     cluster.run(&["put", "k", "v"]).ok();

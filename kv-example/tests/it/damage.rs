@@ -109,6 +109,7 @@ fn single_damaged_node_starts_only_after_accepted_loss() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs cp")]
 fn node_on_old_copy_is_reported_and_readmitted() {
     let mut cluster = Cluster::start(3, &[]);
     let copy = cluster.dir().join("copy");

@@ -188,6 +188,7 @@ fn init_refuses_intact_directory() {
 /// The restarted node has lost its disk, and so does not know that it ever voted. This case comes
 /// from TigerBeetle's notes on recovery.
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn node_initialized_after_disk_loss_does_not_count() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.run(&["put", "k", "v"]).ok();
@@ -299,6 +300,7 @@ fn only_stale_reads_succeed_without_majority() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn leader_transfers_leadership_on_sigterm() {
     let mut cluster = Cluster::start(3, &[]);
     let load = Load::start(&cluster.members, 2);

@@ -56,6 +56,7 @@ fn full_pipe() -> (PipeReader, impl Fn() -> Stdio) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn nodes_outlive_reader_of_their_common_log() {
     let (reader, writer) = pipe().unwrap();
     let reading = std::thread::spawn(move || {
@@ -73,6 +74,7 @@ fn nodes_outlive_reader_of_their_common_log() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn node_runs_while_its_log_is_not_read() {
     let (_reader, output) = full_pipe();
     Nodes::start(1, output).stop_one();

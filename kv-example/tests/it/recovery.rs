@@ -8,6 +8,7 @@ use test_support::eventually;
 use crate::process::{Cluster, run};
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn survivor_starts_new_cluster_that_grows_to_three() {
     let mut cluster = Cluster::start(3, &[]);
     let old = cluster.members.clone();
@@ -75,6 +76,7 @@ pub(crate) fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn copy_of_stopped_node_is_a_full_backup() {
     let mut cluster = Cluster::start(3, &[]);
     for number in 0..20 {

@@ -122,6 +122,7 @@ fn commands_need_a_certificate_with_their_role() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn running_node_takes_renewed_and_revoked_certificates() {
     let certs = Certs::new();
     let mut cluster = certs.cluster(1);
@@ -366,6 +367,7 @@ fn node_in_transition_serves_both_and_says_so() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn openssl_commands_of_the_manual_work() {
     if !openssl::has_openssl() {
         return;

@@ -44,6 +44,7 @@ fn run_exits_125_when_store_does_not_answer() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_exits_127_or_126_if_command_cannot_start() {
     let nodes = Nodes::start();
     let start =

@@ -1,13 +1,18 @@
 //! Tests of `lock-example run`, `append` and `demo` as processes.
 
-use std::process::{Command, Stdio};
+use std::process::Command;
+#[cfg(unix)]
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use test_support::{Process, eventually, is_ignored, signal};
 
-use crate::process::{Nodes, run, terminal};
+#[cfg(unix)]
+use crate::process::terminal;
+use crate::process::{Nodes, run};
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_returns_exit_code_of_command() {
     let nodes = Nodes::start();
     for code in [0, 1, 7, 255] {
@@ -18,6 +23,7 @@ fn run_returns_exit_code_of_command() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn command_gets_lock_name_and_growing_token() {
     let nodes = Nodes::start();
     let tokens: Vec<u64> = (0..3)
@@ -31,6 +37,7 @@ fn command_gets_lock_name_and_growing_token() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_never_runs_two_commands_at_once() {
     let nodes = Nodes::start();
     // The directory exists while the script runs, so `mkdir` fails if two scripts run at the same
@@ -44,6 +51,7 @@ fn run_never_runs_two_commands_at_once() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn append_uses_token_of_environment_and_refuses_old_one() {
     let nodes = Nodes::start();
     let program = env!("CARGO_BIN_EXE_lock-example");
@@ -77,6 +85,7 @@ fn error_shows_name_of_lock_as_typed() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn lock_of_killed_holder_passes_on() {
     let nodes = Nodes::start();
     let mut holder = nodes.hold("1s");
@@ -88,6 +97,7 @@ fn lock_of_killed_holder_passes_on() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_without_wait_takes_only_a_free_lock() {
     let nodes = Nodes::start();
     assert_eq!(nodes.run(&["--wait", "0s"], "exit 7").code, Some(7));
@@ -99,6 +109,7 @@ fn run_without_wait_takes_only_a_free_lock() {
 /// The holder wakes up when its lease has expired and another client has already had the lock. Then
 /// the holder tries to write.
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn fence_refuses_stopped_holder_after_lease_expired() {
     let nodes = Nodes::start();
     let mut holder = nodes.hold("1s");
@@ -123,6 +134,7 @@ fn lose_the_lease(nodes: &Nodes, running: &Process) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn command_is_terminated_then_killed_on_lost_lease() {
     for trap in ["echo told >> told; exit 0", ""] {
         let nodes = Nodes::start();
@@ -141,6 +153,7 @@ fn command_is_terminated_then_killed_on_lost_lease() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_exits_123_and_names_its_deleted_key() {
     let nodes = Nodes::start();
     let running = nodes.begin(&["--ttl", "3s"], "touch started; exec sleep 600");
@@ -154,6 +167,7 @@ fn run_exits_123_and_names_its_deleted_key() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_exits_123_if_lease_expired_before_command_end() {
     let nodes = Nodes::start();
     let script = "touch started; while [ ! -e go ]; do sleep 0.05; done; touch done";
@@ -170,7 +184,9 @@ fn run_exits_123_if_lease_expired_before_command_end() {
 }
 
 /// The shell ends at once, but its child process ignores SIGTERM.
+#[cfg(unix)]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs /proc")]
 fn child_processes_are_killed_on_lost_lease() {
     // A child process that is not killed prints "survived" after ten seconds.
     let count = "i=0; while [ $i -lt 200 ]; do i=$((i + 1)); sleep 0.05; done; echo survived";
@@ -194,6 +210,7 @@ const SLOW: &str = "echo $$ > shell; (trap 'until [ -e go ]; do sleep 0.05; done
                     echo > started; while :; do sleep 0.05; done) > /dev/null 2>&1 & wait";
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn child_processes_get_grace_time_on_lost_lease() {
     let nodes = Nodes::start();
     let running = nodes.begin(&["--ttl", "1s", "--grace", "1h"], SLOW);
@@ -207,6 +224,7 @@ fn child_processes_get_grace_time_on_lost_lease() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn lock_is_kept_until_signalled_processes_end() {
     let nodes = Nodes::start();
     let running = nodes.begin(&["--grace", "1h"], SLOW);
@@ -222,6 +240,7 @@ fn lock_is_kept_until_signalled_processes_end() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn background_process_survives_normal_command_end() {
     let nodes = Nodes::start();
     let waits = "until [ -e go ]; do sleep 0.05; done; echo > done";
@@ -232,6 +251,7 @@ fn background_process_survives_normal_command_end() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_passes_signals_on_to_command() {
     let nodes = Nodes::start();
     let signals = [("TERM", 9, 15), ("INT", 8, 2), ("QUIT", 9, 3), ("HUP", 9, 1)];
@@ -255,6 +275,7 @@ fn run_passes_signals_on_to_command() {
 const WAITS: &str = "trap 'exit 9' TERM; trap 'exit 8' INT; echo > started; \
                      until [ -e go ]; do sleep 0.05; done; sleep 0.3; exit 5";
 
+#[cfg(unix)]
 #[test]
 fn run_does_not_repeat_signals_of_terminal() {
     for (name, code) in [("INT", 5), ("QUIT", 5), ("TERM", 9)] {
@@ -272,6 +293,7 @@ fn run_does_not_repeat_signals_of_terminal() {
 /// `nohup` starts a process with SIGHUP ignored. A script starts its background processes with
 /// SIGINT and SIGQUIT ignored.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs /proc")]
 fn run_passes_no_signal_on_that_its_caller_ignores() {
     for signal in ["HUP", "INT", "QUIT"] {
         let nodes = Nodes::start();
@@ -284,6 +306,7 @@ fn run_passes_no_signal_on_that_its_caller_ignores() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn user_signals_reach_only_the_command_itself() {
     let nodes = Nodes::start();
     // The signals must reach only the shell itself: SIGUSR1 would end the subshell.
@@ -344,6 +367,7 @@ fn exit_code_is_kept_if_output_is_closed() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_ends_soon_when_store_is_gone() {
     let nodes = Nodes::start();
     let running = nodes.begin(&["--ttl", "60s"], WAITS);
@@ -359,6 +383,7 @@ fn run_ends_soon_when_store_is_gone() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_leaves_queue_on_sigterm() {
     let nodes = Nodes::start();
     let holder = nodes.hold("3s");
@@ -376,6 +401,7 @@ fn run_leaves_queue_on_sigterm() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn demo_succeeds_as_text() {
     let ran = run(&["demo"]);
     assert_eq!(ran.code, Some(0), "{ran:?}");
@@ -385,6 +411,7 @@ fn demo_succeeds_as_text() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn demo_succeeds_as_json() {
     let ran = run(&["demo", "--json"]);
     assert_eq!(ran.code, Some(0), "{ran:?}");

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use crate::process::Nodes;
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_and_append_print_their_results_as_json() {
     let (nodes, program) = (Nodes::start(), env!("CARGO_BIN_EXE_lock-example"));
     let ran = nodes.run(&["--json"], &format!("'{program}' append --json log text; exit 7"));

@@ -9,5 +9,6 @@ mod process;
 mod scenarios;
 mod suspension;
 mod swarm;
+#[cfg(unix)]
 mod terminal;
 mod tls;

@@ -1,7 +1,9 @@
 //! Runs the program as a process, for the tests. The nodes of the store run in the test's own
 //! process.
 
+#[cfg(unix)]
 use std::os::fd::OwnedFd;
+#[cfg(unix)]
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -33,12 +35,14 @@ fn command(program: &str) -> Command {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     // Use a separate process group. Otherwise, if the tests run at a terminal, `run` would mistake
     // the signals of a test for keys such as Ctrl-C.
+    #[cfg(unix)]
     command.process_group(0);
     command
 }
 
 /// Opens a pseudo-terminal. Returns the end that serves as the stdin of a command, and the other
 /// end. The test has to keep the other end open as long as the command runs.
+#[cfg(unix)]
 pub(crate) fn terminal() -> (Stdio, OwnedFd) {
     use rustix::fs::{Mode, OFlags, open};
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
@@ -104,6 +108,7 @@ impl Nodes {
     }
 
     /// Like `begin`, with this stdin.
+    #[cfg(unix)]
     pub(crate) fn begin_at(&self, stdin: Stdio, options: &[&str], script: &str) -> Process {
         let mut program = command(PROGRAM);
         // The process stays in the process group of the tests. If they run at a terminal, its keys

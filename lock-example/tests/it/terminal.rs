@@ -68,6 +68,7 @@ impl Drop for Terminal {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs /proc")]
 fn command_can_ask_at_terminal_despite_redirection() {
     for line in ["{run}", "echo data | {run}", "{run} < /dev/null 2>&1 | cat > log"] {
         let nodes = Nodes::start();
@@ -81,6 +82,7 @@ fn command_can_ask_at_terminal_despite_redirection() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs /proc")]
 fn keys_reach_command_once_at_terminal() {
     if is_ignored(2) {
         return test_support::skip("the tests were started with SIGINT ignored");
@@ -118,6 +120,7 @@ fn ctrl_c_reaches_command_in_its_own_process_group() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs /proc")]
 fn suspended_command_resumes_while_lease_lives() {
     for line in ["{run}", "{run} < /dev/null", "echo data | {run} | cat"] {
         let nodes = Nodes::start();
@@ -150,6 +153,7 @@ fn shell_notices_command_that_stops_itself() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs /proc")]
 fn suspended_command_never_works_beside_next_holder() {
     for line in ["{run}", "{run} < /dev/null", "echo data | {run} | cat"] {
         let nodes = Nodes::start();
@@ -173,6 +177,7 @@ fn suspended_command_never_works_beside_next_holder() {
 
 /// The background processes of a script ignore Ctrl-C, so only the script's shell ends.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs /proc")]
 fn lock_is_kept_after_ctrl_c_until_background_work_ends() {
     let nodes = Nodes::start();
     let terminal = Terminal::open(&nodes);

@@ -8,6 +8,7 @@ use test_support::free_members;
 use crate::process::run;
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs the program echo")]
 fn lock_needs_a_certificate_that_may_write() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();

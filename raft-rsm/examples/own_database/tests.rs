@@ -20,7 +20,7 @@ fn machine_passes_the_conformance_test() {
 }
 
 #[test]
-#[cfg(unix)]
+#[cfg_attr(windows, ignore = "it needs cp")]
 fn program_continues_from_the_database_of_a_release() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/database_released/0.1.1");
     let parent = tempfile::tempdir().unwrap();

@@ -59,6 +59,7 @@ impl Node {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn service_survives_a_killed_node_and_ends_gracefully() {
     let (cluster, probes) = (free_members(3), [(); 3].map(|()| free_address()));
     let dir = tempfile::tempdir().unwrap();

@@ -214,6 +214,7 @@ fn backup_without_list_is_whole_only_with_its_mark() {
 #[test]
 fn backup_refuses_target_inside_a_data_directory() {
     let folder = Folder::new();
+    #[cfg_attr(not(unix), expect(unused_mut))]
     let mut targets = vec!["data/new", "data/log/new", "absent/../data/a/b", "backup/new"];
     #[cfg(unix)]
     {

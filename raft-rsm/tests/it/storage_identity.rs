@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::executor::block_on;
 use raft_rsm::raft_core::{Configuration, EntryId, LogIndex, NodeId, SnapshotMeta, Term};
-use raft_rsm::storage::fs::{FileSystem, StdFileSystem};
+use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
 use raft_rsm::{ClusterId, Storage};
 
@@ -83,6 +83,7 @@ fn create_ignores_files_of_systems_and_file_managers() {
 #[cfg(target_os = "linux")]
 #[test]
 fn directory_sync_fails_where_there_is_none() {
+    use raft_rsm::storage::fs::FileSystem;
     let proc = Path::new("/proc");
     assert!(std::fs::File::open(proc).unwrap().sync_all().is_err());
     StdFileSystem.sync_dir(proc).unwrap_err();

@@ -206,7 +206,9 @@ fn host_has_the_same_metrics_with_any_number_of_groups() {
     let mut events = http.with("accept", "text/event-stream").get("/v1/status");
     let state = [events.event(), events.event()][1].take().unwrap().data["state"].take();
     assert_eq!(state["hosts"][0]["attention"][0]["group"], BROKEN.to_string());
-    assert_eq!(process.terminate(), 0);
+    if cfg!(unix) {
+        assert_eq!(process.terminate(), 0);
+    }
 }
 
 #[test]

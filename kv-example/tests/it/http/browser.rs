@@ -84,6 +84,7 @@ fn browser_follows_watch_across_failover() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn browser_leaves_silent_node() {
     let (server, origin) = page_server();
     let mut cluster = cluster(3, &["--http-origin", &origin]);

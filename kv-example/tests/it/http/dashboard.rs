@@ -33,6 +33,7 @@ fn follows(browser: &Browser, event: &str, since: Instant, selector: &str, patte
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn page_follows_join_death_failover_and_lost_majority() {
     let Some(browser) = Browser::start() else { return };
     let mut cluster = cluster(3, &[]);
@@ -114,6 +115,7 @@ fn page_has_policy_and_stream_checks_origin() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn status_streams_are_limited_and_end_with_the_node() {
     let mut cluster = cluster(1, &[]);
     let node = leader(&cluster);

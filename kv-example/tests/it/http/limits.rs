@@ -60,6 +60,7 @@ fn incomplete_requests_time_out_and_others_are_served() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs a long queue of connections")]
 fn ten_thousand_idle_connections_take_little_memory() {
     let mut cluster = cluster(1, &[]);
     let node = leader(&cluster).to_owned();

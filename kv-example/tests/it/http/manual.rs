@@ -71,6 +71,7 @@ fn is_like(shown: &str, printed: &str) -> bool {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn http_examples_match_manual_with_curl() {
     if Command::new("curl").arg("--version").stdout(Stdio::null()).status().is_err() {
         return test_support::skip("curl is not on the PATH");

@@ -97,6 +97,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn unusable_files_are_refused_with_reason_and_remedy() {
     if !has_openssl() {
         return;
@@ -116,6 +117,7 @@ fn unusable_files_are_refused_with_reason_and_remedy() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn supported_keys_and_chains_in_any_order_work() {
     if !has_openssl() {
         return;
@@ -132,6 +134,7 @@ fn supported_keys_and_chains_in_any_order_work() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn node_with_peers_stops_only_for_final_problem() {
     if !has_openssl() {
         return;
@@ -154,6 +157,7 @@ fn node_with_peers_stops_only_for_final_problem() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn running_node_explains_unsupported_signatures() {
     if !has_openssl() {
         return;

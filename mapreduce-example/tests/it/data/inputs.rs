@@ -1,10 +1,14 @@
 //! Tests which files a pattern selects, and how they are split.
 
+#[cfg(target_os = "linux")]
 use std::ffi::OsStr;
 use std::fs;
+#[cfg(target_os = "linux")]
 use std::os::unix::ffi::OsStrExt;
+#[cfg(unix)]
 use std::os::unix::fs::symlink;
 use std::path::Path;
+#[cfg(target_os = "linux")]
 use std::process::Command;
 
 use mapreduce_example::data::{InputError, Stores, splits};
@@ -77,6 +81,7 @@ fn double_wildcard_selects_files_at_every_depth() {
     for name in ["one/more/same.txt", "one/more/.hidden/same.txt"] {
         fs::write(dir.join(name), "x").unwrap();
     }
+    #[cfg(unix)]
     symlink(dir, dir.join("one/more/back")).unwrap();
     let of = |pattern| {
         let found = of(dir, &[pattern]).unwrap().into_iter();
@@ -166,6 +171,7 @@ fn input_errors_name_the_pattern() {
 
 /// A file that a pattern matches must not be skipped silently, since the results would be
 /// incomplete.
+#[cfg(target_os = "linux")]
 #[test]
 fn unsupported_files_are_rejected_by_name() {
     let dir = tempdir().unwrap();
@@ -197,6 +203,7 @@ fn unsupported_files_are_rejected_by_name() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows forbids these names")]
 fn odd_file_names_are_read_and_shown() {
     let dir = tempdir().unwrap();
     let mut names = [

@@ -227,6 +227,7 @@ fn automatic_nodes_keep_a_job_through_loss_of_each_disk() {
 /// After the command `close`, the workers exit as soon as all jobs are done. Until the command
 /// `open`, the coordinator refuses new jobs.
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn workers_exit_only_after_output_is_final() {
     let mut cluster = Cluster::start();
     let folder = Folder::of_the_book(8, 2);

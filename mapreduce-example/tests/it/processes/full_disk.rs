@@ -35,6 +35,7 @@ fn between(folder: &Folder) -> Vec<String> {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn full_disk_fails_job_in_map_phase() {
     let cluster = Cluster::start();
     let worker = full_worker(&cluster, 40);
@@ -57,6 +58,7 @@ fn full_disk_fails_job_in_map_phase() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn full_disk_fails_job_in_reduce_phase() {
     let cluster = Cluster::start();
     let _worker = full_worker(&cluster, 1000);
@@ -76,6 +78,7 @@ fn full_disk_fails_job_in_reduce_phase() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn healthy_worker_takes_over_after_full_disk() {
     let cluster = Cluster::start();
     let full = full_worker(&cluster, 40);
@@ -92,6 +95,7 @@ fn healthy_worker_takes_over_after_full_disk() {
 
 /// Each result file is smaller than the limit, but the merged file would exceed it.
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_keeps_results_when_merge_fills_disk() {
     let folder = Folder::of_the_book(8, 1);
     let (pattern, output, script) = (folder.pattern(), folder.output(), on_a_full_disk(1000));

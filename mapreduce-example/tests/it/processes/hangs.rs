@@ -7,6 +7,7 @@ use super::cluster::{Cluster, job_of};
 
 /// One input is a pipe without a writer. The map task tries to open it and blocks forever.
 #[test]
+#[cfg_attr(windows, ignore = "it needs mkfifo")]
 fn worker_reports_hung_call_and_exits() {
     let cluster = Cluster::start();
     let folder = Folder::of_the_book(3, 1);

@@ -55,6 +55,7 @@ fn coordinator_rejoins_with_its_jobs_after_loss_of_disk() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn coordinator_page_is_read_only_and_plain_without_tokens() {
     let (dir, cluster) = (tempfile::tempdir().unwrap(), free_members(1));
     let command = |line: &str| command(dir.path(), &cluster, line);

@@ -115,6 +115,7 @@ fn run_clears_output_folder_only_with_force() {
 /// `run --force` must find these errors before it deletes anything: an input is in the output
 /// folder, directly or through a symbolic link; the job has too many tasks; the folder for
 /// temporary files is missing.
+#[cfg(unix)]
 #[test]
 fn rejected_run_deletes_no_inputs_or_results() {
     let folder = Folder::of_the_book(2, 1);
@@ -147,6 +148,7 @@ fn rejected_run_deletes_no_inputs_or_results() {
 /// The job starts a process that keeps the worker's stdout open. `run` must not wait until this
 /// process ends.
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn run_ends_while_child_process_of_job_lives() {
     let folder = Folder::of_the_book(2, 1);
     let (pattern, output) = (folder.pattern(), folder.output());
@@ -168,6 +170,7 @@ fn run_forwards_large_output_of_job() {
     let ran = running.end().ok();
     let report = ran.json();
     assert_eq!(report["processes_started_again"], 0, "{report}");
+    #[cfg(unix)]
     assert!(report["workers_cpu_seconds"].as_f64() > Some(0.0), "{report}");
     assert!(ran.stderr.contains("printed on stdout"), "{} bytes", ran.stderr.len());
 }
@@ -199,6 +202,7 @@ fn run_accepts_paths_with_parent_folders() {
 
 /// `/dev/full` behaves like a file on a full disk.
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs /dev/full")]
 fn command_fails_if_stdout_is_full() {
     let folder = Folder::of_the_book(1, 1);
     let (pattern, output) = (folder.pattern(), folder.output());

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+#[cfg(unix)]
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -236,6 +237,7 @@ fn killed_workers_repeat_only_unfinished_tasks() {
 
 /// At ^C, a terminal sends SIGINT to all processes of the foreground process group. The signal must
 /// reach only the `run` process, which then stops its children.
+#[cfg(unix)]
 #[test]
 fn sigint_to_process_group_reaches_only_run() {
     let stage = Stage::new();
@@ -260,6 +262,7 @@ fn sigint_to_process_group_reaches_only_run() {
 /// After SIGTERM, a worker exits without an error. The `run` process must start it again
 /// nevertheless, because the job still needs it.
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn run_restarts_worker_after_sigterm() {
     let stage = Stage::new();
     stage.hold("map", 0..INPUTS);
@@ -275,8 +278,12 @@ fn run_restarts_worker_after_sigterm() {
 
 /// No process and no intermediate file remains. The system sends SIGHUP when the terminal is closed.
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn signal_stops_run_and_its_processes() {
     for signal in ["TERM", "HUP"] {
+        if signal == "HUP" && !cfg!(target_os = "linux") {
+            return test_support::skip("only on Linux does `run` stop at SIGHUP");
+        }
         if signal == "HUP" && is_ignored(1) {
             return test_support::skip("the tests were started with SIGHUP ignored");
         }
@@ -298,6 +305,7 @@ fn signal_stops_run_and_its_processes() {
 
 /// `nohup` also starts a program with SIGHUP ignored, so that it survives the end of the terminal.
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn run_continues_when_started_to_ignore_sighup() {
     let stage = Stage::new();
     stage.hold("map", 1..INPUTS);
@@ -314,6 +322,7 @@ fn run_continues_when_started_to_ignore_sighup() {
 /// At SIGTERM, a worker gives its tasks back to the coordinator. Other workers can then take them
 /// at once, and not only when the leases expire.
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn worker_gives_back_tasks_at_sigterm() {
     let stage = Stage::new();
     stage.hold("map", 0..INPUTS);
@@ -351,6 +360,7 @@ fn hung_call_fails_run() {
 /// The signal arrives when the job is done and `run` merges the result files into one. The result
 /// files stay, and the error names their folder. The merge stops at once and leaves no file.
 #[test]
+#[cfg_attr(windows, ignore = "it needs signals")]
 fn run_stopped_during_merge_keeps_results() {
     for signal in ["TERM", "INT"] {
         let stage = Stage::new();

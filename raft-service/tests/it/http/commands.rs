@@ -124,6 +124,7 @@ fn nodes_report_leader_members_and_version() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn examples_of_manual_work_with_curl() {
     if Command::new("curl").arg("--version").output().is_err() {
         return test_support::skip("curl is not on the PATH");
