@@ -24,6 +24,7 @@ use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
 use super::{Inspection, StateFolder, StorageError, incomplete, snapshots};
 use crate::Quoted;
 use crate::codec::protocol::{Chunk, Manifest};
+use crate::sync::OnDrop;
 
 /// Why a directory has no state to copy. Clients recognize this case by the text, so it must not change.
 pub(crate) const IN_DATABASE: &str = "its state is in the state machine's own database; ask the node \
@@ -104,6 +105,8 @@ pub(crate) struct Source {
     dir: PathBuf,
     /// Keeps the node from starting while the files of its database are copied.
     _lock: Option<Box<dyn Lock>>,
+    /// Removes a temporary `dir`. This field is last, so that the files are closed before.
+    removal: Option<OnDrop<Box<dyn FnMut() + Send + Sync>>>,
 }
 
 impl Source {
@@ -151,9 +154,16 @@ impl Source {
                 log: found.state,
                 dir: dir.to_owned(),
                 _lock: lock,
+                removal: None,
             });
         }
         Err(changes_too_fast(dir))
+    }
+
+    /// Removes the directory when this value is dropped, and ignores an error.
+    pub(super) fn remove_on_drop(&mut self, fs: Arc<dyn FileSystem>) {
+        let dir = self.dir.clone();
+        self.removal = Some(OnDrop(Box::new(move || drop(fs.remove_all(&dir)))));
     }
 
     /// Reads a chunk for a remote client. The caller limits its length.

@@ -31,7 +31,7 @@ const STEP_BYTES: usize = 4 * 1024 * 1024;
 pub(crate) const EXPORT: &str = "backup-";
 
 impl GroupStorage {
-    /// Opens a copy of the replica. Its files have no names any more, so they vanish with the result.
+    /// Opens a copy of the replica. Its files vanish with the result.
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
         let Env { fs, runtime, .. } = &self.log.env;
         let image_bytes = self.open_image()?.map_or(0, |image| image.len_bytes());
@@ -48,10 +48,15 @@ impl GroupStorage {
         for _ in 0..ATTEMPTS_MAX {
             let dir = self.log.groups_dir().join(format!("{EXPORT}{:016x}", runtime.random()));
             create_dirs(&**fs, &dir)?;
-            let opened = self
+            let mut opened = self
                 .write_copy(&dir)
                 .and_then(|is_whole| is_whole.then(|| Source::open(fs, &dir)).transpose());
-            fs.remove_all(&dir).map_err(StorageError::io("remove", &dir))?;
+            match &mut opened {
+                // Windows may refuse to remove a folder with open files. After a crash, the next
+                // start removes it.
+                Ok(Some(source)) if cfg!(windows) => source.remove_on_drop(Arc::clone(fs)),
+                Ok(_) | Err(_) => fs.remove_all(&dir).map_err(StorageError::io("remove", &dir))?,
+            }
             if let Some(source) = opened? {
                 return Ok(source);
             }
