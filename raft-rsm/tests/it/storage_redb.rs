@@ -48,6 +48,10 @@ impl StorageUnderTest for Database {
     }
 
     fn crash(&mut self) -> Arc<dyn Storage> {
+        if cfg!(windows) {
+            // Windows lets no other handle read a locked file, so the database is closed cleanly.
+            self.open = None;
+        }
         let content = fs::read(&self.path).unwrap();
         fs::remove_file(&self.path).unwrap();
         fs::write(&self.path, content).unwrap();

@@ -91,6 +91,9 @@ fn files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
             files.extend(
                 self::files(&path).into_iter().map(|(n, file)| (format!("{name}/{n}"), file)),
             );
+        } else if cfg!(windows) && name == "lock" {
+            // Windows lets no other handle read a locked file.
+            files.insert(name, Vec::new());
         } else {
             files.insert(name, fs::read(path).unwrap());
         }
@@ -115,8 +118,9 @@ fn storage_reads_and_writes_the_files_of_release_0_1_0() {
     let storage = write_all_formats(written.path());
     // Release 0.1.0 ignores this file.
     assert_eq!(files(written.path())["synced"], include_bytes!("storage_released/0.1.1/synced"));
-    fs::remove_file(written.path().join("synced")).unwrap();
-    assert!(files(written.path()) == files(&released), "the formats differ");
+    let mut known_files = files(written.path());
+    known_files.remove("synced");
+    assert!(known_files == files(&released), "the formats differ");
 
     for (name, file) in files(&released) {
         let path = copied.path().join(name);

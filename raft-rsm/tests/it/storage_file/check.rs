@@ -103,6 +103,10 @@ impl Node {
 
 /// Copies a file or a folder. Existing files are overwritten in place.
 fn copy(from: &Path, to: &Path) {
+    if cfg!(windows) && from.ends_with("lock") {
+        // Windows lets no other handle read a locked file.
+        return fs::write(to, []).unwrap();
+    }
     if from.is_file() {
         return fs::write(to, fs::read(from).unwrap()).unwrap();
     }
