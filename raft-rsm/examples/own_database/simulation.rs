@@ -21,5 +21,9 @@ fn machine_with_redb_passes_and_restarts_from_bookmarks() {
         let report = report.unwrap_or_else(|failure| panic!("{failure}"));
         report.counts.faults.get("restart from a bookmark").copied().unwrap_or(0)
     };
-    assert!((0..12).map(restarts).sum::<u64>() > 0);
+    let mut runs = (0..12).map(restarts);
+    assert!(runs.any(|count| count > 0));
+    if test_support::is_long() {
+        runs.for_each(drop);
+    }
 }

@@ -258,7 +258,7 @@ fn run(seed: u64) {
 /// lost because their directory was not synced.
 #[test]
 fn storage_keeps_acknowledged_writes_after_any_crash() {
-    for seed in 0..400 {
+    for seed in test_support::seeds(0..400) {
         run(seed);
     }
 }

@@ -258,7 +258,7 @@ fn storage_writes_nothing_after_a_failed_sync() {
 /// although a part of it is not on the disk.
 #[test]
 fn restart_after_a_failed_sync_syncs_the_log() {
-    for seed in 0..50 {
+    for seed in test_support::seeds(0..50) {
         let disk = TestDisk::new(seed);
         let storage = create(&disk, &options(), Configuration::new([NodeId(1)], [])).unwrap();
         append(&storage, entry(1, 10)).unwrap();

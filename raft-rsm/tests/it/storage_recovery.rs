@@ -220,7 +220,7 @@ fn entries_len(storage: &FileStorage) -> u64 {
 #[test]
 fn interrupted_recovery_can_be_repeated() {
     let mut interrupted = 0;
-    for seed in 0..20 {
+    for seed in test_support::seeds(0..20) {
         for dies_after in 1..40 {
             let disk = survivor(seed);
             disk.die_after(dies_after);
@@ -266,7 +266,7 @@ fn interrupted_recovery_can_be_repeated() {
 fn interrupt_copy(copy: impl Fn(&TestDisk) -> Result<(), StorageError>, check: impl Fn(&TestDisk)) {
     let (dir, mut refused) = (options().dir, 0);
     let is_incomplete = |error: StorageError| error.to_string().contains("the copy is incomplete");
-    for seed in 0..6 {
+    for seed in 0..test_support::short_or_long(2, 6) {
         for dies_after in 1.. {
             let (disk, case) = (TestDisk::new(seed), format!("seed {seed}, {dies_after}"));
             disk.die_after(dies_after);

@@ -50,7 +50,8 @@ fn has_test(path: &Path, name: &str) -> bool {
     let head = format!("fn {name}(");
     let defines = |line: &&str| line.trim_start_matches("pub ").starts_with(&head);
     let Some(at) = lines.iter().position(defines) else { return false };
-    if at > 0 && lines[at - 1] == "#[test]" {
+    let mut attributes = lines[..at].iter().rev().take_while(|line| line.starts_with("#["));
+    if attributes.any(|line| *line == "#[test]") {
         return true;
     }
     let above = path.parent().map(|dir| dir.with_extension("rs"));

@@ -41,12 +41,13 @@ mod machines;
 mod timeline;
 mod versions;
 
+use std::ops::Range;
 use std::time::Duration;
 
 use raft_rsm::StateMachine;
 use raft_sim::plan::Bounds;
 use raft_sim::{Cluster, Failure, Faults, Simulation, Violated, Workload};
-use test_support::seeds;
+use test_support::{seeds, short_or_long};
 
 /// The number of seeds within which each fault must cause a violation.
 const SEEDS: u64 = 200;
@@ -85,8 +86,11 @@ impl<M: StateMachine, W: Workload<Machine = M>> Planted<M, W> {
     }
 
     /// Asserts that each of `checkers` reports the fault when it is the only active checker.
+    ///
+    /// Most checkers see only a rare consequence of the fault, which takes dozens of seeds. So a
+    /// short run tries only the first checker.
     pub(crate) fn is_seen_by(&self, checkers: &[&str]) {
-        for checker in checkers {
+        for checker in short_or_long(&checkers[..1], checkers) {
             let violated = (0..SEEDS).find_map(|seed| self.run(seed, Some(checker)).err());
             let violated = violated.unwrap_or_else(|| panic!("{checker} reports no violation"));
             println!("{violated}");
@@ -94,8 +98,8 @@ impl<M: StateMachine, W: Workload<Machine = M>> Planted<M, W> {
         }
     }
 
-    /// The number of nodes that stop on their own in ten runs without checkers.
-    pub(crate) fn stops(&self) -> u64 {
+    /// Returns whether a node stops on its own in one of these runs, which have no checkers.
+    pub(crate) fn has_stop(&self, mut seeds: Range<u64>) -> bool {
         let stops = |seed| {
             let simulation = Simulation::new(seed).bounds(self.bounds.clone()).watched_by(&[]);
             let simulation = simulation.machine(self.machine).workload((self.workload)());
@@ -103,7 +107,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Planted<M, W> {
                 simulation.run_with(&self.plant).unwrap_or_else(|failure| panic!("{failure}"));
             report.counts.stops
         };
-        (0..10).map(stops).sum()
+        seeds.any(|seed| stops(seed) > 0)
     }
 
     fn run(&self, seed: u64, watched_by: Option<&str>) -> Result<(), Violated> {
@@ -120,7 +124,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Planted<M, W> {
         }
     }
 
-    /// Asserts that ten runs without the injected fault have no violation.
+    /// Asserts that runs without the injected fault have no violation.
     pub(crate) fn would_be_fine_without(&self) -> &Planted<M, W> {
         for seed in seeds(0..10) {
             let simulation = Simulation::new(seed).bounds(self.bounds.clone());

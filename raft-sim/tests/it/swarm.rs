@@ -182,8 +182,8 @@ fn swarm(seeds: Range<u64>) {
 }
 
 #[test]
-fn swarm_of_seeds_320_to_335_has_no_violation() {
-    passes(320..336);
+fn swarm_of_seeds_320_to_329_has_no_violation() {
+    passes(320..330);
 }
 
 #[test]

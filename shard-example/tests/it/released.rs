@@ -102,7 +102,9 @@ fn group_backup_of_release_0_1_2_is_restored_completely() {
     hosts.run(program, "group backup 3 --to backup3").ok();
     hosts.running.clear();
     for id in IDS {
-        fs::remove_dir_all(hosts.dir.path().join(format!("n{id}/shared"))).unwrap();
+        let data = hosts.dir.path().join(format!("n{id}"));
+        fs::remove_dir_all(&data).unwrap();
+        fs::create_dir(data).unwrap();
         hosts.restart(id, program);
     }
     for (group, backup, machine) in

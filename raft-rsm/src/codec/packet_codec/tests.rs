@@ -148,15 +148,6 @@ quickcheck! {
         decode_packet(encoded(&packet).into()) == Ok(packet)
     }
 
-    fn packet_decoder_refuses_truncated_packet(packet: AnyPacket) -> bool {
-        let bytes = Bytes::from(encoded(&packet.0));
-        let payload = match &packet.0 {
-            Packet::SnapshotChunk(chunk) => chunk.data.len(),
-            Packet::Raft(_) | Packet::SnapshotResponse(_) | Packet::Checksum(_) => 0,
-        };
-        (0..bytes.len() - payload).all(|len| decode_packet(bytes.slice(..len)).is_err())
-    }
-
     fn packet_decoder_refuses_trailing_bytes(packet: AnyPacket) -> bool {
         let mut bytes = encoded(&packet.0);
         bytes.push(0);
@@ -209,4 +200,18 @@ fn packet_decoder_does_not_copy_entry_payloads() {
     };
     let Payload::Command(command) = &entries[0].payload else { panic!("{entries:?}") };
     assert!(bytes.as_ptr_range().contains(&command.as_ptr()));
+}
+
+#[test]
+fn packet_decoder_refuses_truncated_packet() {
+    fn holds(packet: AnyPacket) -> bool {
+        let bytes = Bytes::from(encoded(&packet.0));
+        let payload = match &packet.0 {
+            Packet::SnapshotChunk(chunk) => chunk.data.len(),
+            Packet::Raft(_) | Packet::SnapshotResponse(_) | Packet::Checksum(_) => 0,
+        };
+        (0..bytes.len() - payload).all(|len| decode_packet(bytes.slice(..len)).is_err())
+    }
+    let cases = test_support::short_or_long(10, 100);
+    quickcheck::QuickCheck::new().tests(cases).quickcheck(holds as fn(AnyPacket) -> bool);
 }

@@ -50,6 +50,7 @@ fn checkers_report_disks_that_acknowledge_too_early() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checkers_report_disks_that_lose_synced_writes() {
     disks_that_lie(disk::Lie::ForgetsSynced { syncs: 3 })
         .is_seen_first_by(&["durability"])
@@ -57,6 +58,7 @@ fn checkers_report_disks_that_lose_synced_writes() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checkers_report_nodes_that_lose_their_vote() {
     disks_that_lie(disk::Lie::FallsBack { syncs: 5 })
         .is_seen_first_by(&["durability"])
@@ -256,6 +258,7 @@ fn leases_tolerate_clock_drift_within_their_limit() {
 /// Each node keeps its incarnation after its disk is wiped. The other nodes therefore still count
 /// the votes and acknowledgements that the node has forgotten.
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checkers_report_wiped_nodes_with_old_incarnation() {
     let bounds = Bounds { nodes: Some(3), ..bounds(15, "kills,partitions") };
     let planted = Planted::new(bounds, Registers::default, ReadsAndWrites::default);
@@ -274,6 +277,7 @@ fn checkers_report_wiped_nodes_with_old_incarnation() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn checkers_report_messages_above_limit() {
     let bounds = Bounds { nodes: Some(3), draws_settings: false, ..bounds(8, "kills,partitions") };
     let workload = || ReadsAndWrites { registers: 5, value_bytes_max: 300_000 };

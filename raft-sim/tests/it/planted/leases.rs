@@ -191,7 +191,8 @@ fn checkers_accept_machine_with_leases() {
 #[test]
 fn checkers_report_replica_with_wrong_leases() {
     for fault in [Fault::EndsEarly, Fault::NeverEnds] {
-        for checker in ["state machine safety", "linearizability"] {
+        let all = ["state machine safety", "linearizability"];
+        for &checker in short_or_long(&all[..1], &all) {
             let run = |seed| run(seed, Requests::new(draw), Some(fault), Some(checker)).err();
             let violated = (0..SEEDS).find_map(run);
             let violated = violated.unwrap_or_else(|| panic!("{checker} misses {fault:?}"));

@@ -56,6 +56,7 @@ fn last_event(page: &str) -> String {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn steps_show_lost_data_between_two_votes() {
     let texts = ["as durable", "votes for", "goes down", "data is lost", "after its vote for"];
     assert_steps("votes", &SECOND_VOTE, &texts);
@@ -72,6 +73,7 @@ fn steps_show_request_that_arrives_twice() {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn steps_show_restore_before_differing_response() {
     let planted = Planted::new(bounds(15, "partitions"), Merges::default, requests);
     let page = pages(planted, &["state machine safety"]).next().unwrap();

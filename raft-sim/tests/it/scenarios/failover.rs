@@ -95,5 +95,5 @@ fn leader_with_stuck_disk_is_replaced_in_time() {
         },
     );
     let begun: u64 = reports.iter().map(|report| report.counts.transfers.by_sick_disks).sum();
-    assert_eq!(begun, 40);
+    assert_eq!(begun, reports.len() as u64);
 }

@@ -94,13 +94,18 @@ fn on_each_round_trip(bytes_per_second: u64, by_snapshot: bool, value_bytes: usi
 #[test]
 fn snapshot_arrives_at_the_speed_of_the_link() {
     on_each_round_trip(31_250, true, 25_000);
+}
+
+#[test]
+#[ignore = "it takes long, so .ci/long runs it"]
+fn snapshot_and_log_arrive_at_the_speed_of_a_fast_link() {
     on_each_round_trip(1_000_000, true, 100_000);
+    on_each_round_trip(1_000_000, false, 40_000);
 }
 
 #[test]
 fn log_arrives_at_the_speed_of_the_link() {
     on_each_round_trip(31_250, false, 1000);
-    on_each_round_trip(1_000_000, false, 40_000);
 }
 
 #[test]

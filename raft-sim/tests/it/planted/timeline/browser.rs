@@ -26,6 +26,7 @@ fn evaluate(page: &str, body: &str) -> Option<Value> {
 }
 
 #[test]
+#[ignore = "it takes long, so .ci/long runs it"]
 fn browser_draws_second_vote_in_lane_of_voter() {
     let Some(shown) = evaluate(&SECOND_VOTE, include_str!("second_vote.js")) else { return };
     let vote = last_event(&SECOND_VOTE);
