@@ -3,7 +3,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-cargo test -p raft-sim --test it steps_show_lost_data_between_two_votes
+cargo test -p raft-sim --test it steps_show_lost_data_between_two_votes -- --ignored
 page=$(cd "${CARGO_TARGET_DIR:-target}/tmp" && pwd)/timeline-votes.html
 image=docs/images/timeline.png
 
