@@ -200,19 +200,19 @@ fn node_stops_on_disk_failure_without_data_loss() {
     shell.args(["-c", script, env!("CARGO_BIN_EXE_kv-example")]).args(&args).env("RUST_LOG", "off");
     let node = std::thread::spawn(move || Ran::of(&mut shell));
     let value = "x".repeat(50_000);
-    let acknowledged = (0..)
-        .take_while(|number| {
-            let key = format!("large{number}");
-            let ran = cluster.run(&["put", &key, &value, "--version", "0", "--timeout", "1"]);
-            ran.code == Some(0) || *number == 0 && !node.is_finished()
-        })
-        .count();
+    // A put also fails while the node starts, or if the machine is busy.
+    let mut acknowledged = Vec::new();
+    for number in (0..).take_while(|_| !node.is_finished()) {
+        let key = format!("large{number}");
+        let ran = cluster.run(&["put", &key, &value, "--version", "0", "--timeout", "1"]);
+        acknowledged.extend((ran.code == Some(0)).then_some(key));
+        assert!(number < 100, "the disk was never full");
+    }
     let ran = node.join().unwrap();
     ran.fails(2, &["has stopped", "storage failed", cluster.data(1).to_str().unwrap()]);
-    assert!(acknowledged < 100, "the disk was never full");
     cluster.restart(1);
-    for number in 1..acknowledged {
-        cluster.run(&["get", &format!("large{number}")]).ok();
+    for key in acknowledged {
+        cluster.run(&["get", &key]).ok();
     }
     assert_eq!(cluster.run(&["scan", "key"]).ok().text().lines().count(), 20);
 }

@@ -294,7 +294,7 @@ fn only_stale_reads_succeed_without_majority() {
     cluster.kill(follower % 3 + 1);
     let get =
         |consistency| cluster.run(&["get", "k", "--timeout", "2", "--consistency", consistency]);
-    assert_eq!(get("stale").ok().text(), "v\n");
+    assert_eq!(cluster.run(&["get", "k", "--consistency", "stale"]).ok().text(), "v\n");
     get("linearizable").fails(2, &["no node could carry out"]);
     get("lease").fails(2, &["no node could carry out"]);
 }

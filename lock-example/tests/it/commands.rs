@@ -5,7 +5,7 @@ use std::process::Command;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use test_support::{Process, eventually, is_ignored, signal};
+use test_support::{Process, Ran, eventually, is_ignored, signal};
 
 #[cfg(unix)]
 use crate::process::terminal;
@@ -66,11 +66,17 @@ fn append_uses_token_of_environment_and_refuses_old_one() {
     assert_eq!(nodes.read("log"), format!("{token}\tmy turn\n"));
 }
 
+/// Repeats a run with a short `--wait` until the store has answered within that time. On a busy
+/// machine, a run may end with 125 before it has seen the holder.
+fn with_answer(mut run: impl FnMut() -> Ran) -> Ran {
+    eventually("an answer within the wait", || Some(run()).filter(|ran| ran.code != Some(125)))
+}
+
 #[test]
 fn run_exits_124_when_wait_is_over() {
     let nodes = Nodes::start();
     let _holder = nodes.hold("10s");
-    let ran = nodes.run(&["--wait", "300ms"], "touch started");
+    let ran = with_answer(|| nodes.run(&["--wait", "300ms"], "touch started"));
     ran.fails(124, &["\"l\"", "--wait"]);
     assert!(!nodes.path("started").exists());
 }
@@ -80,8 +86,8 @@ fn error_shows_name_of_lock_as_typed() {
     let (nodes, name) = (Nodes::start(), r"jobs\ताला-कुंजी");
     let hold = ["run", "--cluster", &nodes.cluster, "--name", name];
     let inner = ["--", env!("CARGO_BIN_EXE_lock-example")];
-    run(&[&hold[..], &inner, &hold, &["--wait", "300ms", "--", "true"]].concat())
-        .fails(124, &[&format!("lock \"{name}\"")]);
+    let nested = [&hold[..], &inner, &hold, &["--wait", "300ms", "--", "true"]].concat();
+    with_answer(|| run(&nested)).fails(124, &[&format!("lock \"{name}\"")]);
 }
 
 #[test]

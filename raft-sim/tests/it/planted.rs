@@ -2,7 +2,8 @@
 //!
 //! Each row of the table is a test. The fault must cause a violation within 200 seeds. With all
 //! checkers active, the first report must come from a checker in the second column. Each checker in
-//! the third column must also report the fault when it is the only active one.
+//! the third column must also report the fault when it is the only active one. Only
+//! the long form of the tests checks all of this.
 //!
 //! | fault | first report by | also reported by |
 //! |---|---|---|

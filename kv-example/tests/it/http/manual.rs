@@ -120,14 +120,15 @@ fn http_examples_match_manual_with_test_client() {
     });
 }
 
-/// Returns the text that arrives within a second, without the size lines of the chunked encoding.
+/// Returns the text of a stream until it pauses for a second, without the size lines of the chunked encoding.
 fn stream(address: &str, path: &str) -> String {
     use std::io::{BufRead, BufReader, Write};
     let mut stream = connect(address);
     write!(stream, "GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").unwrap();
-    stream.set_read_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
     let mut stream = BufReader::new(stream);
     read_head(&mut stream).is(200);
+    stream.fill_buf().unwrap();
+    stream.get_ref().set_read_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
     let mut text = String::new();
     let mut line = String::new();
     while stream.read_line(&mut line).is_ok_and(|read| read > 0) {

@@ -121,7 +121,10 @@ fn many_small_files_share_splits() {
     for number in 0..1000 {
         fs::write(dir.path().join(format!("{number:04}")), text(number)).unwrap();
     }
-    fs::write(dir.path().join("0500"), format!("{:59}\n", "large").repeat(100_000)).unwrap();
+    // The large file has 6 MB in both forms of the test.
+    let lines = test_support::short_or_long(100_000, 1_000_000);
+    let line = format!("{:1$}\n", "large", 6_000_000 / lines - 1);
+    fs::write(dir.path().join("0500"), line.repeat(lines)).unwrap();
     let output = dir.path().join("out").display().to_string();
     let asked = JobRequest {
         job: "sort",
@@ -133,7 +136,7 @@ fn many_small_files_share_splits() {
     };
     let harness = Harness::new(&Stores::new(), &asked, Limits::default());
     assert!((64..130).contains(&harness.maps()), "{} splits", harness.maps());
-    assert_eq!(harness.run().records, 100_999);
+    assert_eq!(harness.run().records, lines as u64 + 999);
     assert!(harness.parts() == harness.expected());
 }
 

@@ -230,7 +230,7 @@ fn automatic_nodes_keep_a_job_through_loss_of_each_disk() {
 #[cfg_attr(windows, ignore = "it needs signals")]
 fn workers_exit_only_after_output_is_final() {
     let mut cluster = Cluster::start();
-    let folder = Folder::of_the_book(8, 1);
+    let folder = Folder::of_the_book(8, test_support::short_or_long(1, 2));
     let workers = [cluster.worker("1"), cluster.worker("1"), cluster.worker("1")];
     cluster.submit(&folder, &[]).ok();
     cluster.run("close", &[]).ok();

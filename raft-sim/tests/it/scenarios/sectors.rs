@@ -100,7 +100,7 @@ fn outcomes(seeds: Range<u64>, failure: Failure) -> BTreeMap<Outcome, u64> {
     std::mem::take(&mut outcomes.lock().unwrap())
 }
 
-/// With `--nocapture`, this test prints the figures of docs/storage.md.
+/// In its long form and with `--nocapture`, this test prints the figures of docs/storage.md.
 #[test]
 fn destroyed_sector_loses_no_command_if_the_peers_decide() {
     for (late, verify_start) in [(0, true), (3, true), (0, false), (3, false)] {
