@@ -467,4 +467,27 @@ mod tests {
     }
 
     use alloc::vec;
+
+    #[test]
+    fn outgoing_voters_get_their_incarnations_too() {
+        let named = Configuration::joint([NodeId(1)], [NodeId(2)], []);
+        let outgoing = [Member::new(NodeId(2), "")];
+        let partly = Configuration::of_members(named.voters().to_vec(), outgoing, []);
+        assert_eq!(partly.with_incarnations(|_| Some(Incarnation(0))), named);
+    }
+
+    #[test]
+    fn unnamed_configuration_keeps_ids_and_addresses() {
+        let named = |id| [Member::of_incarnation(NodeId(id), Incarnation(7), "host:1")];
+        let unnamed = |id| [Member::new(NodeId(id), "host:1")];
+        let configuration = Configuration::of_members(named(1), named(2), named(3));
+        let expected = Configuration::of_members(unnamed(1), unnamed(2), unnamed(3));
+        assert_eq!(configuration.unnamed(), expected);
+    }
+
+    #[test]
+    fn size_counts_32_bytes_and_the_address_of_each_member() {
+        let voters = [Member::new(NodeId(1), "host:1"), Member::new(NodeId(2), "")];
+        assert_eq!(Configuration::of_members(voters, [], []).len_bytes(), 70);
+    }
 }

@@ -166,6 +166,16 @@ mod tests {
         assert_ne!(entries(&[1, 1]), entries(&[1, 2]));
         assert_ne!(entries(&[1, 1]), entries(&[1]));
     }
+
+    #[test]
+    fn entries_hash_by_content() {
+        extern crate std;
+        use core::hash::{BuildHasher, BuildHasherDefault};
+        let hasher = BuildHasherDefault::<std::hash::DefaultHasher>::default();
+        let hash = |entries: Entries| hasher.hash_one(entries);
+        assert_eq!(hash(entries(&[1, 1, 2]).slice(0..2)), hash(entries(&[1, 1])));
+        assert_ne!(hash(entries(&[1, 1])), hash(entries(&[1, 2])));
+    }
 }
 
 #[test]

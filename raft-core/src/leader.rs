@@ -594,3 +594,13 @@ impl Replicator<'_> {
         None
     }
 }
+
+#[test]
+fn list_of_uncommitted_entries_shrinks_after_a_burst() {
+    for (count, capacity) in [(4096, 4096), (4097, 1024)] {
+        let mut uncommitted = Uncommitted::new(LogIndex::ZERO);
+        (0..count).for_each(|_| uncommitted.push(1));
+        uncommitted.committed(LogIndex(count));
+        assert_eq!(uncommitted.costs_bytes.capacity(), capacity);
+    }
+}

@@ -312,3 +312,46 @@ pub(crate) fn fitting<'a>(
     }
     (count, bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a log with a run of each length.
+    fn log_of(lengths: impl IntoIterator<Item = usize>) -> Log {
+        let mut log = Log::new(TermRuns::new(EntryId::ZERO));
+        for length in lengths {
+            (0..length).for_each(|_| _ = log.push(Term(1), Payload::Empty));
+            log.seal();
+        }
+        log
+    }
+
+    #[test]
+    fn newest_run_is_cut_at_the_limit_of_entries() {
+        let log = log_of([4, 3]);
+        for entries_max in 1..=3 {
+            let (entries, _) = log.entries(LogIndex(5), LogIndex(7), entries_max, usize::MAX);
+            assert_eq!(entries.len(), entries_max);
+        }
+    }
+
+    #[test]
+    fn eviction_ends_when_the_tail_fits_exactly() {
+        let mut log = log_of([1, 1, 1]);
+        log.evict(LogIndex(3), 2 * Entry::OVERHEAD_BYTES);
+        assert_eq!(log.tail_first(), LogIndex(2));
+    }
+
+    #[test]
+    fn lists_shrink_after_a_burst() {
+        assert_eq!(log_of([5_000]).open.capacity(), 1024);
+        let mut log = log_of([1; 1024]);
+        log.compact(LogIndex(800));
+        assert_eq!(log.runs.capacity(), 1024, "more than an eighth is in use");
+        log.compact(LogIndex(974));
+        assert_eq!(log.runs.capacity(), 100);
+        log.shrink();
+        assert_eq!((log.runs.capacity(), log.open.capacity()), (50, 0));
+    }
+}

@@ -103,3 +103,27 @@ impl Notice {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nodes of different releases must agree on these numbers.
+    #[test]
+    fn round_contains_the_hash_of_the_incarnation() {
+        let incarnation = Incarnation(0x0123_4567_89ab_cdf1);
+        let round = round_for(ROUND_WITH_NOTICES | 5, incarnation);
+        assert_eq!(round, 0x800f_0000_0000_0005);
+        assert_eq!(plain_round(round), 0x8000_0000_0000_0005);
+    }
+
+    #[test]
+    fn exclusion_reaches_only_its_own_incarnation() {
+        let own = Incarnation(0xa000_0000_0000_0007);
+        let notice = Notice::Excluded(own, LogIndex(3));
+        let (context, outcome) = (0xe000_0000_0000_0007, ReadOutcome::Confirmed(LogIndex(3)));
+        assert_eq!(notice.into_message(), Message::ReadIndexResponse { context, outcome });
+        assert_eq!(Notice::in_response(context, outcome, own), Some(notice));
+        assert_eq!(Notice::in_response(context, outcome, Incarnation(8)), None);
+    }
+}

@@ -523,3 +523,6 @@ impl Progress {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -54,6 +54,14 @@ mod tests {
     }
 
     #[test]
+    fn fork_and_time_give_the_same_numbers_in_each_version() {
+        let mut random = Random::new(0xff);
+        assert_eq!(random.fork().next(), 0x41e3_2bc8_883d_6e00);
+        random.mix_in(Duration::new((1 << 32) + 7, 3));
+        assert_eq!(random.next(), 0x4f45_c45a_722b_a190);
+    }
+
+    #[test]
     fn stirred_generator_depends_on_each_time() {
         let first = |nanos: &[u64]| {
             let mut random = Random::new(1);

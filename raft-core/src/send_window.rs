@@ -210,4 +210,32 @@ mod tests {
         assert!(window.has_room(usize::MAX - 1));
         assert!(!window.measure(0, Duration::MAX));
     }
+
+    #[test]
+    fn overdue_answer_halves_the_window() {
+        let mut window = window();
+        saturate(&mut window, 100_000_000, MS);
+        let before = window.bytes;
+        window.unanswered(502 * MS);
+        assert_eq!(window.bytes, before);
+        window.unanswered(503 * MS);
+        assert_eq!(window.bytes, before / 2);
+    }
+
+    #[test]
+    fn new_window_has_16_kib_and_grows_from_a_quarter() {
+        let window = SendWindow::new(500 * MS);
+        assert!(window.has_room(16_383) && !window.has_room(16_384));
+        assert!(window.can_grow(4_097) && !window.can_grow(4_096));
+    }
+
+    #[test]
+    fn target_grows_only_if_the_least_window_is_late() {
+        let cases = [(8_192, 12_287, true), (8_192, 12_288, false), (16_384, 8_192, false)];
+        for (bytes, inflight_bytes, grows) in cases {
+            let mut window = SendWindow { bytes, ..window() };
+            assert!(window.measure(inflight_bytes, 400 * MS));
+            assert_eq!(window.target > 251 * MS, grows, "{inflight_bytes} of {bytes}");
+        }
+    }
 }

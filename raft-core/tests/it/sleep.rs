@@ -3,4 +3,5 @@
 mod contact;
 mod hosts;
 mod promises;
+mod timers;
 mod traps;

@@ -216,3 +216,46 @@ fn the_same_changes_give_the_same_messages() {
     };
     assert!(tell() == tell(), "two runs differ");
 }
+
+#[test]
+fn address_of_the_greatest_length_is_accepted() {
+    let far = Member { address: "x".repeat(Member::ADDRESS_BYTES_MAX), ..incarnated(4, 0) };
+    assert_eq!(Replica::leader_of(3).change_to(&voters(3).with_learner(far)), Ok(()));
+}
+
+#[test]
+fn learners_stay_while_a_new_voter_catches_up() {
+    let mut leader = Replica::leader_in("1 2 3 +4");
+    leader.change("1 2 3 5 +4").unwrap();
+    assert_eq!(leader.in_force(), "1 2 3 +4 +5");
+}
+
+#[test]
+fn configuration_counts_with_its_size_as_uncommitted() {
+    let mut options = Options::new(NodeId(1));
+    // This is the size of a configuration of four members, and of a command of one byte.
+    options.limits.uncommitted_bytes_max = 192 + 65;
+    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    leader.change("1 2 3 +4").unwrap();
+    assert!(leader.node.propose("ab".into()).is_err());
+    leader.propose("a");
+}
+
+#[test]
+fn failed_change_names_the_voter_that_has_not_caught_up() {
+    let options = Options { check_quorum: false, ..Options::new(NodeId(1)) };
+    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    let target = voters(3).with_voter(incarnated(4, 0)).with_voter(Member::new(NodeId(5), ""));
+    leader.change_to(&target).unwrap();
+    leader.acknowledge(&[2, 4]);
+    // The leader appends the incarnation of node 5, and this configuration is never committed.
+    leader.receive(5, rejected(2, id(0, 0)));
+    assert!(!leader.node.configuration_is_committed());
+    leader.persist_all();
+    leader.tick(60_000);
+    let outcome = leader.changes.pop();
+    assert!(
+        matches!(outcome, Some(Err(ChangeFailed::NotCaughtUp { id: NodeId(5), .. }))),
+        "{outcome:?}"
+    );
+}

@@ -164,7 +164,9 @@ fn cancelled_change_leaves_a_silent_learner_unnamed() {
     cluster.at(1).node.hold_change(true);
     cluster.run(500);
     assert_eq!(cluster.at(2).node.configuration().learners(), [incarnated(9, 5)]);
+    let voter = cluster.at(1).peer(2);
     assert!(cluster.at(1).node.cancel_change());
+    assert_eq!(cluster.at(1).peer(2), voter, "the leader forgets only the learner");
     cluster.run(500);
     assert_eq!(cluster.at(2).node.configuration().learners(), [Member::new(NodeId(9), "")]);
 }

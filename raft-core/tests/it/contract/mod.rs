@@ -7,6 +7,8 @@ mod checked_changes;
 mod driver;
 mod effects;
 mod failover;
+mod fetches;
+mod getters;
 mod idle;
 mod limits;
 mod log;

@@ -406,3 +406,59 @@ fn lagging_candidate_lets_unknown_voter_go_first() {
     node.persist_all();
     assert_eq!(node.sent_to(3), [DENIED, GRANTED]);
 }
+
+/// Returns how long it takes until this node starts an election in a new term.
+fn milliseconds_until_campaign(mut node: Replica) -> Option<u64> {
+    let term = node.node.term();
+    (1..2_000).find(|_| {
+        node.tick(1);
+        node.node.term() > term
+    })
+}
+
+#[test]
+fn other_refused_candidates_postpone_no_election() {
+    let (own, other) = (voted(1), voted(2));
+    // Node 2 is a voter, and node 3 is unknown.
+    for (vote, from, last) in [(own, 2, id(1, 2)), (own, 3, id(1, 1)), (other, 3, id(1, 2))] {
+        let start = || {
+            let mut disk = Disk::with_log(voters(2), &[1], 2, 0);
+            disk.hard_state.vote = Some(vote);
+            Replica::start(no_pre_vote(), disk)
+        };
+        let mut node = start();
+        node.receive(from, Message::RequestVote { last, transfer: false });
+        assert_eq!(node.sent_to(from), [DENIED]);
+        assert_eq!(milliseconds_until_campaign(node), milliseconds_until_campaign(start()));
+    }
+}
+
+#[test]
+fn late_refusal_does_not_take_back_a_vote() {
+    let mut node = Replica::candidate_in("1 2 3 4 5");
+    node.receive(2, GRANTED);
+    node.receive(2, DENIED);
+    node.receive(3, GRANTED);
+    assert_eq!(node.node.role(), Role::Leader);
+}
+
+/// If both rivals gave up their pre-votes, neither would ask for votes.
+#[test]
+fn preferred_rival_goes_on_after_it_grants_a_pre_vote() {
+    let mut node = Replica::first_in(3, "1 2 3");
+    node.time_out();
+    node.tick(100);
+    node.take_sent();
+    node.receive_in(0, 2, Message::PreVote { campaign: Term(1), last: id(0, 0) });
+    let grant = Message::PreVoteResponse { campaign: Term(1), granted: true };
+    assert!(node.sent_to(2).contains(&grant));
+    assert_eq!(node.node.role(), Role::PreCandidate);
+}
+
+/// Other nodes ignore messages of the greatest term.
+#[test]
+fn node_does_not_campaign_for_the_greatest_term() {
+    let mut node = Replica::with_log(&[], u64::MAX - 1, 0);
+    node.tick(10_000);
+    assert_eq!(node.node.role(), Role::Follower);
+}

@@ -189,3 +189,14 @@ fn leader_readmits_all_followers_if_all_forget() {
     cluster.run(10_000);
     assert!((1..=3).all(|id| cluster.at(id).applied_ids().contains(&command)));
 }
+
+/// A later leader may replace the repaired entries by older ones, since they were not committed.
+#[test]
+fn loss_is_over_once_the_repaired_log_is_durable() {
+    let mut node = Replica::with_log(&[1], 3, 0);
+    node.node.set_lost(id(2, 3));
+    node.receive(2, append(id(1, 1), entries(1, &[2, 2]), 0));
+    node.persist_all();
+    node.receive_in(4, 3, append(id(1, 1), entries(1, &[1]), 0));
+    assert_eq!((node.node.last(), node.node.lost()), (id(1, 2), None));
+}

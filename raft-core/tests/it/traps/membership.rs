@@ -532,3 +532,27 @@ fn learner_with_the_whole_log_becomes_a_voter_at_once() {
     leader.change("1 2 3").unwrap();
     assert_eq!(leader.in_force(), "1 2 3 <1 <2");
 }
+
+/// The other nodes may have only the first of the two entries, and then need this node.
+#[test]
+fn voter_of_an_uncommitted_configuration_in_between_campaigns() {
+    let mut node = Replica::first_in(1, "2 3 +1");
+    let changes = vec![change_entry(1, 1, "1 2 3"), change_entry(1, 2, "2 3")];
+    node.receive_in(1, 2, append(id(0, 0), changes, 0));
+    node.persist_all();
+    node.time_out();
+    assert_eq!(node.node.role(), Role::PreCandidate);
+}
+
+/// The change waits for the commit of the leader's first entry, which may need the replaced voter.
+#[test]
+fn waiting_change_does_not_keep_a_stranded_learner() {
+    let stranded = Configuration::of_members(voters(3).voters().to_vec(), [], [incarnated(3, 7)]);
+    let options = Options { pre_vote: false, ..Options::new(NodeId(1)) };
+    let mut node = Replica::start(options, Disk::empty(stranded));
+    node.time_out();
+    node.persist_all();
+    node.node.step(Input::Receive(envelope(NodeId(2), NodeId(1), node.node.term(), GRANTED)));
+    node.change("1 2").unwrap();
+    assert_eq!(node.in_force(), "1 2 3");
+}

@@ -3,6 +3,7 @@
 //! the fault breaks. It also names the source. The sources: "paper" is the extended Raft paper,
 //! "diss." Ongaro's dissertation.
 
+mod abstentions;
 mod early_apply;
 mod elections;
 mod incarnations;

@@ -447,3 +447,14 @@ fn peer_that_lacks_nothing_is_not_probed() {
     assert_eq!(leader.appends_to(2), [[2], [3]]);
     assert_eq!(leader.peer(2).replication, Replication::Replicate);
 }
+
+#[test]
+fn truncation_keeps_the_unwritten_entries_before_it() {
+    let mut follower = Replica::first_of(3);
+    // The write of the new term keeps the disk busy.
+    follower.receive_in(1, 2, heartbeat(0, 1));
+    follower.receive(2, append(id(0, 0), entries(0, &[1, 1, 1]), 0));
+    follower.receive_in(2, 3, append(id(1, 2), entries(2, &[2]), 0));
+    follower.persist_all();
+    assert_eq!(follower.disk.entries, entries(0, &[1, 1, 2]));
+}

@@ -1,7 +1,7 @@
 //! Tests the vote limits of a node on an old copy of its disk. The node must not vote twice in a
 //! term, or help to elect a leader that lacks the entries that it has forgotten (diss. §11.7.2).
 
-use raft_core::{Configuration, EntryId, LogIndex, Message, NodeId, Options, Role, Term};
+use raft_core::{Configuration, EntryId, Lease, LogIndex, Message, NodeId, Options, Role, Term};
 
 use crate::harness::*;
 
@@ -68,4 +68,28 @@ fn former_sole_voter_remembers_its_leader() {
     node.receive_in(4, 2, heartbeat(0, 1));
     node.tick(1);
     assert_eq!(node.node.leader(), Some(NodeId(2)));
+}
+
+#[test]
+fn vote_limit_that_the_log_reaches_ends_no_campaign() {
+    let mut node = Replica::with_log(&[1], 2, 0);
+    node.time_out();
+    node.node.set_vote_limit(id(1, 1), LogIndex(1));
+    assert_eq!(node.node.role(), Role::PreCandidate);
+}
+
+/// A disk without a term looks as if its node had never promised a lease to a leader.
+#[test]
+fn node_that_seemed_new_honours_leases_after_a_skipped_term() {
+    let options = Options { lease: Some(Lease { clock_drift_ppm: 0 }), ..Options::new(NodeId(1)) };
+    let mut node = Replica::start(options, Disk::empty(voters(3)));
+    node.node.skip_term(Term(5));
+    assert_eq!(node.node.term(), Term(5));
+    let campaign = Term(6);
+    for granted in [false, true] {
+        node.take_sent();
+        node.receive(2, Message::PreVote { campaign, last: id(5, 9) });
+        assert_eq!(node.sent_to(2), [Message::PreVoteResponse { campaign, granted }]);
+        node.tick(500);
+    }
 }

@@ -169,3 +169,24 @@ fn leader_with_a_slow_disk_does_not_step_down() {
     alone.tick(600_000);
     assert_eq!(alone.node.role(), Role::Leader);
 }
+
+/// The leader is the only new voter, but the old voters can still elect another one.
+#[test]
+fn stalled_leader_of_a_joint_configuration_steps_down() {
+    let options = Options { check_quorum: false, ..Options::new(NodeId(1)) };
+    let mut leader = Replica::leader(options, Disk::empty(voters(3)));
+    leader.change("1").unwrap();
+    leader.tick(5_000);
+    assert_eq!(leader.node.role(), Role::Follower);
+}
+
+#[test]
+fn transfer_begins_when_a_write_takes_an_election_timeout() {
+    let mut leader = Replica::leader_of(3);
+    leader.propose("stalled");
+    leader.tick(400);
+    leader.receive(2, accepted(2));
+    assert_eq!(leader.node.transferring(), None);
+    leader.tick(100);
+    assert_eq!(leader.node.transferring(), Some(NodeId(2)));
+}

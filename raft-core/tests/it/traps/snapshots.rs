@@ -255,3 +255,20 @@ fn a_snapshot_that_takes_a_minute_to_send_causes_no_election() {
     cluster.run(300);
     assert_eq!(cluster.at(3).node.commit(), LogIndex(2));
 }
+
+#[test]
+fn late_report_of_an_older_own_snapshot_is_ignored() {
+    let mut node = Replica::first_of(3);
+    node.receive_in(1, 2, append(id(0, 0), entries(0, &[1, 1, 1]), 3));
+    node.persist_all();
+    node.take_snapshot(3);
+    node.take_snapshot(2);
+    assert_eq!(node.node.status().snapshot, id(1, 3));
+}
+
+#[test]
+fn leader_refuses_a_snapshot_that_its_log_lacks() {
+    let mut leader = Replica::leader_of(3);
+    leader.receive_snapshot(id(1, 5));
+    assert_eq!((leader.node.last(), leader.node.counters().snapshots_refused), (id(1, 1), 1));
+}
