@@ -167,9 +167,13 @@ fn commands_do_not_report_a_refusal_as_silence() {
             assert!(!ran.stderr.contains(wrong), "{ran:?}");
         }
     };
-    for command in commands {
-        names_refusal(&run(&[command, &["--cluster", &list, "--tls", &tls]].concat()));
-    }
+    // Some of the commands try for several seconds, so all of them run at the same time.
+    std::thread::scope(|scope| {
+        for command in commands {
+            let args = [command, &["--cluster", &list, "--tls", &tls]].concat();
+            scope.spawn(move || names_refusal(&run(&args)));
+        }
+    });
     let first = cluster.data(1).display().to_string();
     names_refusal(&run(&["backup", "--data", &first, "--to", &backup, "--tls", &tls]).ok());
 

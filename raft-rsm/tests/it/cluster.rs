@@ -33,6 +33,8 @@ const STEP: Duration = Duration::from_millis(2);
 
 /// The default election timeout of the tests.
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
+/// An election timeout that is much longer than a test, also on a busy machine.
+pub(crate) const LONG_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Turns each function into two tests, one for each runtime.
@@ -481,6 +483,14 @@ impl Cluster {
             leader.is_some()
         });
         leader.expect("just seen")
+    }
+
+    /// Like [`Cluster::leader_of`], but never puts the clock ahead, which could cause an election.
+    pub(crate) fn successor_among(&self, ids: &[NodeId]) -> NodeId {
+        self.eventually("a successor", || {
+            ids.iter().any(|id| self.status(*id).role == Role::Leader)
+        });
+        self.leader_of(ids)
     }
 
     pub(crate) fn leader(&self) -> NodeId {

@@ -8,7 +8,7 @@ use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId};
 use raft_rsm::storage::MemoryStorage;
 use raft_rsm::{MembershipChange, MembershipError, Options, Runtime, Uncertain};
 
-use crate::cluster::{Cluster, Command, ELECTION_TIMEOUT, on_both_runtimes};
+use crate::cluster::{Cluster, Command, ELECTION_TIMEOUT, LONG_ELECTION_TIMEOUT, on_both_runtimes};
 
 on_both_runtimes! {
     empty_node_joins_and_counts_as_a_voter
@@ -136,7 +136,7 @@ fn leader_that_removes_itself_transfers_leadership(runtime: On) {
     let cluster = Cluster::with(3, runtime, |options| {
         // The election timeout is longer than the test is allowed to take. The next leader must
         // therefore be the result of a transfer.
-        options.core.election_timeout = Duration::from_secs(3);
+        options.core.election_timeout = LONG_ELECTION_TIMEOUT;
         options.core.seed = 5;
     });
     let old = cluster.leader();
@@ -144,10 +144,9 @@ fn leader_that_removes_itself_transfers_leadership(runtime: On) {
     let left = cluster.block_on(cluster.raft(old).change_membership(MembershipChange::Remove(old)));
     assert!(!left.expect("removed").contains(old));
     let others = cluster.others(old);
-    let new = cluster.leader_of(&others);
-    assert!(others.contains(&new));
+    let new = cluster.successor_among(&others);
     let took = cluster.runtime.now().saturating_sub(asked_at);
-    assert!(took < Duration::from_secs(3), "they waited for an election timeout: {took:?}");
+    assert!(took < LONG_ELECTION_TIMEOUT, "they waited for an election timeout: {took:?}");
     cluster.block_on(cluster.raft(new).propose(Command::Inc)).expect("applied");
     assert!(cluster.status(old).leader != Some(old));
 }

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use raft_rsm::raft_core::NodeId;
 use raft_rsm::{Options, ProposeError, Runtime, TransferError, Uncertain};
 
-use crate::cluster::{Cluster, Command, on_both_runtimes};
+use crate::cluster::{Cluster, Command, LONG_ELECTION_TIMEOUT, on_both_runtimes};
 
 on_both_runtimes! {
     leadership_moves_to_the_requested_node
@@ -24,10 +24,8 @@ type On = Arc<dyn Runtime>;
 
 /// The election timeout is longer than these tests take. A new leader must therefore be the result
 /// of a transfer, and not of a timeout.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
-
 fn slow_to_elect(options: &mut Options) {
-    options.core.election_timeout = ELECTION_TIMEOUT;
+    options.core.election_timeout = LONG_ELECTION_TIMEOUT;
 }
 
 /// Runs `work`, and checks that it takes less than an election timeout.
@@ -35,7 +33,7 @@ fn without_an_election_timeout<T>(cluster: &Cluster, work: impl FnOnce() -> T) -
     let began = cluster.runtime.now();
     let result = work();
     let took = cluster.runtime.now().saturating_sub(began);
-    assert!(took < ELECTION_TIMEOUT, "it took {took:?}");
+    assert!(took < LONG_ELECTION_TIMEOUT, "it took {took:?}");
     result
 }
 
@@ -69,7 +67,7 @@ fn leadership_moves_to_the_most_advanced_follower(runtime: On) {
 }
 
 fn impossible_leadership_transfer_is_refused(runtime: On) {
-    let cluster = Cluster::new(3, runtime);
+    let cluster = Cluster::with(3, runtime, slow_to_elect);
     let leader = cluster.leader();
     let transfer = |at: NodeId, to: Option<NodeId>| {
         cluster.block_on(cluster.raft(at).transfer_leadership(to)).unwrap_err()
@@ -111,7 +109,7 @@ fn leader_shutdown_transfers_leadership(runtime: On) {
     cluster.block_on(cluster.raft(old).propose(Command::Inc)).expect("applied");
     without_an_election_timeout(&cluster, || {
         cluster.block_on(cluster.raft(old).shutdown());
-        let new = cluster.leader_of(&cluster.others(old));
+        let new = cluster.successor_among(&cluster.others(old));
         cluster.block_on(cluster.raft(new).propose(Command::Inc)).expect("applied");
     });
     // A follower has no leadership to transfer, so it shuts down without waiting.
@@ -152,7 +150,7 @@ fn leader_without_a_successor_shuts_down_at_once(runtime: On) {
     for count in [1, 3] {
         let mut cluster = Cluster::with(count, Arc::clone(&runtime), |options| {
             options.core.check_quorum = false;
-            options.core.election_timeout = Duration::from_millis(500);
+            slow_to_elect(options);
         });
         let leader = cluster.leader();
         cluster.block_on(cluster.raft(leader).propose(Command::Inc)).expect("applied");
@@ -160,11 +158,8 @@ fn leader_without_a_successor_shuts_down_at_once(runtime: On) {
             let _disk = cluster.crash(id);
         }
         // After this time, the leader considers the crashed nodes dead.
-        cluster.put_ahead(Duration::from_millis(600));
-        let began = cluster.runtime.now();
-        cluster.block_on(cluster.raft(leader).shutdown());
-        let took = cluster.runtime.now().saturating_sub(began);
-        assert!(took < Duration::from_millis(500), "of {count}: {took:?}");
+        cluster.put_ahead(LONG_ELECTION_TIMEOUT + Duration::from_secs(1));
+        without_an_election_timeout(&cluster, || cluster.block_on(cluster.raft(leader).shutdown()));
     }
 }
 

@@ -56,7 +56,7 @@ pub(super) fn write_once(chaos: &Chaos) -> Vec<String> {
 
 async fn write(chaos: &Chaos, clerk: Clerk, number: u32) -> Vec<String> {
     let mut written = Vec::new();
-    while chaos.goes_on() {
+    while chaos.wants_more_than(written.len()) {
         let key = format!("once/{number}/{}", written.len());
         let write = Write::Put { key: key.clone(), value: Bytes::from("v"), lease: None };
         let transaction = Transaction { conditions: Vec::new(), writes: vec![write] };

@@ -129,7 +129,7 @@ fn ended(answer: &Response, is_read: bool) -> Ended<Reply<String>> {
 pub(super) fn write_once(chaos: &Chaos, number: u32) -> Vec<String> {
     let mut nodes = Nodes { next: usize::try_from(number).unwrap() };
     let mut written = Vec::new();
-    while chaos.goes_on() {
+    while chaos.wants_more_than(written.len()) {
         let name = format!("{number}-{}", written.len());
         let path = format!("/v1/kv/once%2F{name}");
         let begun = Instant::now();

@@ -281,7 +281,7 @@ impl Load {
                 while !is_stopped.load(Relaxed) {
                     block_on(client.propose(&String::new())).unwrap();
                     answered.fetch_add(1, Relaxed);
-                    thread::sleep(Duration::from_millis(1));
+                    thread::sleep(Duration::from_millis(5));
                 }
             }));
         }
