@@ -132,7 +132,7 @@ fn upgrade_from_0_1_2_and_back_serves_both_clients() {
     upgrade_and_return("0.1.2", "2");
 }
 
-/// The current program runs beside two releases, and then beside the first and the latest one. Each
+/// Each cluster has one node of the current program, and nodes of two different releases. Each
 /// program leads while the nodes compare their checksums at least twice.
 #[test]
 #[ignore = "it needs a program that .ci/released builds"]
