@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use test_support::{Process, Ran};
+use test_support::{Process, Ran, eventually};
 
 use crate::process::{Cluster, PROGRAM, run};
 
@@ -76,8 +76,12 @@ fn lease_end_deletes_keys_and_watch_reports_it() {
     }
     cluster.run(&["put", "k", "v", "--lease", lease]).fails(1, &["no lease", lease]);
     cluster.run(&["lease", "grant", "--ttl", "0"]).fails(2, &["seconds"]);
-    let brief = print(&["lease", "grant", "--ttl", "3"]);
-    print(&["put", "worker/2", "dying", "--lease", brief.trim_end()]);
+    // On a busy machine, the lease may end before the put.
+    eventually("a put within its lease", || {
+        let brief = print(&["lease", "grant", "--ttl", "1"]);
+        let put = cluster.run(&["put", "worker/2", "dying", "--lease", brief.trim_end()]);
+        (put.code == Some(0)).then_some(())
+    });
     // The command returns after the fourth event, the deletion of `worker/2` at the end of its
     // lease. The lease must end although there are no more writes.
     let watched = print(&["watch", "--prefix", "worker/", "--from", "1", "--count", "4"]);

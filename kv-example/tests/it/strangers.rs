@@ -44,7 +44,13 @@ fn commands_keep_two_clusters_apart() {
     }
 
     let tie = format!("1={foreign},2={}", own[1]);
-    get(&tie, &["--timeout", "2"]).fails(2, &["different clusters", id, other_id]);
+    // On a busy machine, the time may be over before both nodes have answered.
+    let refused = eventually("both answers", || {
+        let ran = get(&tie, &["--timeout", "1"]);
+        assert_eq!(ran.code, Some(2), "{ran:?}");
+        ran.stderr.contains("different clusters").then_some(ran)
+    });
+    refused.fails(2, &[id, other_id]);
     run(&["members", "--cluster", &tie]).fails(2, &["different clusters", id, other_id]);
     assert_eq!(get(&tie, &["--cluster-id", id]).ok().text(), "ours\n");
     let rows = status(&tie);

@@ -142,10 +142,10 @@ fn lose_the_lease(nodes: &Nodes, running: &Process) {
 #[test]
 #[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn command_is_terminated_then_killed_on_lost_lease() {
-    for trap in ["echo told >> told; exit 0", ""] {
+    for (trap, grace) in [("echo told >> told; exit 0", "1h"), ("", "100ms")] {
         let nodes = Nodes::start();
         let script = format!("trap '{trap}' TERM; echo > started; while :; do sleep 0.05; done");
-        let running = nodes.begin(&["--ttl", "1s", "--grace", "500ms"], &script);
+        let running = nodes.begin(&["--ttl", "1s", "--grace", grace], &script);
         nodes.wait_for("started");
         lose_the_lease(&nodes, &running);
         let ran = running.end();

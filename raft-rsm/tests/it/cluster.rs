@@ -37,6 +37,13 @@ pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
 pub(crate) const LONG_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
+/// With these options, a new leader must be the result of a transfer, and not of a timeout.
+pub(crate) fn slow_to_elect(options: &mut Options) {
+    options.core.election_timeout = LONG_ELECTION_TIMEOUT;
+    options.core.write_stall_max = LONG_ELECTION_TIMEOUT;
+    options.request_timeout = 2 * LONG_ELECTION_TIMEOUT;
+}
+
 /// Turns each function into two tests, one for each runtime.
 macro_rules! on_both_runtimes {
     ($($(#[$attribute:meta])* $name:ident)*) => {

@@ -8,7 +8,9 @@ use raft_rsm::raft_core::{Configuration, Incarnation, Member, NodeId};
 use raft_rsm::storage::MemoryStorage;
 use raft_rsm::{MembershipChange, MembershipError, Options, Runtime, Uncertain};
 
-use crate::cluster::{Cluster, Command, ELECTION_TIMEOUT, LONG_ELECTION_TIMEOUT, on_both_runtimes};
+use crate::cluster::{
+    Cluster, Command, ELECTION_TIMEOUT, LONG_ELECTION_TIMEOUT, on_both_runtimes, slow_to_elect,
+};
 
 on_both_runtimes! {
     empty_node_joins_and_counts_as_a_voter
@@ -134,9 +136,7 @@ fn removed_follower_learns_of_its_removal(runtime: On) {
 
 fn leader_that_removes_itself_transfers_leadership(runtime: On) {
     let cluster = Cluster::with(3, runtime, |options| {
-        // The election timeout is longer than the test is allowed to take. The next leader must
-        // therefore be the result of a transfer.
-        options.core.election_timeout = LONG_ELECTION_TIMEOUT;
+        slow_to_elect(options);
         options.core.seed = 5;
     });
     let old = cluster.leader();

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use raft_rsm::raft_core::NodeId;
-use raft_rsm::{Options, ProposeError, Runtime, TransferError, Uncertain};
+use raft_rsm::{ProposeError, Runtime, TransferError, Uncertain};
 
-use crate::cluster::{Cluster, Command, LONG_ELECTION_TIMEOUT, on_both_runtimes};
+use crate::cluster::{Cluster, Command, LONG_ELECTION_TIMEOUT, on_both_runtimes, slow_to_elect};
 
 on_both_runtimes! {
     leadership_moves_to_the_requested_node
@@ -21,12 +21,6 @@ on_both_runtimes! {
 }
 
 type On = Arc<dyn Runtime>;
-
-/// The election timeout is longer than these tests take. A new leader must therefore be the result
-/// of a transfer, and not of a timeout.
-fn slow_to_elect(options: &mut Options) {
-    options.core.election_timeout = LONG_ELECTION_TIMEOUT;
-}
 
 /// Runs `work`, and checks that it takes less than an election timeout.
 fn without_an_election_timeout<T>(cluster: &Cluster, work: impl FnOnce() -> T) -> T {
@@ -83,7 +77,7 @@ fn impossible_leadership_transfer_is_refused(runtime: On) {
 }
 
 fn leadership_transfer_to_unreachable_node_times_out(runtime: On) {
-    let cluster = Cluster::new(3, runtime);
+    let cluster = Cluster::with(3, runtime, slow_to_elect);
     let leader = cluster.leader();
     let to = cluster.others(leader)[0];
     cluster.network.isolate(to);
@@ -98,7 +92,10 @@ fn leadership_transfer_to_unreachable_node_times_out(runtime: On) {
     // During the transfer, the leader refuses proposals and names its successor.
     let refused = cluster.block_on(raft.propose(Command::Dec));
     assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(to) }));
-    assert_eq!(cluster.block_on(first).expect("answered"), Err(TransferError::TimedOut { to }));
+    assert_eq!(
+        cluster.as_time_flies(first).expect("answered"),
+        Err(TransferError::TimedOut { to })
+    );
     assert_eq!(cluster.block_on(raft.propose(Command::Inc)), Ok(1));
     assert_eq!(cluster.status(leader).transferring, None);
 }
