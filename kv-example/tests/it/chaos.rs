@@ -9,6 +9,7 @@ mod binary;
 mod http;
 
 use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ const READERS_AND_WRITERS: u32 = 14;
 const ONCE: u32 = 6;
 /// The number of keys for readers and writers. It is small, so that clients use the same keys.
 const KEYS: u32 = 8;
-/// All clients together must get this many answers for each second of a test.
+/// The faults go on until the clients have had this many answers for each second of a test.
 const ANSWERS_PER_SECOND: u64 = 17;
 
 type Told = History<Request<String, String>, Reply<String>>;
@@ -113,18 +114,17 @@ impl Chaos {
     fn run<T>(&self, clients: impl FnOnce(&Chaos) -> T) -> T {
         std::thread::scope(|scope| {
             scope.spawn(|| self.disturb());
-            let result = clients(self);
+            let result = catch_unwind(AssertUnwindSafe(|| clients(self)));
             self.over.store(true, Ordering::SeqCst);
-            result
+            result.unwrap_or_else(|panic| resume_unwind(panic))
         })
     }
 
-    /// Kills and pauses the leader in turn. All nodes run again when this function returns, so that
-    /// the clients can finish.
+    /// Kills and pauses the leader in turn. All nodes run again when this function returns.
     fn disturb(&self) {
         const AWAY: Duration = Duration::from_millis(700);
         const QUIET: Duration = Duration::from_millis(1_000);
-        while self.goes_on() && !self.over.load(Ordering::SeqCst) {
+        while !self.over.load(Ordering::SeqCst) {
             let leader = self.cluster().leader();
             if self.kills.load(Ordering::SeqCst) <= self.stops.load(Ordering::SeqCst) {
                 self.cluster().kill(leader);

@@ -161,7 +161,7 @@ fn leader_without_a_successor_shuts_down_at_once(runtime: On) {
 }
 
 fn leader_shutdown_limits_its_wait_for_a_successor(runtime: On) {
-    let cluster = Cluster::new(3, runtime);
+    let cluster = Cluster::with(3, runtime, slow_to_elect);
     let leader = cluster.leader();
     cluster.block_on(cluster.raft(leader).propose(Command::Inc)).expect("applied");
     // For a while, the leader still considers the other nodes alive, and waits for one of them to
@@ -175,9 +175,9 @@ fn leader_shutdown_limits_its_wait_for_a_successor(runtime: On) {
     });
     cluster.eventually("its entry", || cluster.status(leader).last > last);
     let began = cluster.runtime.now();
-    cluster.block_on(raft.shutdown());
+    cluster.as_time_flies(raft.shutdown());
     let took = cluster.runtime.now().saturating_sub(began);
-    assert!(took < Duration::from_secs(2), "it waited for {took:?}");
+    assert!(took < 2 * LONG_ELECTION_TIMEOUT, "it waited for {took:?}");
     let answer = cluster.block_on(pending).expect("answered");
     assert_eq!(answer, Err(ProposeError::Maybe(Uncertain::Stopped)));
 }

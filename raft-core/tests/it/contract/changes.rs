@@ -259,3 +259,40 @@ fn failed_change_names_the_voter_that_has_not_caught_up() {
         "{outcome:?}"
     );
 }
+
+fn leader_without_check_quorum(configuration: Configuration) -> Replica {
+    let options = Options { check_quorum: false, ..Options::new(NodeId(1)) };
+    let mut leader = Replica::start(options, Disk::empty(configuration));
+    leader.elect();
+    leader.acknowledge(&[2]);
+    leader.acknowledge(&[2]);
+    leader
+}
+
+#[test]
+fn change_fails_at_its_deadline() {
+    let mut unheard = leader_without_check_quorum(unnamed(&[1, 2, 3]));
+    unheard.change_to(&unheard.node.configuration().with_voter(incarnated(3, 7))).unwrap();
+    let mut unanswered = leader_without_check_quorum(voters(3));
+    unanswered.node.change_membership_checked(&voters(2)).unwrap();
+    unanswered.drain();
+    for (mut leader, deadline_ms) in [(unheard, 60_000), (unanswered, 1_000)] {
+        leader.persist_all();
+        leader.tick(deadline_ms - 100);
+        assert_eq!(leader.changes, []);
+        leader.tick(100);
+        assert!(matches!(leader.changes[..], [Err(_)]), "{:?}", leader.changes);
+    }
+}
+
+#[test]
+fn leader_gives_up_a_removed_node_after_four_timeouts() {
+    let mut leader = leader_without_check_quorum(configuration("1 2 +3"));
+    leader.change("1 2").unwrap();
+    leader.acknowledge(&[2]);
+    for (milliseconds, is_sent) in [(1_900, true), (100, false)] {
+        leader.take_sent();
+        leader.tick(milliseconds);
+        assert_eq!(leader.last_round(3).is_some(), is_sent);
+    }
+}
