@@ -14,6 +14,7 @@ use raft_rsm::{
     Client, ClientError, ClientOptions, Consistency, MembershipChange, MembershipError, Runtime,
     TransferError,
 };
+use test_support::eventually;
 
 use crate::cluster::{Cluster, Command, Counter, on_both_runtimes};
 
@@ -127,9 +128,12 @@ fn client_without_a_leader_fails_at_its_deadline(runtime: On) {
         cluster.others(leader).into_iter().map(|id| (id, cluster.crash(id))).collect();
     cluster.loses_its_leader(leader);
     let (client, _) = lossy(&cluster, 0, Duration::from_millis(300));
-    let error = cluster.as_time_flies(client.propose(&Command::Dec)).unwrap_err();
+    // If the deadline passes during an attempt, the client cannot know that this attempt has failed.
+    let error = eventually("a deadline between two attempts", || {
+        let error = cluster.as_time_flies(client.propose(&Command::Dec)).unwrap_err();
+        (!error.may_take_effect()).then_some(error)
+    });
     assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
-    assert!(!error.may_take_effect());
     assert!(cluster.as_time_flies(client.query(&())).is_err());
     for (id, disk) in disks {
         cluster.restart(id, disk);

@@ -29,7 +29,7 @@ use crate::runtime_ahead::Ahead;
 const HANG_GUARD: Duration = Duration::from_secs(60);
 
 /// The pause between two checks of a condition.
-const STEP: Duration = Duration::from_millis(2);
+const STEP: Duration = Duration::from_millis(1);
 
 /// The default election timeout of the tests.
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);

@@ -1,14 +1,14 @@
 //! Linearizable queries on leaders and followers, lease queries and stale queries.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::join_all;
 use raft_rsm::raft_core::{Lease, NodeId};
 use raft_rsm::transport::memory::Faults;
 use raft_rsm::{Consistency, Options, QueryError, Runtime};
 
-use crate::cluster::{Cluster, Command, on_both_runtimes};
+use crate::cluster::{Cluster, Command, on_both_runtimes, slow_to_elect};
 
 on_both_runtimes! {
     linearizable_query_on_any_node_sees_answered_commands
@@ -127,12 +127,12 @@ fn pending_follower_queries_end_after_a_leader_crash(runtime: On) {
 
 fn many_queries_share_few_rounds_of_heartbeats(runtime: On) {
     const QUERIES: usize = 20_000;
-    let cluster = Cluster::new(3, runtime);
+    let cluster = Cluster::with(3, runtime, slow_to_elect);
     let leader = cluster.leader();
     // On this link, the rounds begin at least a millisecond apart, however slowly the queries arrive.
     let delay = Duration::from_millis(1);
     cluster.network.set_faults(Faults { delay: delay..2 * delay, ..Faults::none() });
-    let (began, before) = (Instant::now(), cluster.network.counters(leader).packets_out);
+    let (began, before) = (cluster.runtime.now(), cluster.network.counters(leader).packets_out);
     let raft = cluster.raft(leader).clone();
     let asked = cluster.in_background(async move {
         // Some queries are asked while a round of heartbeats is already in progress.
@@ -141,7 +141,7 @@ fn many_queries_share_few_rounds_of_heartbeats(runtime: On) {
     let answers = cluster.block_on(asked).expect("answered");
     assert!(answers.iter().all(|answer| *answer == Ok(0)));
     let packets = cluster.network.counters(leader).packets_out - before;
-    let millis = began.elapsed().as_millis();
+    let millis = (cluster.runtime.now() - began).as_millis();
     assert!(u128::from(packets) <= 3 * millis + 10, "{packets} packets in {millis} ms");
 }
 

@@ -10,13 +10,16 @@ use raft_rsm::{MembershipChange, Options};
 use crate::cluster::{Cluster, Command};
 
 /// The log of this process, which includes the clusters of all tests that run at the same time.
-static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+static LOG: Mutex<Vec<Arc<str>>> = Mutex::new(Vec::new());
 
 struct Recorder;
 
 impl Write for Recorder {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        LOG.lock().unwrap().write(bytes)
+        // The subscriber writes whole lines. The space also ends the last field of a line.
+        let text = String::from_utf8_lossy(bytes);
+        LOG.lock().unwrap().extend(text.lines().map(|line| format!("{line} ").into()));
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -31,10 +34,9 @@ pub(crate) fn record_logs() {
 
 /// Returns whether a line contains all of these texts.
 pub(crate) fn has_line(texts: &[&str]) -> bool {
-    let log = String::from_utf8_lossy(&LOG.lock().unwrap()).into_owned();
-    // The space also ends the last field of a line.
-    let mut lines = log.lines().map(|line| format!("{line} "));
-    lines.any(|line| texts.iter().all(|text| line.contains(text)))
+    // The search must not hold the lock, for which the nodes of all tests would wait.
+    let lines = LOG.lock().unwrap().clone();
+    lines.iter().rev().any(|line| texts.iter().all(|text| line.contains(text)))
 }
 
 fn wait_for_line(cluster: &Cluster, texts: &[&str]) {

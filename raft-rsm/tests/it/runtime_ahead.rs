@@ -1,5 +1,5 @@
 //! A runtime with a clock that can be put ahead, so that tests need not wait for an election
-//! timeout.
+//! timeout. Otherwise the clock runs slowly, so that a busy machine does not cause timeouts.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -12,7 +12,10 @@ use futures::future::BoxFuture;
 use raft_rsm::Runtime;
 use raft_rsm::runtime::ThreadRuntime;
 
-/// Wraps another runtime. Its clock runs like the clock of that runtime, and jumps on request.
+/// The clock needs this many real seconds for one of its own.
+const SLOWDOWN: u32 = 4;
+
+/// Wraps another runtime. Its clock follows the clock of that runtime, and jumps on request.
 pub(crate) struct Ahead {
     inner: Arc<dyn Runtime>,
     state: Arc<Mutex<State>>,
@@ -25,6 +28,12 @@ struct State {
     /// The wakers of the sleeping tasks, by the time at which to wake them.
     sleepers: BTreeMap<(Duration, u64), Waker>,
     last_id: u64,
+}
+
+impl State {
+    fn now(&self, inner: &dyn Runtime) -> Duration {
+        inner.now() / SLOWDOWN + self.ahead
+    }
 }
 
 impl Ahead {
@@ -42,7 +51,7 @@ impl Ahead {
         let due = {
             let mut state = self.state.lock().unwrap();
             state.ahead += by;
-            let now = self.inner.now() + state.ahead;
+            let now = state.now(&*self.inner);
             let later = state.sleepers.split_off(&(now, u64::MAX));
             std::mem::replace(&mut state.sleepers, later)
         };
@@ -61,17 +70,17 @@ impl Runtime for Ahead {
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         let (inner, state) = (Arc::clone(&self.inner), Arc::clone(&self.state));
-        let mut slept = inner.sleep(duration);
+        let mut slept = inner.sleep(duration.saturating_mul(SLOWDOWN));
         let sleeper = {
             let mut locked = self.state.lock().unwrap();
             locked.last_id += 1;
-            let wake_at = (inner.now() + locked.ahead).saturating_add(duration);
+            let wake_at = locked.now(&*inner).saturating_add(duration);
             Sleeper { state, key: (wake_at, locked.last_id) }
         };
         let passed = poll_fn(move |cx| {
             {
                 let mut state = sleeper.state.lock().unwrap();
-                if inner.now() + state.ahead >= sleeper.key.0 {
+                if state.now(&*inner) >= sleeper.key.0 {
                     return Poll::Ready(());
                 }
                 state.sleepers.insert(sleeper.key, cx.waker().clone());
@@ -84,8 +93,7 @@ impl Runtime for Ahead {
     fn now(&self) -> Duration {
         // The inner clock is read under the lock of `ahead`. Otherwise `put_ahead` could run
         // between the two reads, and this clock could go back.
-        let state = self.state.lock().unwrap();
-        self.inner.now() + state.ahead
+        self.state.lock().unwrap().now(&*self.inner)
     }
 
     fn counts_suspension(&self) -> bool {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_rsm::raft_core::Member;
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::transport::{Connector, TcpConnector, TcpLimits};
+use raft_rsm::transport::{Connector, TcpConnector};
 use raft_rsm::{Incarnation, NodeId, ProposeError, QueryError, StopReason, block_on};
 
-use super::harness::{Authority, Harness, PATIENCE, Sockets, eventually};
+use super::harness::{Authority, Harness, PATIENCE, Sockets, eventually, patient_limits};
 
 on_both_transports! {
     nodes_start_one_after_the_other_and_replace_a_lost_disk
@@ -79,7 +79,7 @@ fn node_cannot_rejoin_in_the_name_of_another(sockets: Sockets) {
     let harness = Harness::new(sockets, 1, 1);
     let asks = |owner: &str, id| {
         let (nodes, runtime) = (harness.cluster.clone(), ThreadRuntime::new());
-        let (limits, tls) = (TcpLimits::default(), harness.tls(owner));
+        let (limits, tls) = (patient_limits(), harness.tls(owner));
         let connector = TcpConnector::with_tls(nodes, None, limits, tls, Arc::new(runtime));
         let member = Member::of_incarnation(NodeId(id), Incarnation(7), "h:1");
         let request = postcard::to_extend(&member, vec![1, 14]).unwrap();

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::transport::{Connector, TcpConnector, TcpLimits};
+use raft_rsm::transport::{Connector, TcpConnector};
 use raft_rsm::{Access, NodeId, Principal, ProposeError, Role, block_on};
 
-use super::harness::{Harness, PATIENCE, Sockets};
+use super::harness::{Harness, PATIENCE, Sockets, patient_limits};
 
 on_both_transports! {
     forwarded_command_has_the_rights_of_its_client
@@ -39,7 +39,7 @@ fn leader_checks_the_node_and_the_original_client(sockets: Sockets) {
     let forward = |owner: &str, name: &str, role: &str| {
         let (nodes, runtime) = (harness.cluster.clone(), Arc::new(ThreadRuntime::new()));
         let connector =
-            TcpConnector::with_tls(nodes, None, TcpLimits::default(), harness.tls(owner), runtime);
+            TcpConnector::with_tls(nodes, None, patient_limits(), harness.tls(owner), runtime);
         // No incarnation, the origin "client", and the payload of a plain command.
         let body = (0_u8, 2_u8, name, role, 1_u8, [0_u8; 8], "private");
         let request = Bytes::from(postcard::to_extend(&body, vec![1, 16]).unwrap());

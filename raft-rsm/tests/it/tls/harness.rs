@@ -25,6 +25,18 @@ use crate::logs::{has_line, record_logs};
 /// A test that hangs fails after this time.
 pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
+/// On a busy machine, a timeout would otherwise hide the refusal that a test expects.
+fn be_patient(limits: &mut TcpLimits) {
+    limits.connect_timeout = PATIENCE;
+    limits.handshake_timeout = PATIENCE;
+}
+
+pub(super) fn patient_limits() -> TcpLimits {
+    let mut limits = TcpLimits::default();
+    be_patient(&mut limits);
+    limits
+}
+
 #[derive(Copy, Clone)]
 pub(super) enum Sockets {
     Std,
@@ -201,10 +213,7 @@ impl Harness {
             block_on(running.shutdown());
         }
         self.begun.insert(id);
-        let options = options
-            .election_timeout(Duration::from_secs(2))
-            .limits(|limits| limits.connect_timeout = PATIENCE)
-            .tls(tls);
+        let options = options.election_timeout(Duration::from_secs(2)).limits(be_patient).tls(tls);
         let options = match self.sockets {
             Sockets::Std => options,
             #[cfg(feature = "tokio")]
@@ -215,7 +224,7 @@ impl Harness {
 
     pub(super) fn client(&self, tls: impl Into<Option<Tls>>) -> Client<Echo> {
         let (nodes, limits, mut options) =
-            (self.cluster.clone(), TcpLimits::default(), ClientOptions::default());
+            (self.cluster.clone(), patient_limits(), ClientOptions::default());
         (options.deadline, options.call_timeout) = (PATIENCE, PATIENCE);
         match self.sockets {
             Sockets::Std => {
