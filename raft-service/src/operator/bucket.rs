@@ -23,7 +23,9 @@ use crate::stdio::tell;
 /// This file is uploaded last, so that an interrupted upload cannot be mistaken for a complete
 /// backup.
 const IDENTITY: &str = "identity";
-const FOLDERS: [&str; 4] = ["log", "snapshots", "state", ""];
+/// Only the backup of a machine with a database has this folder.
+const STATE: &str = "state";
+const FOLDERS: [&str; 4] = ["log", "snapshots", STATE, ""];
 /// How many bytes one request downloads. `object_store` resumes a broken download only in the first
 /// three minutes of its request.
 const RANGE_BYTES: usize = 8 << 20;
@@ -85,6 +87,9 @@ impl Bucket {
         }
         let mut items = Vec::new();
         for folder in FOLDERS {
+            if folder == STATE && !fs::try_exists(dir.join(folder)).await? {
+                continue;
+            }
             for file in std::fs::read_dir(dir.join(folder))? {
                 let file = file?;
                 let metadata = file.metadata()?;
@@ -114,9 +119,12 @@ impl Bucket {
         };
         let mut files = Vec::new();
         for folder in FOLDERS {
+            let listed = self.store.list_with_delimiter(Some(&self.key(folder, ""))).await?;
+            if folder == STATE && listed.objects.is_empty() {
+                continue;
+            }
             fs::create_dir_all(dir.join(folder)).await?;
-            for object in self.store.list_with_delimiter(Some(&self.key(folder, ""))).await?.objects
-            {
+            for object in listed.objects {
                 if let Some(name) = object.location.filename().filter(|_| object.size > 0) {
                     files.push((dir.join(folder).join(name), object));
                 }
