@@ -3,7 +3,6 @@
 //! `Node::advance_commit` commits entries. `Node::drain_leader` sends heartbeats and entries.
 
 use alloc::boxed::Box;
-use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -16,6 +15,7 @@ use crate::notice;
 use crate::progress::{Answered, PeerFetch, Progress, ProgressState, RoundKind};
 use crate::reads::{LeaderReads, LeaseHeld};
 use crate::transfer::Transfer;
+use crate::uncommitted::Uncommitted;
 use crate::{
     AppendOutcome, ChangeFailed, Counters, Effects, Entries, EntryId, Envelope, Fetch, FetchId,
     Incarnation, Limits, LogIndex, Member, Message, Node, NodeId, Payload, SendSnapshot,
@@ -84,53 +84,6 @@ impl Leader {
         let transfer = self.transfer.as_ref().map_or(Duration::MAX, |transfer| transfer.deadline);
         let due = self.heartbeat_due.min(transfer);
         self.reads.next_round_at().map_or(due, |at| due.min(at))
-    }
-}
-
-/// The costs in bytes of this leader's uncommitted entries. When they reach a limit, the leader
-/// refuses proposals.
-#[derive(Clone, Debug)]
-#[cfg_attr(feature = "model", derive(Hash))]
-pub(crate) struct Uncommitted {
-    /// The first cost in `costs_bytes` is that of the entry after this index.
-    before: LogIndex,
-    costs_bytes: VecDeque<usize>,
-    bytes: usize,
-}
-
-impl Uncommitted {
-    /// Starts without entries. The empty entry with which the leader started its term, at `first`,
-    /// does not count towards the limits.
-    fn new(first: LogIndex) -> Uncommitted {
-        Uncommitted { before: first, costs_bytes: VecDeque::new(), bytes: 0 }
-    }
-
-    pub(crate) fn has_room(&self, cost: usize, limits: &Limits) -> bool {
-        self.costs_bytes.is_empty()
-            || (self.costs_bytes.len() < limits.uncommitted_entries_max
-                && self.bytes + cost <= limits.uncommitted_bytes_max)
-    }
-
-    pub(crate) fn push(&mut self, cost: usize) {
-        self.costs_bytes.push_back(cost);
-        self.bytes += cost;
-    }
-
-    #[inline(never)]
-    pub(crate) fn committed(&mut self, index: LogIndex) {
-        if index.0.saturating_sub(self.before.0) == self.costs_bytes.len() as u64 {
-            self.costs_bytes.clear();
-            (self.before, self.bytes) = (self.before.max(index), 0);
-        }
-        while self.before < index {
-            let Some(cost) = self.costs_bytes.pop_front() else { break };
-            self.bytes -= cost;
-            self.before = self.before.next();
-        }
-        const KEPT_ENTRIES: usize = 1024;
-        if self.costs_bytes.is_empty() && self.costs_bytes.capacity() > 4 * KEPT_ENTRIES {
-            self.costs_bytes.shrink_to(KEPT_ENTRIES);
-        }
     }
 }
 
@@ -592,15 +545,5 @@ impl Replicator<'_> {
             bytes_max,
         });
         None
-    }
-}
-
-#[test]
-fn list_of_uncommitted_entries_shrinks_after_a_burst() {
-    for (count, capacity) in [(4096, 4096), (4097, 1024)] {
-        let mut uncommitted = Uncommitted::new(LogIndex::ZERO);
-        (0..count).for_each(|_| uncommitted.push(1));
-        uncommitted.committed(LogIndex(count));
-        assert_eq!(uncommitted.costs_bytes.capacity(), capacity);
     }
 }

@@ -148,6 +148,7 @@ mod snapshot;
 mod status;
 mod term_runs;
 mod transfer;
+mod uncommitted;
 
 pub use configuration::{Configuration, Incarnation, Member};
 pub use effects::{

@@ -121,7 +121,8 @@ mod tests {
     fn exclusion_reaches_only_its_own_incarnation() {
         let own = Incarnation(0xa000_0000_0000_0007);
         let notice = Notice::Excluded(own, LogIndex(3));
-        let (context, outcome) = (0xe000_0000_0000_0007, ReadOutcome::Confirmed(LogIndex(3)));
+        let context = 0xe000_0000_0000_0007;
+        let outcome = ReadOutcome::Confirmed(LogIndex(3));
         assert_eq!(notice.into_message(), Message::ReadIndexResponse { context, outcome });
         assert_eq!(Notice::in_response(context, outcome, own), Some(notice));
         assert_eq!(Notice::in_response(context, outcome, Incarnation(8)), None);

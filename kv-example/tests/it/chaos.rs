@@ -28,8 +28,9 @@ const READERS_AND_WRITERS: u32 = 14;
 const ONCE: u32 = 6;
 /// The number of keys for readers and writers. It is small, so that clients use the same keys.
 const KEYS: u32 = 8;
-/// The faults go on until the clients have had this many answers for each second of a test.
-const ANSWERS_PER_SECOND: u64 = 17;
+/// The faults go on until the clients have done this many exactly-once writes for each second of a
+/// test.
+const WRITES_PER_SECOND: u64 = 17;
 
 type Told = History<Request<String, String>, Reply<String>>;
 
@@ -106,8 +107,7 @@ impl Chaos {
     /// Returns whether a client that has written `count` keys once should write another. On a busy
     /// machine, it goes on after the end of the time until it has done its share of the requests.
     fn wants_more_than(&self, count: usize) -> bool {
-        self.goes_on()
-            || (count as u64) * u64::from(ONCE) < seconds().as_secs() * ANSWERS_PER_SECOND
+        self.goes_on() || (count as u64) * u64::from(ONCE) < seconds().as_secs() * WRITES_PER_SECOND
     }
 
     /// Runs `clients`, and kills and pauses the leader in turn until they end.

@@ -4,7 +4,8 @@ use raft_core::{LogIndex, Message, ReadOutcome, Replication, Role, Term};
 
 use crate::harness::*;
 
-/// The contexts of the notices: see `notice.rs`.
+/// The contexts of the notices. They are part of the wire format, so a change in `notice.rs` must
+/// fail these tests.
 const ABSTAINS: u64 = 0b101 << 61;
 const READMITTED: u64 = 0b110 << 61;
 const EXCLUDED: u64 = 0b111 << 61;
