@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_core::{Configuration, LogIndex, NodeId};
 
 use crate::cluster::copy::refuse_copy;
-use crate::cluster::join::{cluster_of_majority, known_already};
+use crate::cluster::join::{cluster_of_majority, known_already, wait_for_cluster};
 use crate::cluster::restart;
 use crate::replica::raft::database::last_in;
 use crate::runtime::blocking;
@@ -15,14 +15,7 @@ use crate::storage::{
     Env, FileStorage, FileStorageOptions, IDENTITY, INCOMPLETE, StateFolder, StorageError,
 };
 use crate::transport::{BindError, Connector};
-use crate::{Cluster, Incarnation, JoinError, Runtime, StartError, StateMachine, cluster_to_join};
-
-/// How long a joining node waits for the other nodes to answer with the id of their cluster. If the
-/// first name server does not answer, many systems ask the second one after five seconds.
-const CLUSTER_ID_WAIT: Duration = Duration::from_secs(10);
-
-/// The pause before a joining node asks the other nodes again.
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+use crate::{Cluster, Incarnation, JoinError, Runtime, StartError, StateMachine};
 
 /// How long a node of a new cluster waits for the other nodes to say whether they know it from an
 /// earlier start. The time is short, because most of the other nodes do not run yet and cannot
@@ -127,17 +120,7 @@ impl Begin {
             }
             (Begin::Join, Some(given)) => (Configuration::default(), given),
             (Begin::Join, None) => {
-                let ends_at = runtime.now().saturating_add(CLUSTER_ID_WAIT);
-                let joined = loop {
-                    let left = ends_at.saturating_sub(runtime.now());
-                    match cluster_to_join(connector, cluster, own, left).await {
-                        // The other nodes may be about to start.
-                        Err(JoinError::NoAnswer { .. }) if left > ASK_AGAIN => {
-                            runtime.sleep(ASK_AGAIN).await;
-                        }
-                        joined => break joined?,
-                    }
-                };
+                let joined = wait_for_cluster(connector, cluster, own, &*runtime).await?;
                 (Configuration::default(), joined)
             }
         };

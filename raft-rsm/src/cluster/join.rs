@@ -12,7 +12,14 @@ use raft_core::NodeId;
 use crate::transport::Connector;
 use crate::transport::net::security::is_tls_refusal;
 use crate::transport::request::status_of;
-use crate::{Cluster, ClusterId, Incarnation};
+use crate::{Cluster, ClusterId, Incarnation, Runtime};
+
+/// How long a joining node waits for the other nodes to answer with the id of their cluster. If the
+/// first name server does not answer, many systems ask the second one after five seconds.
+const CLUSTER_ID_WAIT: Duration = Duration::from_secs(10);
+
+/// The pause before a joining node asks the other nodes again.
+const ASK_AGAIN: Duration = Duration::from_millis(100);
 
 /// Why a joining node could not find out the id of its cluster. The node has not created a data
 /// directory.
@@ -80,6 +87,27 @@ pub async fn cluster_to_join(
     }
 }
 
+/// Repeats [`cluster_to_join`] for a while, because the other nodes may be about to start.
+pub(super) async fn wait_for_cluster(
+    connector: &dyn Connector,
+    cluster: &Cluster,
+    own: NodeId,
+    runtime: &dyn Runtime,
+) -> Result<ClusterId, JoinError> {
+    let ends_at = runtime.now().saturating_add(CLUSTER_ID_WAIT);
+    let left = || ends_at.saturating_sub(runtime.now());
+    let mut earlier = None;
+    loop {
+        match cluster_to_join(connector, cluster, own, left()).await {
+            Err(error @ JoinError::NoAnswer { .. }) if left() > ASK_AGAIN => earlier = Some(error),
+            // The last attempt may have had too little time to learn why the nodes refuse.
+            Err(error @ JoinError::NoAnswer { .. }) => return Err(earlier.unwrap_or(error)),
+            joined => return joined,
+        }
+        runtime.sleep(ASK_AGAIN).await;
+    }
+}
+
 /// Returns the cluster to which a majority of the nodes in `cluster` belong. The node `own` is not
 /// asked, and never belongs to the majority.
 pub(crate) async fn cluster_of_majority(
@@ -126,8 +154,11 @@ pub(crate) async fn known_already(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Mutex;
+
     use async_trait::async_trait;
     use bytes::Bytes;
+    use futures::future::BoxFuture;
     use raft_core::{Configuration, Member, Node, Options, Restored};
 
     use super::*;
@@ -217,6 +248,56 @@ mod tests {
             None,
             "the node that knows it is in another cluster"
         );
+    }
+
+    /// Nodes that need three seconds to refuse, and the clock on which this time passes.
+    #[derive(Default)]
+    struct SlowRefusal(Mutex<Duration>);
+
+    #[async_trait]
+    impl Connector for SlowRefusal {
+        async fn call(&self, _: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
+            panic!("a call")
+        }
+
+        fn nodes(&self) -> Vec<NodeId> {
+            Vec::new()
+        }
+
+        async fn identify(&self, address: &str, wait: Duration) -> Result<Identity, IdentifyError> {
+            let needed = Duration::from_secs(3);
+            self.sleep(wait.min(needed)).await;
+            let reason = if wait < needed { "no answer" } else { "wrong certificate" };
+            Err(IdentifyError { address: address.to_owned(), reason: reason.to_owned() })
+        }
+    }
+
+    impl Runtime for SlowRefusal {
+        fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
+
+        fn spawn_blocking(&self, _: &str, _: Box<dyn FnOnce() + Send>) {}
+
+        fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+            *self.0.lock().unwrap() += duration;
+            Box::pin(async {})
+        }
+
+        fn now(&self) -> Duration {
+            *self.0.lock().unwrap()
+        }
+
+        fn random(&self) -> u64 {
+            0
+        }
+    }
+
+    #[test]
+    fn short_last_attempt_does_not_hide_a_refusal() {
+        let (slow, cluster) = (SlowRefusal::default(), "1=host:1,3=host:3".parse().unwrap());
+        let joined = crate::block_on(wait_for_cluster(&slow, &cluster, NodeId(3), &slow));
+        let error = joined.unwrap_err().to_string();
+        assert!(error.contains("wrong certificate"), "{error}");
+        assert_eq!(slow.now(), CLUSTER_ID_WAIT);
     }
 
     #[test]
