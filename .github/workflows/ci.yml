@@ -46,9 +46,8 @@ jobs:
       - run: cargo run -p kv-example --no-default-features -- demo
       - if: runner.os == 'macOS'
         run: ulimit -n 10240 && cargo test --workspace --no-fail-fast
-      # The transport without tokio closes connections late on Windows: see docs/platforms.md.
       - if: runner.os == 'Windows'
-        run: cargo test --workspace --no-fail-fast -- --skip ::std_net --skip ::blocking --skip transport_tcp::a_peer_is
+        run: cargo test --workspace --no-fail-fast
 
   advisories:
     runs-on: ubuntu-24.04

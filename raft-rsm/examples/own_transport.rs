@@ -1,5 +1,7 @@
 //! An implementation of `Transport`, with the conformance tests that check it.
 //!
+//! If you have byte streams, `raft_rsm::transport::Streams` needs far less code.
+//!
 //! All nodes run in one process. Each node has a thread, which receives from a bounded channel of
 //! the standard library. Replace the channels with your sockets, message bus or shared memory. The
 //! comments and the conformance suite at the end of this file say what must stay true. If you need
@@ -122,6 +124,11 @@ impl Transport for OwnTransport {
         if let (true, Some(node)) = (nodes.contains_key(&self.id), nodes.get(&packet.to())) {
             let _ = node.to.try_send(Item::Packet(Box::new(packet)));
         }
+    }
+
+    /// With this, a follower can forward commands to the leader.
+    fn connector(&self) -> Option<Arc<dyn Connector>> {
+        Some(OwnConnector::new(Arc::clone(&self.hub)))
     }
 
     async fn shutdown(&self) {

@@ -50,7 +50,7 @@ pub struct Principal {
     pub name: String,
     /// The role of the client.
     pub access: Access,
-    /// The node whose certificate the client has shown, if it is a node.
+    /// The id of the client, if it is a node.
     pub(crate) node: Option<NodeId>,
 }
 
@@ -59,6 +59,21 @@ impl Principal {
     #[must_use]
     pub fn new(name: impl Into<String>, access: Access) -> Principal {
         Principal { name: name.into(), access, node: None }
+    }
+
+    /// Creates the principal of the node or host `id`, for
+    /// [`Streams::accept_as`](crate::transport::Streams::accept_as). It may take part in Raft under this
+    /// id, and forward the commands of any client. For other requests, it has the role [`Access::Read`].
+    #[must_use]
+    pub fn of_node(id: NodeId) -> Principal {
+        // A starting node asks the others for their status, as a client.
+        Principal { name: format!("node {id}"), access: Access::Read, node: Some(id) }
+    }
+
+    /// Returns this principal without the rights that `other` lacks.
+    pub(crate) fn limited_by(self, other: &Principal) -> Principal {
+        let node = self.node.filter(|_| self.node == other.node);
+        Principal { access: self.access.min(other.access), node, ..self }
     }
 
     /// Checks that the client has at least the role `needed`.

@@ -4,8 +4,16 @@ use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
-use crate::identity::{Cluster, check_address};
+use crate::identity::{Cluster, check_address, check_any_address};
 use crate::quoted::Quoted;
+
+/// Returns the host in `HOST:PORT` or in a URL, without the brackets of an IPv6 address.
+pub(crate) fn host_in(address: &str) -> &str {
+    let rest = address.split_once("://").map_or(address, |(_scheme, rest)| rest);
+    let authority = rest.split('/').next().unwrap_or(rest);
+    let with_port = authority.rsplit_once(':').filter(|_| !authority.ends_with(']'));
+    with_port.map_or(authority, |(host, _)| host).trim_matches(['[', ']'])
+}
 
 /// The addresses at which a client looks for its cluster: see [`crate::ConnectOptions`].
 ///
@@ -41,13 +49,36 @@ pub struct ParseAddressesError {
 }
 
 impl Addresses {
+    /// Returns a list of plain addresses. Like [`Cluster::new`], it takes any text, for
+    /// [`Streams`](crate::transport::Streams).
+    ///
+    /// # Errors
+    /// The list is empty, or an address is invalid.
+    pub fn new(
+        addresses: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Result<Addresses, ParseAddressesError> {
+        let mut plain = Vec::new();
+        for address in addresses.into_iter().map(Into::into) {
+            if let Err(problem) = check_any_address(&address) {
+                return Err(ParseAddressesError { part: address, problem });
+            }
+            if !plain.contains(&address) {
+                plain.push(address);
+            }
+        }
+        if plain.is_empty() {
+            return Err(ParseAddressesError { part: String::new(), problem: "the list is empty" });
+        }
+        Ok(Addresses { with_ids: Cluster::of([]), plain })
+    }
+
     /// Returns the nodes with their ids, or `None` for a list of plain addresses.
     #[must_use]
     pub fn cluster(&self) -> Option<&Cluster> {
         self.plain.is_empty().then_some(&self.with_ids)
     }
 
-    /// Returns the addresses, `HOST:PORT`.
+    /// Returns the addresses.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         let with_ids = self.with_ids.addresses().map(|(_, address)| address);
         with_ids.chain(self.plain.iter().map(String::as_str))

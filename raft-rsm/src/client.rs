@@ -49,6 +49,7 @@ use crate::status::Status;
 use crate::sync::lock;
 use crate::transport::Connector;
 use crate::transport::net::security::is_tls_refusal;
+use crate::transport::request::identify;
 use crate::{Runtime, StateMachine};
 
 /// The time limits and pauses of a [`Client`].
@@ -439,7 +440,7 @@ impl<M: StateMachine> Client<M> {
         };
         if member.incarnation.is_none() && !member.address.is_empty() {
             let patience = patience.min(self.router.options.call_timeout);
-            let found = self.router.connector.identify(&member.address, patience).await;
+            let found = identify(&*self.router.connector, &member.address, patience).await;
             let found = found.ok().filter(|identity| identity.node == member.id);
             member.incarnation = found.map(|identity| identity.incarnation);
         }

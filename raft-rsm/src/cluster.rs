@@ -3,10 +3,12 @@
 //! | file | contents |
 //! |---|---|
 //! | `serve.rs` | `serve` and `ServeOptions` |
+//! | `start.rs` | the steps of that start |
 //! | `connect.rs` | `connect` and `ConnectOptions`, which create clients |
 //! | `begin.rs` | `Begin` opens or creates the data directory, as the caller says |
 //! | `auto.rs` | an automatic start finds out by itself whether to restart, to found or to join |
-//! | `sockets.rs` | opens the port and the connections of a node |
+//! | `own_storage.rs` | the same starts with a storage of the user |
+//! | `sockets.rs` | checks and opens the connections of a node or a host |
 //! | `join.rs` | how a new node learns the id of its cluster from the other nodes |
 //! | `restart.rs` | opens an existing data directory, and starts `storage/repair.rs` if it is damaged |
 //! | `copy.rs` | refuses to start from a copy of a running node's directory |
@@ -18,6 +20,8 @@ pub(crate) mod begin;
 pub(crate) mod connect;
 pub(crate) mod copy;
 pub(crate) mod join;
+mod own_storage;
 pub(crate) mod restart;
 pub(crate) mod serve;
 pub(crate) mod sockets;
+mod start;

@@ -31,11 +31,13 @@ pub trait Database<Query, Answer> {
     /// the bytes of its last save, followed by those of each later commit. A new database has no
     /// bytes, and holds the initial state.
     ///
-    /// `folder` is the folder `state` in the locked data directory. Create only plain files in it,
-    /// whose names consist of ASCII letters, digits, `-`, `_` and `.`.
+    /// `folder` is the folder `state` in the locked data directory. Create only plain files and
+    /// subfolders in it, whose names consist of ASCII letters, digits, `-`, `_` and `.`. The backup of a stopped
+    /// node leaves out hidden files and empty subfolders.
     ///
-    /// `None` asks for a new database in memory. The node uses it to close the files, and if its storage
-    /// has no [data directory](crate::Storage::data_dir). Such a node takes whole snapshots.
+    /// `None` asks for a new database in memory. The node uses it to close the files, and if
+    /// [`crate::Raft::start`] gets a storage without a [data directory](crate::Storage::data_dir). Such a node takes
+    /// whole snapshots.
     ///
     /// # Errors
     /// The kind [`io::ErrorKind::InvalidData`] says that the database is damaged. If the log or another

@@ -36,3 +36,7 @@ pub mod databases {}
 #[doc = include_str!("guide/links.txt")]
 #[doc = include_str!("guide/hosts")]
 pub mod hosts {}
+
+#[doc = include_str!("guide/links.txt")]
+#[doc = include_str!("guide/embedding")]
+pub mod embedding {}

@@ -1,5 +1,7 @@
 //! The identity of a node, and the addresses of a cluster's members.
 
+mod deserialize;
+
 use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::fmt;
@@ -56,6 +58,17 @@ pub struct Identity {
     pub incarnation: Incarnation,
 }
 
+/// Returns the span of a node's log lines. It has the highest level, so that it appears with all of them.
+pub(crate) fn node_span(id: NodeId) -> tracing::Span {
+    tracing::error_span!(parent: None, "node", id = id.0)
+}
+
+impl ClusterId {
+    /// The cluster id of a node that has no data yet, during an automatic start. No client and no joining
+    /// node may take it for a cluster.
+    pub(crate) const NO_DATA: ClusterId = ClusterId(u64::from_be_bytes(*b"no data!"));
+}
+
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
@@ -81,33 +94,100 @@ impl FromStr for ClusterId {
     }
 }
 
-/// The members of a cluster with their addresses, such as `1=127.0.0.1:7101,2=127.0.0.1:7102`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The members of a cluster with their addresses.
+///
+/// The text form has TCP addresses. [`Cluster::new`] also takes the addresses of
+/// [`Streams`](crate::transport::Streams) or of your own transport, which may be any text. In a
+/// configuration file, a cluster is its text form, or a map from ids to any addresses.
+///
+/// ```
+/// use raft_rsm::{Cluster, NodeId};
+///
+/// let cluster: Cluster = "1=node1:7101,2=node2:7101".parse()?;
+/// assert_eq!(cluster, Cluster::new([(NodeId(1), "node1:7101"), (NodeId(2), "node2:7101")])?);
+/// assert_eq!(cluster, serde_json::from_str(r#"{"1": "node1:7101", "2": "node2:7101"}"#)?);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
 pub struct Cluster {
     addresses: BTreeMap<NodeId, String>,
 }
 
-/// A text that does not describe a [`Cluster`].
+/// A text or a list that does not describe a [`Cluster`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{} in the cluster {}: {problem}; expected ID=HOST:PORT,ID=HOST:PORT,...", Quoted(.part), Quoted(.text))]
 pub struct ParseClusterError {
-    text: String,
+    /// `None` for a list of values.
+    text: Option<String>,
     pub(crate) part: String,
     pub(crate) problem: &'static str,
 }
 
+impl fmt::Display for ParseClusterError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (part, problem) = (Quoted(&self.part), self.problem);
+        match self.text.as_deref().map(Quoted) {
+            Some(text) => write!(
+                f,
+                "{part} in the cluster {text}: {problem}; expected ID=HOST:PORT,ID=HOST:PORT,..."
+            ),
+            None => write!(f, "{part} in the cluster: {problem}"),
+        }
+    }
+}
+
 impl Cluster {
+    /// Returns the cluster with these members. An address is any text of 1 to 512 bytes without control
+    /// characters. A node on the library's own port needs `HOST:PORT`, and checks this at its start.
+    ///
+    /// # Errors
+    /// The list is empty, an id is 0, an address is invalid, or an id or an address is given twice.
+    pub fn new(
+        members: impl IntoIterator<Item = (NodeId, impl Into<String>)>,
+    ) -> Result<Cluster, ParseClusterError> {
+        let error = |part, problem| ParseClusterError { text: None, part, problem };
+        let mut cluster = Cluster::of([]);
+        for (id, address) in members {
+            let address = address.into();
+            let added = cluster.add(id, &address, check_any_address);
+            added.map_err(|problem| error(format!("{id}={address}"), problem))?;
+        }
+        if cluster.addresses.is_empty() {
+            return Err(error(String::new(), "the list is empty"));
+        }
+        Ok(cluster)
+    }
+
+    fn add(
+        &mut self,
+        id: NodeId,
+        address: &str,
+        check: fn(&str) -> Result<(), &'static str>,
+    ) -> Result<(), &'static str> {
+        if id.0 == 0 {
+            return Err("the id must be at least 1");
+        }
+        check(address)?;
+        if self.addresses.values().any(|other| other == address) {
+            return Err("the address is given twice");
+        }
+        match self.addresses.insert(id, address.to_owned()) {
+            Some(_) => Err("the id is given twice"),
+            None => Ok(()),
+        }
+    }
+
     /// Returns a list of nodes whose addresses are already checked. The list may be empty.
     pub(crate) fn of(nodes: impl IntoIterator<Item = (NodeId, String)>) -> Cluster {
         Cluster { addresses: nodes.into_iter().collect() }
     }
 
-    /// Returns the members with their addresses, `HOST:PORT`, sorted by id.
+    /// Returns the members with their addresses, sorted by id.
     pub fn addresses(&self) -> impl Iterator<Item = (NodeId, &str)> {
         self.addresses.iter().map(|(id, address)| (*id, address.as_str()))
     }
 
-    /// Returns the address of one member, `HOST:PORT`.
+    /// Returns the address of one member.
     #[must_use]
     pub fn address(&self, id: NodeId) -> Option<&str> {
         self.addresses.get(&id).map(String::as_str)
@@ -158,30 +238,34 @@ impl FromStr for Cluster {
     type Err = ParseClusterError;
 
     fn from_str(text: &str) -> Result<Cluster, ParseClusterError> {
-        let mut addresses = BTreeMap::new();
+        let mut cluster = Cluster::of([]);
         for part in text.split(',') {
             let part = part.trim();
             let error = |problem| ParseClusterError {
-                text: text.to_owned(),
+                text: Some(text.to_owned()),
                 part: part.to_owned(),
                 problem,
             };
             let (id, address) = part.split_once('=').ok_or_else(|| error("'=' is missing"))?;
             let id = id.trim().parse().map_err(|_| error("the id is not a number"))?;
-            if id == 0 {
-                return Err(error("the id must be at least 1"));
-            }
-            let address = address.trim();
-            check_address(address).map_err(error)?;
-            if addresses.values().any(|other| other == address) {
-                return Err(error("the address is given twice"));
-            }
-            if addresses.insert(NodeId(id), address.to_owned()).is_some() {
-                return Err(error("the id is given twice"));
-            }
+            cluster.add(NodeId(id), address.trim(), check_address).map_err(error)?;
         }
-        Ok(Cluster { addresses })
+        Ok(cluster)
     }
+}
+
+/// Checks an address that the application dials. It appears in handshakes and in lines of the log.
+pub(crate) fn check_any_address(address: &str) -> Result<(), &'static str> {
+    if address.is_empty() {
+        return Err("the address is empty");
+    }
+    if address.len() > Member::ADDRESS_BYTES_MAX {
+        return Err("the address is too long");
+    }
+    if address.chars().any(char::is_control) {
+        return Err("the address has a control character in it");
+    }
+    Ok(())
 }
 
 /// Checks the form of an address, `HOST:PORT`. The host is not resolved.
@@ -220,6 +304,27 @@ mod tests {
             [1, 2, 3].map(address),
             [Some("127.0.0.1:7101"), Some("b:7102"), Some("[::1]:7103")]
         );
+    }
+
+    #[test]
+    fn cluster_of_values_takes_any_address() {
+        let of = |members: &[(u64, &str)]| {
+            Cluster::new(members.iter().map(|(id, address)| (NodeId(*id), *address)))
+        };
+        let cluster = of(&[(2, "/run/a b,c.socket"), (1, "http://a/raft?x=1")]).unwrap();
+        assert_eq!(cluster.address(NodeId(2)), Some("/run/a b,c.socket"));
+        for (members, problem) in [
+            (&[][..], "the list is empty"),
+            (&[(0, "a")], "at least 1"),
+            (&[(1, "")], "the address is empty"),
+            (&[(1, "a\nb")], "control character"),
+            (&[(1, &"a".repeat(513))], "too long"),
+            (&[(1, "a"), (1, "b")], "id is given twice"),
+            (&[(1, "a"), (2, "a")], "address is given twice"),
+        ] {
+            let error = of(members).unwrap_err().to_string();
+            assert!(error.contains(problem), "{error}");
+        }
     }
 
     #[test]

@@ -76,7 +76,7 @@
 //! | Use the replica in its own process | [`Raft::propose`], [`Raft::query`], [`Raft::status`], [`Raft::shutdown`] |
 //! | Accept commands at any node | [`Raft::forwarding`] |
 //! | Run work only on the leader, or prefer a node as the leader | [`Raft::while_leading`], [`Options::priority`] |
-//! | Monitor a replica | [`Raft::metrics`]; the crate `raft-dashboard` serves a live page and metrics |
+//! | Monitor a replica | [`Raft::status_changes`], [`Raft::followers`], [`Raft::metrics`]; the crate `raft-dashboard` serves a live page and metrics |
 //! | Change the machine in a later release | [`StateMachine::version`], [`Since`], [`StateMachine::migrate`], [`guide::upgrades`] |
 //! | Use the cluster from another process | [`connect`] or [`ConnectOptions`], [`Client`] |
 //! | Follow the answers to a query | [`Client::subscribe`], [`Raft::subscribe`] |
@@ -89,8 +89,9 @@
 //! | Continue after the loss of a majority | [`storage::Recovery`] |
 //! | Encrypt connections, and give clients roles | the feature `tls`, [`Access`], [`StateMachine::authorization`] |
 //! | Tune times and limits | [`Options`], [`ClientOptions`], [`transport::TcpLimits`] |
-//! | Use your own storage, transport or runtime | [`Storage`], [`Transport`], [`Runtime`], combined by [`Raft::start`] |
-//! | Test these parts | [`testing`], with one conformance suite for each trait |
+//! | Carry Raft over the port or the RPC stack of your application | [`transport::Streams`], [`guide::embedding`] |
+//! | Use your own storage, transport or runtime | [`ServeOptions::own_storage`], [`ServeOptions::own_transport`], [`ServeOptions::runtime`] |
+//! | Test these parts | [`testing`], with a conformance suite for each |
 //! | Test a state machine with crashes and partitions | [`testing::TestCluster`], the crate `raft-sim` |
 //!
 //! # Features
@@ -147,7 +148,7 @@ pub use access::{Access, Principal};
 pub use addresses::{Addresses, ParseAddressesError};
 pub use client::{Answered, BackupError, Client, ClientError, ClientOptions, Session};
 #[doc(hidden)]
-pub use cluster::auto::{Automatic, Ports};
+pub use cluster::auto::Automatic;
 pub use cluster::begin::{Begin, ServeError};
 #[cfg(feature = "tls")]
 pub use cluster::connect::connect_with_tls;
@@ -181,8 +182,12 @@ pub use replica::metrics::{Latencies, Metrics};
 pub use replica::raft::{Forwarding, Raft};
 pub use runtime::Runtime;
 pub use state_machine::{Admission, Authorization, Context, SnapshotView, StateMachine};
-pub use status::{CatchUp, Divergence, Refused, Remembered, Status, TableStatus, TlsStatus};
+pub use status::{
+    CatchUp, Divergence, FollowerStatus, Refused, Remembered, Status, TableStatus, TlsStatus,
+};
 pub use storage::Storage;
 pub use subscription::{Subscription, SubscriptionError, Update};
 pub use transport::Transport;
+#[doc(hidden)]
+pub use transport::TransportFactory as Ports;
 pub use versions::{Since, decode_row, encode_row};

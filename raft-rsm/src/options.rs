@@ -269,6 +269,11 @@ impl Options {
         }
     }
 
+    /// Raises the timeouts that must not be shorter than the election timeout.
+    pub(crate) fn fit_to_election_timeout(&mut self) {
+        self.core.write_stall_max = self.core.write_stall_max.max(self.core.election_timeout);
+    }
+
     /// Checks the options for a transport that carries packets of up to `packet_bytes_max` bytes.
     pub(crate) fn check(&self, packet_bytes_max: Option<usize>) -> Result<(), &'static str> {
         /// The maximum size of a packet without its chunk or command, in bytes. The members in the

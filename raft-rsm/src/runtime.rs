@@ -5,7 +5,6 @@
 //! `suspension.rs` for their clock. `timer.rs` serves the sleeps of [`ThreadRuntime`].
 //! `event_loop.rs` is a private runtime, on which the sockets and the driver of a node share a thread.
 
-#[cfg(any(target_os = "linux", target_os = "android"))]
 pub(crate) mod event_loop;
 mod pool;
 pub(crate) mod random;
@@ -82,8 +81,9 @@ pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, WorkLost> {
     let (sender, receiver) = oneshot::channel();
+    let span = tracing::Span::current();
     // Sending fails if the caller has stopped waiting. The result is not needed then.
-    runtime.spawn_blocking(name, Box::new(move || drop(sender.send(work()))));
+    runtime.spawn_blocking(name, Box::new(move || drop(sender.send(span.in_scope(work)))));
     receiver.await.map_err(|_| WorkLost)
 }
 

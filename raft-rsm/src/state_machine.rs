@@ -179,7 +179,8 @@ pub trait StateMachine: Send + 'static {
     }
 
     /// Returns a function that checks whether a client may send a command, before the command enters
-    /// the log. The function gets `None` for a client on a connection without TLS.
+    /// the log. The function gets `None` for a client that neither a certificate nor
+    /// [`Streams::accept_as`](crate::transport::Streams::accept_as) names.
     ///
     /// The node calls the function after it has checked the client's role, and before
     /// [`StateMachine::admission`], whose rules apply here too. Commands from the node's own process

@@ -108,6 +108,27 @@ pub struct Status {
     /// The node's [`crate::Options::priority`].
     #[serde(default, with = "crate::Since::<3>")]
     pub priority: u32,
+    /// If this node leads: the members that have not answered it for two election timeouts, sorted by id.
+    /// [`crate::Raft::followers`] tells more. The list is empty if another node has sent this status.
+    #[serde(skip)]
+    #[doc(alias = "unreachable")]
+    pub silent: Vec<NodeId>,
+}
+
+/// The leader's view of one other member, a voter or a learner: see [`crate::Raft::followers`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct FollowerStatus {
+    /// The id of the member.
+    pub id: NodeId,
+    /// The member's log is durable and equal to the leader's up to this index. It is 0 until the member has
+    /// acknowledged entries of this leader.
+    pub matched: LogIndex,
+    /// The time since the member has last answered a heartbeat, or since the last beat of its host. `None` if
+    /// it has not answered this leader yet.
+    pub since_answer: Option<Duration>,
+    /// Whether the member is in [`Status::silent`].
+    pub is_silent: bool,
 }
 
 /// The progress of a follower that is behind its leader: see [`Status::catching_up`].

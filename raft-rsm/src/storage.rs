@@ -19,6 +19,8 @@
 //! | `disaster_recovery.rs` | [`Recovery`] starts a new cluster from the data of one node |
 //! | `inspection.rs` | [`Inspection`] reads the directory of a running node |
 //! | `backup.rs` | copies the directory of a running node |
+//! | `export.rs` | writes the data of another storage as a backup |
+//! | `own.rs` | the data directory around a storage of the user |
 //! | `advice.rs` | adds to an error what the operator can do |
 //! | `env.rs` | the options, the file system and the runtime of a [`FileStorage`] |
 //! | `fs.rs` | the interface to the file system |
@@ -33,6 +35,7 @@ mod data_dir;
 mod disaster_recovery;
 mod empty_dir;
 mod env;
+pub(crate) mod export;
 mod file;
 mod file_check;
 pub mod fs;
@@ -40,6 +43,7 @@ mod incomplete;
 mod inspection;
 mod log_state;
 mod memory;
+pub(crate) mod own;
 #[cfg(feature = "redb")]
 mod redb;
 pub(crate) mod repair;
@@ -67,6 +71,7 @@ pub use file::{FileStorage, FileStorageOptions};
 pub(crate) use incomplete::INCOMPLETE;
 pub use inspection::{DataFile, Inspection};
 pub use memory::MemoryStorage;
+pub use own::StorageFactory;
 #[cfg(feature = "redb")]
 pub use redb::RedbStorage;
 #[doc(hidden)]
@@ -85,8 +90,9 @@ pub use crate::error::StorageError;
 /// contents of the disk are unknown (ATC '20, "Can applications recover from fsync failures?").
 #[async_trait]
 pub trait Storage: Send + Sync + 'static {
-    /// Returns the stored state. The node calls this method or [`Storage::load_partial`] once,
-    /// before all others.
+    /// Returns the stored state, always with the same incarnation. The node calls this method or
+    /// [`Storage::load_partial`] before all others. With [`crate::ServeOptions::own_storage`], it calls
+    /// them several times at its start, and again for each backup, perhaps during a write.
     async fn load(&self) -> Result<Restored, StorageError>;
 
     /// Like [`Storage::load`], but also succeeds if the storage has removed damaged entries. It
@@ -151,7 +157,8 @@ pub trait Storage: Send + Sync + 'static {
 
     /// Returns the data directory of a [`FileStorage`], with its file system. The node sends these files
     /// to a client that asks for a [backup](crate::Client::back_up). It also gives a folder in it to a
-    /// [`crate::Database`]. With the default, `None`, it does neither. A storage that wraps a [`FileStorage`] should forward the call.
+    /// [`crate::Database`]. With the default, `None`, it does neither, unless
+    /// [`crate::ServeOptions::own_storage`] has started it. A storage that wraps a [`FileStorage`] should forward the call.
     fn data_dir(&self) -> Option<(Arc<dyn fs::FileSystem>, PathBuf)> {
         None
     }

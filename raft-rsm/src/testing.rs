@@ -1,15 +1,18 @@
 //! [`TestCluster`] runs a cluster in one process, for the tests of a state machine or a service.
 //!
-//! The modules are conformance suites for the traits [`Storage`](crate::Storage),
+//! The modules are conformance suites for [`Storage`](crate::Storage), [`Streams`](crate::transport::Streams),
 //! [`Transport`](crate::transport::Transport) and [`Runtime`](crate::Runtime). Run them on your own
 //! implementations. [`while_in_force`], [`to_bytes_in`] and [`from_bytes_in`] help to test a state machine
 //! of several versions, and [`check_database`] tests one that has a database of its own.
 
+mod changing_members;
 mod cluster;
 mod counter;
 mod database;
+mod rules;
 pub mod runtime;
 pub mod storage;
+pub mod streams;
 pub mod transport;
 
 pub use self::cluster::TestCluster;

@@ -1,6 +1,8 @@
 //! Transports: they carry packets between nodes, and requests from clients to nodes.
 //!
-//! This file defines the traits: [`Transport`] for a node, and [`Connector`] for a client.
+//! To carry Raft over the port or the RPC stack of your application, use [`Streams`]. If you have no byte
+//! streams, implement [`Transport`] for nodes and [`Connector`] for clients. The
+//! [guide](crate::guide::embedding) compares both ways.
 //!
 //! | file | contents |
 //! |---|---|
@@ -8,7 +10,7 @@
 //! | `options` | their options and limits |
 //! | `listen` | opens a port |
 //! | `budget` | keeps clients from using up the open files of the process |
-//! | `net` | their implementation: connections, handshakes, frames and queues |
+//! | `net` | their implementation, also over streams: connections, handshakes, frames and queues |
 //! | `tls` | mutual TLS: reads certificates, and checks the certificate of the other side |
 //! | [`memory`] | a network in memory, for tests |
 //! | `contacts`, `host_link` | the beats between hosts, and the link between a host and one of its replicas |
@@ -40,6 +42,7 @@ pub use self::net::counters::TransportCounters;
 #[doc(hidden)]
 pub use self::net::runs::Runs;
 use self::net::security::is_tls_refusal;
+pub use self::net::socket::Streams;
 pub use self::options::{BindError, TcpLimits, TcpOptions};
 pub use self::tcp::{TcpConnector, TcpTransport};
 #[cfg(feature = "tokio")]
@@ -66,7 +69,8 @@ pub trait Transport: Send + Sync + 'static {
     /// calls this method once.
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>);
 
-    /// Sets the peers and their addresses, `HOST:PORT`. The list may contain this node itself.
+    /// Sets the peers and their addresses. The list may contain this node itself. A node calls this method
+    /// before it sends its first packet.
     ///
     /// The transport dials a new address at once. If the address of a peer is empty, the transport
     /// keeps the last known address of that peer.
@@ -119,7 +123,7 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// Returns the address, `HOST:PORT`, that a peer has reported when it connected. If a node's log
+    /// Returns the address that a peer has reported when it connected. If a node's log
     /// has no address for its leader, the node uses this address to ask for the leader's status.
     fn address_of(&self, _peer: NodeId) -> Option<String> {
         None
@@ -148,8 +152,29 @@ pub trait Transport: Send + Sync + 'static {
     }
 
     /// Stops delivery and closes all connections. Returns when all tasks of the transport have
-    /// ended.
+    /// ended. The transport sends nothing afterwards. A second call does nothing.
     async fn shutdown(&self);
+}
+
+/// Creates the transport and the connectors of one node, for [`crate::ServeOptions::own_transport`].
+#[async_trait]
+pub trait TransportFactory: Send + Sync + 'static {
+    /// Returns a new connector of this node to the listed nodes. With `cluster`, it calls only nodes of that
+    /// cluster. Its requests must arrive at [`Service::call_from_node`], or the node cannot forward commands.
+    ///
+    /// An automatic start needs [`Connector::identify`], and so does a node that joins without knowing the id
+    /// of its cluster.
+    fn connector(&self, cluster: Option<ClusterId>) -> Arc<dyn Connector>;
+
+    /// Returns a transport for the node with this identity, which [`Connector::identify`] then finds at the
+    /// node's address. The transport must exchange packets only within the cluster of the identity.
+    ///
+    /// An automatic start calls this method twice. The first identity has a placeholder for the cluster. The node
+    /// shuts that transport down when it has found its cluster.
+    ///
+    /// # Errors
+    /// The node cannot accept connections. It then does not start.
+    async fn listen(&self, identity: Identity) -> Result<Arc<dyn Transport>, BindError>;
 }
 
 /// Receives the packets that a transport delivers.
@@ -170,7 +195,8 @@ pub trait Inbox: Send + Sync + 'static {
         false
     }
 
-    /// Reports that a connection to or from this peer was closed. Packets in transit may be lost.
+    /// Reports that a connection to or from this peer was closed. Packets in transit may be lost. If a peer
+    /// shuts down, the transport must call this method, at the latest when it next sends to that peer.
     fn disconnected(&self, peer: NodeId);
 }
 
@@ -254,6 +280,11 @@ pub trait Connector: Send + Sync + 'static {
     /// Sends one request to one node and waits for the answer, for at most `deadline`. Any number
     /// of calls may be in flight at once. Dropping the future discards the answer, but does not
     /// cancel the request. The node must get the request at most once.
+    ///
+    /// # Errors
+    /// [`CallError::NotSent`] if the node is unknown, or once the connector has noticed that it does not run. Once the node may have got the request,
+    /// the error is [`CallError::MaybeSent`]. The call does not wait for its deadline if the node drops its
+    /// [`Reply`] or shuts down.
     async fn call(
         &self,
         to: NodeId,
@@ -264,7 +295,7 @@ pub trait Connector: Send + Sync + 'static {
     /// Returns the nodes that can be called, sorted.
     fn nodes(&self) -> Vec<NodeId>;
 
-    /// Updates the addresses (`HOST:PORT`): the list replaces that of the previous call. The client
+    /// Updates the addresses: the list replaces that of the previous call. The client
     /// asks a node for the current addresses of the members, and passes them here.
     /// [`Connector::nodes`] includes these nodes, and calls try these addresses first.
     ///
@@ -329,7 +360,7 @@ pub trait Connector: Send + Sync + 'static {
         false
     }
 
-    /// Asks the node at `address`, `HOST:PORT`, for its identity. Waits for at most `deadline`. The
+    /// Asks the node at `address` for its identity. Waits for at most `deadline`. The
     /// node may belong to any cluster.
     ///
     /// # Errors
@@ -340,8 +371,7 @@ pub trait Connector: Send + Sync + 'static {
         address: &str,
         _deadline: Duration,
     ) -> Result<Identity, IdentifyError> {
-        let reason = "this connector dials no addresses".to_owned();
-        Err(IdentifyError { address: address.to_owned(), reason })
+        Err(IdentifyError { address: address.to_owned(), reason: NOT_IMPLEMENTED.to_owned() })
     }
 }
 
@@ -353,6 +383,16 @@ pub struct IdentifyError {
     pub address: String,
     /// Why there is no answer.
     pub reason: String,
+}
+
+/// The reason in the error of the default [`Connector::identify`].
+const NOT_IMPLEMENTED: &str = "this connector dials no addresses";
+
+impl IdentifyError {
+    /// The type is exhaustive and has no kind, so only its text can tell this.
+    pub(crate) fn is_not_implemented(&self) -> bool {
+        self.reason == NOT_IMPLEMENTED
+    }
 }
 
 /// The reason of a [`CallError::NotSent`] begins with this text if the node has too many connections.

@@ -3,15 +3,22 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, TcpListener};
 
-use raft_rsm::{Addresses, Cluster, check_address};
+use raft_rsm::{Addresses, Cluster, NodeId, check_address};
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::failure::Failure;
+use crate::streams;
 
 /// Returns the host of `HOST:PORT` or `HOST`, without the brackets of an IPv6 address.
 pub fn host_of(address: &str) -> &str {
     let parts = address.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
     parts.map_or(address, |(host, _)| host).trim_matches(['[', ']'])
+}
+
+/// Like [`host_of`], for the address of a node. With streams, that may be a URL.
+pub(crate) fn host_of_node(address: &str) -> &str {
+    let rest = address.split_once("://").map_or(address, |(_scheme, rest)| rest);
+    host_of(rest.split('/').next().unwrap_or(rest))
 }
 
 /// Returns whether an address is a wildcard address, such as `0.0.0.0:7101`. A node can listen on
@@ -21,12 +28,15 @@ pub fn is_wildcard_address(address: &str) -> bool {
     host == "0" || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_unspecified())
 }
 
-const WITH_IDS: &str = "ID=HOST:PORT,ID=HOST:PORT,...";
+/// Returns the forms of a list with ids and without.
+fn forms() -> [String; 2] {
+    let one = if streams::current().is_some() { "ADDRESS" } else { "HOST:PORT" };
+    [format!("ID={one},ID={one},..."), format!("{one},{one},...")]
+}
 
 /// Parses the list of a client, which needs no ids.
 pub fn list(text: &str) -> Result<Addresses, String> {
-    parse_list(text)
-        .map_err(|problem| format!("{problem}; expected {WITH_IDS} or HOST:PORT,HOST:PORT,..."))
+    parse_list(text).map_err(|problem| format!("{problem}; expected {}", forms().join(" or ")))
 }
 
 /// Parses a list with ids.
@@ -34,16 +44,44 @@ pub fn members(text: &str) -> Result<Cluster, String> {
     let with_ids = |list: Addresses| {
         list.cluster().cloned().ok_or_else(|| "this command needs the id of each node".to_owned())
     };
-    parse_list(text).and_then(with_ids).map_err(|problem| format!("{problem}; expected {WITH_IDS}"))
+    parse_list(text)
+        .and_then(with_ids)
+        .map_err(|problem| format!("{problem}; expected {}", forms()[0]))
 }
 
 /// The error lacks the expected form, which depends on the command.
 fn parse_list(text: &str) -> Result<Addresses, String> {
-    let error = match text.parse::<Addresses>() {
-        Ok(list) => return Ok(list),
-        Err(error) => error.to_string(),
+    let parsed = match streams::current() {
+        Some(_) => parse_any_list(text),
+        None => text.parse::<Addresses>().map_err(|error| error.to_string()),
     };
-    Err(error.rsplit_once("; expected").map_or(&*error, |(problem, _)| problem).to_owned())
+    parsed.map_err(|error| error.rsplit_once("; expected").map_or(&*error, |it| it.0).to_owned())
+}
+
+/// Parses a list whose addresses may be any text.
+fn parse_any_list(text: &str) -> Result<Addresses, String> {
+    fn with_id(part: &str) -> Option<(NodeId, &str)> {
+        let (id, address) = part.split_once('=')?;
+        Some((NodeId(id.trim().parse().ok()?), address.trim()))
+    }
+    let parts: Vec<_> = text.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
+    let members: Vec<_> = parts.iter().copied().filter_map(with_id).collect();
+    if members.is_empty() {
+        Addresses::new(parts).map_err(|error| error.to_string())
+    } else if members.len() == parts.len() {
+        Cluster::new(members).map(Addresses::from).map_err(|error| error.to_string())
+    } else {
+        Err("either all addresses have an id, or none".to_owned())
+    }
+}
+
+/// Parses the address at which others reach a node. With streams, it may be any text.
+pub(crate) fn of_node(text: &str) -> Result<String, String> {
+    if streams::current().is_none() {
+        return reachable(text);
+    }
+    let checked = Cluster::new([(NodeId(1), text)]);
+    checked.map(|_| text.to_owned()).map_err(|_| "expected 1 to 512 printable bytes".to_owned())
 }
 
 /// Parses an address, so that a mistake is reported before a data directory is created.
@@ -106,4 +144,16 @@ pub fn free_ports(nodes: u64) -> Result<Cluster, Failure> {
         members.push(format!("{id}={}", listener.local_addr().map_err(cannot)?));
     }
     members.join(",").parse().map_err(Failure::environment)
+}
+
+#[test]
+fn list_for_streams_takes_any_address() {
+    let plain = parse_any_list("http://a/raft?x=1, /run/b").unwrap();
+    assert_eq!(Vec::from_iter(plain.iter()), ["http://a/raft?x=1", "/run/b"]);
+    let with_ids = parse_any_list("2=/run/b,1 = http://a/raft?x=1,").unwrap();
+    assert_eq!(with_ids.cluster().unwrap().address(NodeId(1)), Some("http://a/raft?x=1"));
+    for (text, problem) in [("", "empty"), ("1=a,b", "all addresses"), ("1=a,1=b", "twice")] {
+        assert!(parse_any_list(text).unwrap_err().contains(problem), "{text}");
+    }
+    assert_eq!(["http://a:80/raft", "[::1]:1"].map(host_of_node), ["a", "::1"]);
 }

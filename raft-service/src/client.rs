@@ -140,11 +140,12 @@ pub(crate) fn refuse_client_certificate(tls: &Tls, dir: &Path, id: NodeId) -> Re
     }
 }
 
-pub(crate) fn on_current_runtime(options: ConnectOptions) -> ConnectOptions {
-    match tokio::runtime::Handle::try_current() {
-        Ok(handle) => options.tokio(handle),
-        Err(_) => options,
+/// Lets a client use the tokio runtime of the caller and the streams of the process, if there are any.
+pub(crate) fn on_current_runtime(mut options: ConnectOptions) -> ConnectOptions {
+    if let Ok(handle) = tokio::runtime::Handle::try_current() {
+        options = options.tokio(handle);
     }
+    crate::streams::current().into_iter().fold(options, ConnectOptions::streams)
 }
 
 /// Sets the time limit of a command. The client waits up to a tenth of it for each node. The wait

@@ -54,6 +54,7 @@
 //! | HTTP routes, work of the leader, other [`Options`](raft_rsm::Options) | [`Node`], [`http`], [`guide::recipes`] |
 //! | a version, subcommands, options of `node` | [`Service`], [`ClientArgs`], [`units`] |
 //! | many groups in one process | [`Service::host`] |
+//! | Raft over the port or the RPC stack of your application | [`use_streams`] |
 //!
 //! # Commands
 //!
@@ -161,6 +162,7 @@ pub mod report;
 mod service;
 #[doc(hidden)]
 pub mod stdio;
+mod streams;
 #[doc(hidden)]
 pub mod tls;
 pub mod units;
@@ -174,6 +176,7 @@ pub use self::node::Node;
 pub use self::node::args::NodeArgs;
 pub use self::operator::OperatorCommand;
 pub use self::service::{Service, run};
+pub use self::streams::use_streams;
 
 #[doc(hidden)]
 pub mod parts {

@@ -31,6 +31,7 @@ use raft_rsm::{Addresses, Cluster};
 
 pub(crate) use self::backup::VerifiedCopy;
 use self::view::View;
+use crate::client::on_current_runtime;
 use crate::failure::Failure;
 use crate::stdio::finish;
 
@@ -139,10 +140,9 @@ pub async fn with_ids(list: &Addresses) -> Result<Cluster, Failure> {
     if let Some(cluster) = list.cluster() {
         return Ok(cluster.clone());
     }
-    view::addresses(
-        &View::of(&crate::tls::client_options(list.clone()).connect()).await?.configuration,
-    )
-    .ok_or_else(|| Failure::environment(format!("the nodes of {list} know no members")))
+    let client = on_current_runtime(crate::tls::client_options(list.clone())).connect();
+    view::addresses(&View::of(&client).await?.configuration)
+        .ok_or_else(|| Failure::environment(format!("the nodes of {list} know no members")))
 }
 
 /// A client that sends only an operator's requests.

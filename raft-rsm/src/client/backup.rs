@@ -66,7 +66,7 @@ impl<M: StateMachine> Client<M> {
     ///
     /// # Errors
     /// Those of [`Inspection::back_up`]. The call also fails if the node stops, runs release 0.1.1 or
-    /// older, or has no [data directory](crate::Storage::data_dir).
+    /// older, or was started by [`crate::Raft::start`] on a storage without a [data directory](crate::Storage::data_dir).
     pub async fn back_up(
         &self,
         node: NodeId,

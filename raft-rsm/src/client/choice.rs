@@ -25,7 +25,7 @@ use super::router::{REFUSED_FOR_MAX, Router, store_members};
 use crate::codec::protocol;
 use crate::runtime::within;
 use crate::sync::lock;
-use crate::transport::request::status_of;
+use crate::transport::request::{identify, status_of};
 use crate::{ClusterId, Status};
 
 /// The longest wait for further answers after the first one.
@@ -105,7 +105,7 @@ impl Router {
         // example because they wait to be added.
         let plain = self.connector.plain_addresses();
         let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
-        let all = future::join_all(plain.iter().map(|it| self.connector.identify(it, wait)));
+        let all = future::join_all(plain.iter().map(|it| identify(&*self.connector, it, wait)));
         future::join(self.before_call(None, timeout), all).await.0?;
         self.ask_for_members(timeout).await
     }
@@ -239,7 +239,7 @@ impl Router {
         let wait = (timeout / 2).min(OTHERS_WAIT_MAX);
         let left = ends_at.saturating_sub(self.runtime.now());
         let ask = |(place, address): (usize, String)| async move {
-            (place, self.connector.identify(&address, timeout.min(left)).await)
+            (place, identify(&*self.connector, &address, timeout.min(left)).await)
         };
         let mut answers: FuturesUnordered<_> = tally.addresses().enumerate().map(ask).collect();
         let mut waited = pin!(future::pending().left_future());

@@ -19,29 +19,18 @@ mod round;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use raft_core::Configuration;
+use raft_core::{Configuration, Incarnation, NodeId};
 
 use self::decision::{Decision, Own};
-use self::empty::{Empty, EmptyNode, NO_CLUSTER};
+use self::empty::{Empty, EmptyNode};
 use self::round::Asker;
 use crate::storage::fs::FileSystem;
 use crate::storage::{EmptyDir, Env, FileStorage, FileStorageOptions};
-use crate::transport::{BindError, Connector};
-use crate::{Cluster, ClusterId, Identity, Runtime, ServeError, Transport};
+use crate::transport::TransportFactory;
+use crate::{Cluster, ClusterId, Identity, Runtime, ServeError};
 
 /// The pause before the node asks the other nodes for their state again.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-
-/// The network of a node. This trait is for the simulator, and no part of the public interface.
-#[async_trait]
-pub trait Ports: Send + Sync + 'static {
-    /// Returns a connector to the listed nodes. With `cluster`, it calls only nodes of that cluster.
-    fn connector(&self, cluster: Option<ClusterId>) -> Arc<dyn Connector>;
-
-    /// Opens the port of the node.
-    async fn listen(&self, identity: Identity) -> Result<Arc<dyn Transport>, BindError>;
-}
 
 /// The automatic start of a node. This type is for the simulator, and no part of the public
 /// interface: programs use [`crate::ServeOptions::auto`].
@@ -53,7 +42,7 @@ pub struct Automatic {
     /// The longest wait for one answer.
     pub patience: Duration,
     /// The network of the node.
-    pub ports: Arc<dyn Ports>,
+    pub ports: Arc<dyn TransportFactory>,
     /// The runtime of the node.
     pub runtime: Arc<dyn Runtime>,
 }
@@ -73,7 +62,21 @@ impl Automatic {
         let (node, pinned) = (options.node, options.cluster);
         let mut env = Env::new(options, fs, Arc::clone(&self.runtime));
         let Some(dir) = EmptyDir::open(&env).await? else { return Ok(None) };
-        let identity = Identity { cluster: NO_CLUSTER, node, incarnation: dir.incarnation };
+        let chosen = self.choose_cluster(node, dir.incarnation, pinned, waits_for);
+        let (cluster, configuration) = chosen.await?;
+        env.options.cluster = Some(cluster);
+        Ok(Some(dir.create(&env, configuration).await?))
+    }
+
+    /// Answers as an empty node until [`Automatic::find_cluster`] has a result, and returns that.
+    pub(super) async fn choose_cluster(
+        &self,
+        node: NodeId,
+        incarnation: Incarnation,
+        pinned: Option<ClusterId>,
+        waits_for: &(dyn Fn(String) + Sync),
+    ) -> Result<(ClusterId, Configuration), ServeError> {
+        let identity = Identity { cluster: ClusterId::NO_DATA, node, incarnation };
         let own = Own { pinned, ..self.own(identity) };
         let empty = Arc::new(EmptyNode::new(Empty::of(&own)));
         let transport = self.ports.listen(identity).await?;
@@ -83,8 +86,7 @@ impl Automatic {
         transport.shutdown().await;
         drop(transport);
         tracing::info!(node = %own.id, %cluster, incarnation = %own.incarnation, "creating the data directory");
-        env.options.cluster = Some(cluster);
-        Ok(Some(dir.create(&env, configuration).await?))
+        Ok((cluster, configuration))
     }
 
     /// Returns the cluster of the node, and the configuration with which its log begins.

@@ -9,13 +9,12 @@ use crate::cluster::copy::refuse_copy;
 use crate::cluster::join::{cluster_of_majority, known_already, wait_for_cluster};
 use crate::cluster::restart;
 use crate::replica::raft::database::last_in;
-use crate::runtime::blocking;
 use crate::storage::fs::FileSystem;
 use crate::storage::{
     Env, FileStorage, FileStorageOptions, IDENTITY, INCOMPLETE, StateFolder, StorageError,
 };
 use crate::transport::{BindError, Connector};
-use crate::{Cluster, Incarnation, JoinError, Runtime, StartError, StateMachine};
+use crate::{Cluster, ClusterId, Incarnation, JoinError, Runtime, StartError, StateMachine};
 
 /// How long a node of a new cluster waits for the other nodes to say whether they know it from an
 /// earlier start. The time is short, because most of the other nodes do not run yet and cannot
@@ -65,6 +64,9 @@ impl Begin {
     /// and if the directory is a copy of a node that runs ([`ServeError::Copied`]). For this last
     /// check, the node must not listen yet.
     ///
+    /// If the files of a [`crate::Database`] are gone, the node rebuilds it in the same way. Only
+    /// [`crate::ServeOptions`] also notices a damaged database, because it has the state machine.
+    ///
     /// # Errors
     /// For [`Begin::Anew`] and [`Begin::Join`], an unfinished data directory may remain. A second
     /// call with the same arguments accepts this directory and starts over. Files that existed
@@ -92,40 +94,43 @@ impl Begin {
         fs: Arc<dyn FileSystem>,
         runtime: Arc<dyn Runtime>,
     ) -> Result<FileStorage, ServeError> {
-        let own = options.node;
-        let mut env = Env::new(options, fs, Arc::clone(&runtime));
+        let mut env = Env::new(options, fs, runtime);
         if self != Begin::Again {
             FileStorage::check_new(&env).await?;
-        } else if env.options.cluster.is_none()
-            && FileStorage::cluster_of(&env).await.is_some_and(|id| id != cluster.default_id())
-        {
-            // The directory has another cluster id than the list gives. Either the members have
-            // changed since the first start, or this is the wrong directory.
-            env.options.cluster =
-                cluster_of_majority(connector, cluster, own, RAN_BEFORE_WAIT).await;
+            let (id, members) = self.first_start(cluster, &env, connector).await?;
+            env.options.cluster = Some(id);
+            return Ok(FileStorage::create_as(&env, None, members).await?);
         }
-        let (members, id) = match (self, env.options.cluster) {
-            (Begin::Again, _) => {
-                let storage = reopen(machine, env, connector).await?;
-                refuse_copy(&storage, cluster, connector).await?;
-                return Ok(storage);
-            }
-            (Begin::Anew, given) => {
-                let id = given.unwrap_or(cluster.default_id());
-                let known = known_already(connector, cluster, id, own, RAN_BEFORE_WAIT).await;
-                if let Some((by, incarnation)) = known {
-                    return Err(ServeError::RanBefore { id: own, incarnation, by });
-                }
-                (cluster.configuration(), id)
-            }
-            (Begin::Join, Some(given)) => (Configuration::default(), given),
-            (Begin::Join, None) => {
-                let joined = wait_for_cluster(connector, cluster, own, &*runtime).await?;
-                (Configuration::default(), joined)
-            }
+        if env.options.cluster.is_none()
+            && let Some(id) = FileStorage::cluster_of(&env).await
+        {
+            env.options.cluster = cluster_of_others(env.options.node, id, cluster, connector).await;
+        }
+        let storage = reopen(machine, env, connector).await?;
+        refuse_copy(storage.identity(), &storage, cluster, connector).await?;
+        Ok(storage)
+    }
+
+    /// Returns the cluster of a node without data, and the configuration with which its log begins.
+    pub(super) async fn first_start(
+        self,
+        cluster: &Cluster,
+        env: &Env,
+        connector: &dyn Connector,
+    ) -> Result<(ClusterId, Configuration), ServeError> {
+        let FileStorageOptions { node: own, cluster: given, .. } = env.options;
+        if self == Begin::Anew {
+            let id = given.unwrap_or(cluster.default_id());
+            return match known_already(connector, cluster, id, own, RAN_BEFORE_WAIT).await {
+                Some((by, incarnation)) => Err(ServeError::RanBefore { id: own, incarnation, by }),
+                None => Ok((id, cluster.configuration())),
+            };
+        }
+        let id = match given {
+            Some(id) => id,
+            None => wait_for_cluster(connector, cluster, own, &*env.runtime).await?,
         };
-        env.options.cluster = Some(id);
-        Ok(FileStorage::create_as(&env, None, members).await?)
+        Ok((id, Configuration::default()))
     }
 
     /// If a first start has found the data of an earlier run, changes the error to say so.
@@ -143,29 +148,54 @@ impl Begin {
     }
 }
 
+/// Returns the cluster of most listed nodes, if the data of the node `own` may belong to another one.
+///
+/// `stored` is the cluster of this data. If the list gives another id, either the members have changed since
+/// the first start, or this is the wrong directory.
+pub(super) async fn cluster_of_others(
+    own: NodeId,
+    stored: ClusterId,
+    cluster: &Cluster,
+    connector: &dyn Connector,
+) -> Option<ClusterId> {
+    if stored == cluster.default_id() {
+        return None;
+    }
+    cluster_of_majority(connector, cluster, own, RAN_BEFORE_WAIT).await
+}
+
 /// Opens the data directory of a replica that ran before, and begins to repair its log or its database.
 async fn reopen<M: StateMachine>(
     machine: &mut Option<M>,
     mut env: Env,
     connector: &dyn Connector,
 ) -> Result<FileStorage, StorageError> {
-    env.database = last_in_database(machine, &env).await?;
+    env.database = if machine.is_some() {
+        let last = |machine: &mut M, env: &Env| {
+            StateFolder::while_locked(env, |folder| last_in(machine, folder))
+        };
+        with_database(machine, &env, last).await?
+    } else {
+        let is_lost = |env: &Env| StateFolder::while_locked(env, StateFolder::has_lost_database);
+        let is_lost =
+            env.blocking("open storage", is_lost).await.map_err(StorageError::at_start)?;
+        is_lost.then_some(LogIndex::ZERO)
+    };
     restart::open(&env, connector).await
 }
 
-/// Returns the last entry of the database in the data directory, if `machine` keeps one there.
-async fn last_in_database<M: StateMachine>(
+/// Runs `work` on a thread that may block, if `machine` has a [`crate::Database`]. The machine is gone
+/// afterwards only if it has panicked.
+pub(super) async fn with_database<M: StateMachine, T: Send + 'static>(
     machine: &mut Option<M>,
     env: &Env,
-) -> Result<Option<LogIndex>, StorageError> {
+    work: impl FnOnce(&mut M, &Env) -> Result<T, StorageError> + Send + 'static,
+) -> Result<Option<T>, StorageError> {
     let Some(mut taken) = machine.take_if(|it| it.database().is_some()) else { return Ok(None) };
-    let for_work = env.clone();
-    let work =
-        move || (StateFolder::while_locked(&for_work, |folder| last_in(&mut taken, folder)), taken);
-    let done = blocking(&*env.runtime, "open database", work).await;
-    let (last, taken) = done.map_err(|_| StorageError::Stopped)?;
+    let work = move |env: &Env| Ok((work(&mut taken, env), taken));
+    let (result, taken) = env.blocking("open database", work).await?;
     *machine = Some(taken);
-    last.map(Some).map_err(StorageError::at_start)
+    result.map(Some).map_err(StorageError::at_start)
 }
 
 /// The reason why a replica could not start. After this error, no part of the replica is running.
@@ -239,4 +269,14 @@ pub enum ServeError {
     /// The replica cannot start with its options, or from the contents of its data directory.
     #[error(transparent)]
     Start(#[from] StartError),
+    /// The options ask for a feature that cannot work with the node's connections. The failed start has
+    /// changed nothing.
+    #[error("cannot use `{feature}`: {problem}")]
+    #[non_exhaustive]
+    Unsupported {
+        /// The name of the feature, usually that of its method in the options.
+        feature: &'static str,
+        /// The reason and the remedy.
+        problem: String,
+    },
 }

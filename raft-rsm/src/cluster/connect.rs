@@ -9,10 +9,8 @@ use crate::runtime::ThreadRuntime;
 use crate::runtime::TokioRuntime;
 #[cfg(feature = "tls")]
 use crate::transport::Tls;
-#[cfg(feature = "tokio")]
-use crate::transport::TokioConnector;
 use crate::transport::net::security::MaybeTls;
-use crate::transport::{Connector, TcpConnector, TcpLimits};
+use crate::transport::{Connector, Streams, TcpConnector, TcpLimits};
 use crate::{Addresses, Client, ClientOptions, Cluster, ClusterId, Runtime, StateMachine};
 
 /// Creates a [`Client`] with options of your choice. [`connect`] is the short form, with the default
@@ -42,6 +40,7 @@ pub struct ConnectOptions {
     limits: TcpLimits,
     runtime: RuntimeKind,
     tls: MaybeTls,
+    streams: Option<Streams>,
 }
 
 impl ConnectOptions {
@@ -55,6 +54,7 @@ impl ConnectOptions {
             limits: TcpLimits::default(),
             runtime: RuntimeKind::Std(Arc::new(ThreadRuntime::new())),
             tls: None,
+            streams: None,
         }
     }
 
@@ -96,7 +96,14 @@ impl ConnectOptions {
         self
     }
 
-    /// Runs the client on this runtime, with the sockets of the standard library. Default: a new
+    /// Lets your application dial the nodes, instead of the library's TCP.
+    #[must_use]
+    pub fn streams(mut self, streams: Streams) -> ConnectOptions {
+        self.streams = Some(streams);
+        self
+    }
+
+    /// Runs the client on this runtime. Its TCP sockets get a thread of their own. Default: a new
     /// [`ThreadRuntime`].
     #[must_use]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> ConnectOptions {
@@ -129,23 +136,14 @@ impl ConnectOptions {
     }
 
     pub(crate) fn parts(&self) -> (Arc<dyn Connector>, Arc<dyn Runtime>, ClientOptions) {
-        let ConnectOptions { addresses, cluster, mut options, mut limits, runtime, tls } =
+        let ConnectOptions { addresses, cluster, mut options, mut limits, runtime, tls, streams } =
             self.clone();
         options.call_timeout = options.call_timeout.min(options.deadline);
         limits.connect_timeout = limits.connect_timeout.max(options.call_timeout);
-        match runtime {
-            RuntimeKind::Std(runtime) => {
-                let connector =
-                    TcpConnector::create(addresses, cluster, limits, tls, Arc::clone(&runtime));
-                (connector, runtime, options)
-            }
-            #[cfg(feature = "tokio")]
-            RuntimeKind::Tokio(runtime) => {
-                let connector =
-                    TokioConnector::create(addresses, cluster, limits, tls, Arc::clone(&runtime));
-                (connector, runtime, options)
-            }
-        }
+        let (runtime, network) = runtime.with_network(streams);
+        let connector =
+            TcpConnector::create(network, addresses, cluster, limits, tls, Arc::clone(&runtime));
+        (connector, runtime, options)
     }
 }
 

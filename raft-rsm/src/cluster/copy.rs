@@ -9,7 +9,6 @@ use bytes::Bytes;
 use raft_core::{Configuration, Restored};
 
 use crate::codec::protocol;
-use crate::storage::FileStorage;
 use crate::transport::Connector;
 use crate::{Cluster, Identity, Runtime, ServeError, Storage};
 
@@ -19,11 +18,12 @@ const ANSWER_WAIT: Duration = Duration::from_secs(1);
 /// Asks the address that the configuration in `storage` records for the node. The node must not
 /// listen yet.
 pub(super) async fn refuse_copy(
-    storage: &FileStorage,
+    own: Identity,
+    storage: &dyn Storage,
     cluster: &Cluster,
     connector: &dyn Connector,
 ) -> Result<(), ServeError> {
-    let own @ Identity { node: id, incarnation, .. } = storage.identity();
+    let Identity { node: id, incarnation, .. } = own;
     // `load_partial` starts a task, so it is used only if `load` fails, as it does during a repair.
     let restored = match storage.load().await {
         Ok(restored) => restored,

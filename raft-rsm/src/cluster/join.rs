@@ -11,7 +11,7 @@ use raft_core::NodeId;
 
 use crate::transport::Connector;
 use crate::transport::net::security::is_tls_refusal;
-use crate::transport::request::status_of;
+use crate::transport::request::{identify, status_of};
 use crate::{Cluster, ClusterId, Incarnation, Runtime};
 
 /// How long a joining node waits for the other nodes to answer with the id of their cluster. If the
@@ -69,7 +69,7 @@ pub async fn cluster_to_join(
 ) -> Result<ClusterId, JoinError> {
     let asked = cluster.addresses().filter(|(id, _)| *id != own);
     let answers = join_all(asked.map(|(_, address)| async move {
-        let answer = connector.identify(address, patience).await;
+        let answer = identify(connector, address, patience).await;
         answer.map(|identity| (address.to_owned(), identity.cluster))
     }));
     let answers = answers.await;
@@ -117,7 +117,7 @@ pub(crate) async fn cluster_of_majority(
     patience: Duration,
 ) -> Option<ClusterId> {
     let others = cluster.addresses().filter(|(id, _)| *id != own);
-    let answers = join_all(others.map(|(_, address)| connector.identify(address, patience))).await;
+    let answers = join_all(others.map(|(_, address)| identify(connector, address, patience))).await;
     let ids = || answers.iter().flatten().map(|identity| identity.cluster);
     ids().find(|id| ids().filter(|other| other == id).count() * 2 > answers.len() + 1)
 }
@@ -135,7 +135,7 @@ pub(crate) async fn known_already(
 ) -> Option<(NodeId, Incarnation)> {
     let others = cluster.addresses().filter(|(other, _)| *other != own);
     let known = others.map(|(other, address)| async move {
-        let identity = connector.identify(address, patience).await.ok()?;
+        let identity = identify(connector, address, patience).await.ok()?;
         if identity.node != other {
             return None;
         }

@@ -1,32 +1,20 @@
-//! Starts a replica with its storage, transport and runtime.
-//!
-//! `ServeOptions::serve` combines the public parts of this crate. Use [`Raft::start`] to combine
-//! other parts.
+//! The options with which a replica starts. `start.rs` has the steps of the start.
 
 use std::path::PathBuf;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::future::{Either, select};
-use futures::lock::Mutex;
 use raft_core::NodeId;
 
-use super::sockets::{RuntimeKind, Sockets, retry_while_held};
-use crate::replica::raft::Starting;
+use super::sockets::{RuntimeKind, Sockets};
+use super::start::Start;
 #[cfg(feature = "tokio")]
 use crate::runtime::TokioRuntime;
-use crate::storage::fs::{FileSystem, StdFileSystem};
-use crate::storage::{FileStorage, FileStorageOptions, IDENTITY, StorageError, is_unused};
-use crate::transport::TcpLimits;
+use crate::storage::{FileStorageOptions, StorageFactory};
 #[cfg(feature = "tls")]
 use crate::transport::Tls;
-use crate::transport::budget::{OPEN_FILES_MIN, open_files_max};
-use crate::{
-    Automatic, Begin, Cluster, Options, Ports, Raft, Runtime, ServeError, StartError, StateMachine,
-    with_causes,
-};
+use crate::transport::{Streams, TcpLimits, TransportFactory};
+use crate::{Begin, Cluster, Options, Raft, Runtime, ServeError, StateMachine};
 
 /// Starts a replica with options of your choice. [`serve`] is the short form, with the default
 /// options.
@@ -51,8 +39,8 @@ pub struct ServeOptions {
     begin: Option<Begin>,
     options: Options,
     storage: FileStorageOptions,
+    own_storage: Option<Arc<dyn StorageFactory>>,
     sockets: Sockets,
-    has_default_runtime: bool,
 }
 
 impl ServeOptions {
@@ -96,13 +84,7 @@ impl ServeOptions {
     pub fn auto(cluster: &Cluster, id: NodeId, dir: impl Into<PathBuf>) -> ServeOptions {
         let sockets = Sockets::new(cluster, id);
         let storage = FileStorageOptions::new(dir, None, id);
-        ServeOptions {
-            begin: None,
-            options: Options::new(id),
-            storage,
-            sockets,
-            has_default_runtime: true,
-        }
+        ServeOptions { begin: None, options: Options::new(id), storage, own_storage: None, sockets }
     }
 
     /// Sets the address on which the replica listens, `HOST:PORT`. Default: its address in the
@@ -113,8 +95,9 @@ impl ServeOptions {
         self
     }
 
-    /// Sets the address at which the other nodes reach the replica, `HOST:PORT`: see
-    /// [`crate::transport::TcpOptions::advertise`]. Default: the address on which it listens.
+    /// Sets the address at which the other nodes reach the replica: see
+    /// [`crate::transport::TcpOptions::advertise`]. Default: the address on which it listens. A replica on
+    /// [streams](ServeOptions::streams) needs this setting if it is not in the cluster's list.
     #[must_use]
     pub fn advertise(mut self, address: impl Into<String>) -> ServeOptions {
         self.sockets.advertise = Some(address.into());
@@ -164,15 +147,41 @@ impl ServeOptions {
         self
     }
 
-    /// Runs the replica on this runtime, with the sockets of the standard library.
+    /// Uses the connections of your application instead of a TCP port. The replica keeps all its features.
+    #[must_use]
+    pub fn streams(mut self, streams: Streams) -> ServeOptions {
+        self.sockets.streams = Some(streams);
+        self
+    }
+
+    /// Uses a [`Transport`](crate::Transport) of your own. Prefer [`ServeOptions::streams`] if you have
+    /// byte streams: the [guide](crate::guide::embedding#what-each-plug-in-keeps) compares both.
+    #[must_use]
+    pub fn own_transport(mut self, factory: impl TransportFactory) -> ServeOptions {
+        self.sockets.own_transport = Some(Arc::new(factory));
+        self
+    }
+
+    /// Keeps the log and the snapshots in a [`Storage`](crate::Storage) of your own. The replica still
+    /// needs its data directory, and the [guide](crate::guide::embedding#what-each-plug-in-keeps) lists the
+    /// features that it keeps.
     ///
-    /// By default, the replica starts its own threads. On Linux, its protocol loop then shares a
-    /// thread with its sockets, which saves switches of threads. It does not do so on a runtime that is
-    /// given here, not even on a [`crate::runtime::ThreadRuntime`].
+    /// If the directory has the library's own files, as after a restore, the replica moves their contents
+    /// into your storage. To return to these files, restore a backup, or let the node join again.
+    #[must_use]
+    pub fn own_storage(mut self, factory: impl StorageFactory) -> ServeOptions {
+        self.own_storage = Some(Arc::new(factory));
+        self
+    }
+
+    /// Runs the replica on this runtime. Its TCP sockets get a thread of their own.
+    ///
+    /// By default, the replica starts its own threads. Its protocol loop then shares a thread with its
+    /// sockets, which saves switches of threads. It does not do so on a runtime that is given here, not
+    /// even on a [`crate::runtime::ThreadRuntime`].
     #[must_use]
     pub fn runtime(mut self, runtime: Arc<dyn Runtime>) -> ServeOptions {
-        self.sockets.runtime = RuntimeKind::Std(runtime);
-        self.has_default_runtime = false;
+        self.sockets.runtime = Some(RuntimeKind::Std(runtime));
         self
     }
 
@@ -181,8 +190,7 @@ impl ServeOptions {
     #[cfg(feature = "tokio")]
     #[must_use]
     pub fn tokio(mut self, handle: tokio::runtime::Handle) -> ServeOptions {
-        self.sockets.runtime = RuntimeKind::Tokio(Arc::new(TokioRuntime::new(handle)));
-        self.has_default_runtime = false;
+        self.sockets.runtime = Some(RuntimeKind::Tokio(Arc::new(TokioRuntime::new(handle))));
         self
     }
 
@@ -203,166 +211,14 @@ impl ServeOptions {
     ///
     /// # Errors
     /// The same as those of [`serve`].
-    pub async fn serve<M: StateMachine>(mut self, machine: M) -> Result<Raft<M>, ServeError> {
-        self.fit_to_election_timeout();
-        if self.sockets.listen.is_none() {
-            return Err(ServeError::NotAMember {
-                id: self.storage.node,
-                cluster: self.sockets.cluster,
-            });
-        }
-        if let limit @ ..OPEN_FILES_MIN = open_files_max() {
-            return Err(ServeError::OpenFiles { limit, needed: OPEN_FILES_MIN });
-        }
-        if let Some(tls) = &self.sockets.tls
-            && self.sockets.cluster.addresses().any(|(id, _)| id != self.storage.node)
-        {
-            tls.check_for_peers().map_err(|problem| ServeError::Certificate { problem })?;
-        }
-        if self.has_default_runtime {
-            self.sockets.share_thread()?;
-        }
-        let mut starting = Starting::new(self.options.clone(), &machine, &self.sockets.runtime())?;
-        if self.begin.is_none() {
-            starting.check_options(self.sockets.limits.frame_bytes_max)?;
-            let has_state = machine.saved_bookmark().is_some_and(|saved| !saved.is_empty());
-            if has_state && is_unused(&self.storage.dir) {
-                let problem = "the database has a state, but the data directory is empty; check \
-                    the path and the mount; if the directory is lost, move the database away";
-                return Err(StartError::Database { problem: problem.to_owned() }.into());
-            }
-        }
-        starting.set_tls(self.sockets.tls.as_ref().map(|tls| tls.status()));
-        let (raft, runtime) = (starting.raft.clone(), self.sockets.runtime());
-        let start = async move {
-            let started = self.start(&mut starting, machine).await;
-            started.inspect_err(|error| starting.fail(with_causes(error)))
-        };
-        match select(start.boxed(), pin!(raft.begins_to_wait())).await {
-            Either::Left((started, _)) => started?,
-            // The start continues in the background. If it fails, the `Raft` handle reports the error.
-            Either::Right(((), rest)) => runtime.spawn("start", rest.map(drop).boxed()),
-        }
-        Ok(raft)
-    }
-
-    fn fit_to_election_timeout(&mut self) {
-        let (core, limits) = (&mut self.options.core, &mut self.sockets.limits);
-        core.write_stall_max = core.write_stall_max.max(core.election_timeout);
-        limits.place_held = limits.place_held.max(core.election_timeout);
-        // A new connection takes a round trip, and the election timeout should be ten round trips.
-        limits.connect_timeout = limits.connect_timeout.max(core.election_timeout / 5);
-    }
-
-    async fn start<M: StateMachine>(
-        self,
-        starting: &mut Starting<M>,
-        machine: M,
-    ) -> Result<(), ServeError> {
-        let (raft, runtime) = (starting.raft.clone(), self.sockets.runtime());
-        let automatic = Automatic {
-            cluster: self.sockets.cluster.clone(),
-            address: self.sockets.own_address(self.storage.node),
-            patience: self.options.core.election_timeout.saturating_mul(2).max(PATIENCE_MIN),
-            ports: Arc::new(self.sockets.clone()),
-            runtime: Arc::clone(&runtime),
-        };
-        let waits_for = |text| raft.set_waits_for(Some(text));
-        let machine = Mutex::new(Some(machine));
-        let opened = async {
-            let storage = self.open_with_room(&machine, &automatic, &waits_for).await?;
-            Ok::<_, ServeError>((self.sockets.bind(storage.identity()).await?, storage))
-        };
-        let Some(opened) = starting.refuse_during(opened).await else { return Ok(()) };
-        let ((transport, address), storage) = opened?;
-        let identity = storage.identity();
-        tracing::info!(node = %identity.node, cluster = %identity.cluster, incarnation = %identity.incarnation, "starting");
-        starting.listens_on(address, identity.cluster);
-        let others = Some(self.sockets.connector(Some(identity.cluster)));
-        let machine = machine.into_inner().ok_or(StorageError::Stopped)?;
-        starting.launch(machine, Arc::new(storage), transport, runtime, others).await?;
-        let has_waited_for_room =
-            raft.status().waits_for.is_some_and(|text| text.starts_with(ROOM));
-        if self.begin.is_some() || has_waited_for_room {
-            raft.set_waits_for(None);
-        }
-        if self.begin.is_none() {
-            automatic.keep_place(raft, identity);
-        }
-        Ok(())
-    }
-
-    /// Opens or creates the data directory, and waits while the disk has no room for that.
-    async fn open_with_room<M: StateMachine>(
-        &self,
-        machine: &Mutex<Option<M>>,
-        automatic: &Automatic,
-        waits_for: &(dyn Fn(String) + Sync),
-    ) -> Result<FileStorage, ServeError> {
-        let (runtime, mut begin) = (self.sockets.runtime(), self.begin);
-        let is_locked =
-            |error: &_| matches!(error, ServeError::Storage(StorageError::InUse { .. }));
-        loop {
-            let began_at = runtime.now();
-            let open = || self.open(begin, machine, automatic, waits_for);
-            match retry_while_held(&*runtime, is_locked, open).await {
-                Err(ServeError::Storage(error)) if error.is_full() => {
-                    // The remedy after the semicolon is for a start that has failed.
-                    let text = with_causes(&error);
-                    let problem = text.split("; ").next().unwrap_or(&text);
-                    waits_for(format!("{ROOM} ({problem}); free some space"));
-                }
-                opened => return opened,
-            }
-            // A first start may have completed the directory before it found the disk full.
-            if self.storage.dir.join(IDENTITY).exists() {
-                begin = begin.map(|_| Begin::Again);
-            }
-            // An attempt reads all data, so a long attempt is followed by a long pause.
-            runtime.sleep(OPEN_AGAIN.max(runtime.now().saturating_sub(began_at))).await;
-        }
-    }
-
-    async fn open<M: StateMachine>(
-        &self,
-        begin: Option<Begin>,
-        machine: &Mutex<Option<M>>,
-        automatic: &Automatic,
-        waits_for: &(dyn Fn(String) + Sync),
-    ) -> Result<FileStorage, ServeError> {
-        let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);
-        let begin = match begin {
-            None => {
-                self.sockets.wait_for_own_name(waits_for).await;
-                match automatic.create(self.storage.clone(), Arc::clone(&fs), waits_for).await? {
-                    Some(storage) => return Ok(storage),
-                    None => Begin::Again,
-                }
-            }
-            Some(Begin::Again) => Begin::Again,
-            Some(begin @ (Begin::Anew | Begin::Join)) => {
-                // If the node created its data directory and then failed to listen, the next
-                // attempt would need another `Begin`.
-                self.sockets.check_port()?;
-                begin
-            }
-        };
-        let (sockets, options) = (&self.sockets, self.storage.clone());
-        let others = sockets.connector(None);
-        let (machine, runtime) = (&mut *machine.lock().await, sockets.runtime());
-        let opened = begin.storage_for(machine, &sockets.cluster, options, &*others, fs, runtime);
-        opened.await.map_err(|error| begin.explain(error))
+    pub async fn serve<M: StateMachine>(self, machine: M) -> Result<Raft<M>, ServeError> {
+        let ServeOptions { begin, mut options, storage, own_storage, mut sockets } = self;
+        options.fit_to_election_timeout();
+        sockets.fit_to(options.core.election_timeout);
+        let connections = sockets.prepare()?;
+        Start { begin, options, storage, own_storage, connections }.run(machine).await
     }
 }
-
-/// An automatic start waits at least this long for an answer, even with a short election timeout.
-const PATIENCE_MIN: Duration = Duration::from_secs(1);
-
-/// The shortest pause before a start tries again on a full disk.
-const OPEN_AGAIN: Duration = Duration::from_millis(500);
-
-/// Begins [`crate::Status::waits_for`] while the disk is too full for a start.
-const ROOM: &str = "room on the disk";
 
 impl std::fmt::Debug for ServeOptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -400,24 +256,4 @@ pub async fn serve<M: StateMachine>(
     machine: M,
 ) -> Result<Raft<M>, ServeError> {
     ServeOptions::new(cluster, id, dir, begin).serve(machine).await
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn connections_may_take_two_round_trips_of_slow_network() {
-        let limits = |mut options: ServeOptions| {
-            options.fit_to_election_timeout();
-            options.sockets.limits
-        };
-        let options = ServeOptions::auto(&"1=h:1".parse().unwrap(), NodeId(1), "data");
-        assert_eq!(limits(options.clone()), TcpLimits::default());
-        let round_trip = Duration::from_millis(1200);
-        assert_eq!(
-            limits(options.election_timeout(10 * round_trip)).connect_timeout,
-            2 * round_trip
-        );
-    }
 }

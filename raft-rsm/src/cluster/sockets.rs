@@ -1,4 +1,7 @@
-//! Opens the port and the connections of a node, on threads or on tokio.
+//! The connections of a node or a host: over its own port, over the streams of the application, or
+//! over a transport of the user.
+//!
+//! Nodes and hosts both start through [`Sockets::prepare`], so they have the same checks.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
@@ -10,13 +13,16 @@ use raft_core::NodeId;
 
 #[cfg(feature = "tokio")]
 use crate::runtime::TokioRuntime;
+use crate::runtime::event_loop::EventLoop;
 use crate::runtime::{ThreadRuntime, blocking};
+use crate::transport::budget::{OPEN_FILES_MIN, open_files_max};
 use crate::transport::net::security::MaybeTls;
-use crate::transport::net::socket::NodeNetwork;
-use crate::transport::{BindError, Connector, TcpConnector, TcpLimits, TcpOptions, TcpTransport};
-#[cfg(feature = "tokio")]
-use crate::transport::{TokioConnector, TokioTransport};
-use crate::{Cluster, ClusterId, Identity, Ports, Runtime, Transport};
+use crate::transport::net::socket::Network;
+use crate::transport::{
+    BindError, Connector, Streams, TcpConnector, TcpLimits, TcpOptions, TcpTransport,
+    TransportFactory,
+};
+use crate::{Cluster, ClusterId, Identity, Quoted, Runtime, ServeError, Transport, check_address};
 
 /// How long a starting node waits for the process of its previous run to release the directory or
 /// the port. The kernel needs some milliseconds to end a killed process, and longer if the process
@@ -26,21 +32,23 @@ const RELEASED_WITHIN: Duration = Duration::from_secs(1);
 /// The pause before a node looks up its own name again.
 const LOOK_UP_AGAIN: Duration = Duration::from_millis(500);
 
-/// The settings of a node's port and connections.
+/// The settings of a node's connections.
 #[derive(Clone)]
 pub(crate) struct Sockets {
+    id: NodeId,
     pub(crate) cluster: Cluster,
-    /// `None` if the node is not listed, and has no other address either.
+    /// `None` means the node's address in `cluster`.
     pub(crate) listen: Option<String>,
     pub(crate) advertise: Option<String>,
     pub(crate) limits: TcpLimits,
-    pub(crate) runtime: RuntimeKind,
-    /// The network of all transports, after [`Sockets::share_thread`]. Otherwise each has its own.
-    pub(crate) network: Option<NodeNetwork>,
+    /// `None` means an event loop on threads of the library.
+    pub(crate) runtime: Option<RuntimeKind>,
     pub(crate) tls: MaybeTls,
+    pub(crate) streams: Option<Streams>,
+    pub(crate) own_transport: Option<Arc<dyn TransportFactory>>,
 }
 
-/// The runtime of a replica. It determines the kind of sockets.
+/// A runtime that the user has chosen. It determines the kind of TCP sockets.
 #[derive(Clone)]
 pub(crate) enum RuntimeKind {
     Std(Arc<dyn Runtime>),
@@ -48,119 +56,218 @@ pub(crate) enum RuntimeKind {
     Tokio(Arc<TokioRuntime>),
 }
 
+/// Checked settings, with the runtime and the network on which the node runs.
+#[derive(Clone)]
+pub(crate) struct Prepared {
+    pub(crate) sockets: Sockets,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    /// The runtime, if it is the default one.
+    pub(crate) event_loop: Option<EventLoop>,
+    network: Network,
+}
+
+impl RuntimeKind {
+    /// Returns the runtime, and a new network on it.
+    pub(crate) fn with_network(self, streams: Option<Streams>) -> (Arc<dyn Runtime>, Network) {
+        let (runtime, tcp): (Arc<dyn Runtime>, _) = match self {
+            RuntimeKind::Std(runtime) => (Arc::clone(&runtime), Network::on_threads(runtime)),
+            #[cfg(feature = "tokio")]
+            RuntimeKind::Tokio(runtime) => (Arc::clone(&runtime) as _, Network::Tokio(runtime)),
+        };
+        let network = streams.map_or(tcp, |it| Network::Streams(it, Arc::clone(&runtime)));
+        (runtime, network)
+    }
+}
+
 impl Sockets {
     pub(crate) fn new(cluster: &Cluster, id: NodeId) -> Sockets {
         Sockets {
+            id,
             cluster: cluster.clone(),
-            listen: cluster.address(id).map(str::to_owned),
+            listen: None,
             advertise: None,
             limits: TcpLimits::default(),
-            runtime: RuntimeKind::Std(Arc::new(ThreadRuntime::new())),
-            network: None,
+            runtime: None,
             tls: None,
+            streams: None,
+            own_transport: None,
         }
     }
 
-    pub(crate) fn runtime(&self) -> Arc<dyn Runtime> {
-        match &self.runtime {
-            RuntimeKind::Std(runtime) => Arc::clone(runtime),
-            #[cfg(feature = "tokio")]
-            RuntimeKind::Tokio(runtime) => Arc::clone(runtime) as _,
-        }
+    /// Raises the limits that a long election timeout would otherwise contradict.
+    pub(crate) fn fit_to(&mut self, election_timeout: Duration) {
+        let limits = &mut self.limits;
+        limits.place_held = limits.place_held.max(election_timeout);
+        // A new connection takes a round trip, and the election timeout should be ten round trips.
+        limits.connect_timeout = limits.connect_timeout.max(election_timeout / 5);
     }
 
-    /// Replaces the runtime by one whose tasks share the thread of the sockets, if the system allows it.
-    pub(crate) fn share_thread(&mut self) -> Result<(), BindError> {
-        let failed = |source| BindError { address: self.listen_address(), source };
-        let network = NodeNetwork::new(self.runtime()).map_err(failed)?;
-        (self.runtime, self.network) = (RuntimeKind::Std(network.runtime()), Some(network));
+    /// Checks the settings, and creates the runtime if the user has chosen none.
+    pub(crate) fn prepare(self) -> Result<Prepared, ServeError> {
+        self.refuse_unsupported()?;
+        if self.listen_address().is_none() && (self.has_port() || self.advertise.is_none()) {
+            return Err(ServeError::NotAMember { id: self.id, cluster: self.cluster });
+        }
+        if let limit @ ..OPEN_FILES_MIN = open_files_max() {
+            return Err(ServeError::OpenFiles { limit, needed: OPEN_FILES_MIN });
+        }
+        if let Some(tls) = &self.tls
+            && self.cluster.addresses().any(|(id, _)| id != self.id)
+        {
+            tls.check_for_peers().map_err(|problem| ServeError::Certificate { problem })?;
+        }
+        if let Some(kind) = self.runtime.clone() {
+            let (runtime, network) = kind.with_network(self.streams.clone());
+            return Ok(Prepared { sockets: self, runtime, event_loop: None, network });
+        }
+        let event_loop = EventLoop::new(Arc::new(ThreadRuntime::new()));
+        let event_loop = event_loop.map_err(|source| self.cannot_listen(source))?;
+        let runtime: Arc<dyn Runtime> = Arc::new(event_loop.clone());
+        let network = match self.streams.clone() {
+            Some(streams) => Network::Streams(streams, Arc::clone(&runtime)),
+            None => Network::on_loop(event_loop.clone()),
+        };
+        Ok(Prepared { sockets: self, runtime, event_loop: Some(event_loop), network })
+    }
+
+    fn refuse_unsupported(&self) -> Result<(), ServeError> {
+        let refuse = |feature, problem: &str| {
+            Err(ServeError::Unsupported { feature, problem: problem.to_owned() })
+        };
+        if self.own_transport.is_some() && self.streams.is_some() {
+            return refuse(
+                "streams",
+                "your own transport carries all connections; choose one of both",
+            );
+        }
+        if self.own_transport.is_some() && self.tls.is_some() {
+            let problem =
+                "the library cannot encrypt your own transport; encrypt it there, or use streams";
+            return refuse("tls", problem);
+        }
+        if !self.has_port() && self.listen.is_some() {
+            let problem = "your application accepts the connections, so the library opens no port; \
+                           use `advertise` for the address of a node that is not listed";
+            return refuse("listen", problem);
+        }
+        for (id, address) in self.cluster.addresses().filter(|_| self.has_port()) {
+            if let Err(problem) = check_address(address) {
+                let address = Quoted(address);
+                let problem = format!(
+                    "node {id} is at {address}, but {problem}; list it as HOST:PORT, or use streams"
+                );
+                return refuse("TCP", &problem);
+            }
+        }
+        if let Some(tls) = self.tls.as_ref().filter(|_| self.streams.is_some()) {
+            let mut addresses = self.cluster.addresses();
+            if let Err(denial) = addresses.try_for_each(|(_, address)| tls.check_address(address)) {
+                return refuse("tls", &format!("{}; use HOST:PORT or a URL", denial.reason));
+            }
+        }
         Ok(())
     }
 
-    /// See `EventLoop::expect_long_rounds`.
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    pub(crate) fn expect_long_rounds(&self) {
-        self.network.iter().for_each(|network| network.0.expect_long_rounds());
+    /// Returns whether the library opens a TCP port.
+    fn has_port(&self) -> bool {
+        self.streams.is_none() && self.own_transport.is_none()
     }
 
-    fn listen_address(&self) -> String {
-        self.listen.clone().unwrap_or_default()
+    fn listen_address(&self) -> Option<&str> {
+        self.listen.as_deref().or(self.cluster.address(self.id))
     }
 
-    /// Returns the address at which other nodes reach the node `id`, according to its settings.
-    pub(crate) fn own_address(&self, id: NodeId) -> Option<String> {
+    fn cannot_listen(&self, source: io::Error) -> BindError {
+        BindError { address: self.listen_address().unwrap_or_default().to_owned(), source }
+    }
+
+    /// Returns the address at which other nodes reach this node, according to its settings.
+    pub(crate) fn own_address(&self) -> Option<String> {
         let is_wildcard =
             |text: &str| text.parse().is_ok_and(|at: SocketAddr| at.ip().is_unspecified());
         let listen = self.listen.as_deref().filter(|listen| !is_wildcard(listen));
-        self.advertise.as_deref().or(listen).or(self.cluster.address(id)).map(str::to_owned)
+        self.advertise.as_deref().or(listen).or(self.cluster.address(self.id)).map(str::to_owned)
+    }
+}
+
+impl Prepared {
+    /// Returns the address of the TCP port, if the library opens one.
+    fn port(&self) -> Option<&str> {
+        self.sockets.listen_address().filter(|_| self.sockets.has_port())
     }
 
     pub(crate) fn check_port(&self) -> Result<(), BindError> {
-        let address = self.listen_address();
-        TcpListener::bind(&address).map(drop).map_err(|source| BindError { address, source })
+        let bound = self.port().map(TcpListener::bind).transpose();
+        bound.map(drop).map_err(|source| self.sockets.cannot_listen(source))
     }
 
     /// Waits until the name in the listen address belongs to this machine. An orchestrator may
     /// publish the name only after it has started the process.
     pub(crate) async fn wait_for_own_name(&self, waits_for: &(dyn Fn(String) + Sync)) {
-        let (address, runtime) = (self.listen_address(), self.runtime());
-        if address.parse::<SocketAddr>().is_ok() || crate::check_address(&address).is_err() {
+        let Some(address) = self.port() else { return };
+        if address.parse::<SocketAddr>().is_ok() || check_address(address).is_err() {
             return;
         }
         loop {
-            let name = address.clone();
+            let name = address.to_owned();
             let check = move || {
                 let any_port = |found: SocketAddr| SocketAddr::new(found.ip(), 0);
                 TcpListener::bind(&*name.to_socket_addrs()?.map(any_port).collect::<Vec<_>>())
             };
-            let Ok(Err(error)) = blocking(&*runtime, "look up", check).await else { return };
+            let Ok(Err(error)) = blocking(&*self.runtime, "look up", check).await else { return };
             waits_for(format!("its own name: {address} does not lead to this machine ({error})"));
-            runtime.sleep(LOOK_UP_AGAIN).await;
+            self.runtime.sleep(LOOK_UP_AGAIN).await;
         }
     }
 
-    /// Opens the port. Returns the transport, and the address on which it listens.
+    /// Returns the transport, and the address of its TCP port if the library has opened one.
     pub(crate) async fn bind(
         &self,
         identity: Identity,
-    ) -> Result<(Arc<dyn Transport>, SocketAddr), BindError> {
+    ) -> Result<(Arc<dyn Transport>, Option<SocketAddr>), BindError> {
         let is_in_use = |error: &BindError| error.source.kind() == io::ErrorKind::AddrInUse;
-        retry_while_held(&*self.runtime(), is_in_use, || async { self.bind_once(identity) }).await
+        retry_while_held(&*self.runtime, is_in_use, || self.bind_once(identity)).await
     }
 
-    fn bind_once(&self, identity: Identity) -> Result<(Arc<dyn Transport>, SocketAddr), BindError> {
-        let Sockets { cluster: peers, advertise, limits, runtime, network, tls, .. } = self.clone();
-        let options =
-            TcpOptions { identity, listen: self.listen_address(), advertise, peers, limits };
-        match runtime {
-            RuntimeKind::Std(runtime) => {
-                let transport = match network {
-                    Some(network) => TcpTransport::create_on(network, options, tls, runtime)?,
-                    None => TcpTransport::create(options, tls, runtime)?,
-                };
-                let address = transport.local_address();
-                Ok((transport, address))
-            }
-            #[cfg(feature = "tokio")]
-            RuntimeKind::Tokio(runtime) => {
-                let transport = TokioTransport::create(options, tls, runtime)?;
-                let address = transport.local_address();
-                Ok((transport, address))
-            }
+    async fn bind_once(
+        &self,
+        identity: Identity,
+    ) -> Result<(Arc<dyn Transport>, Option<SocketAddr>), BindError> {
+        let sockets = &self.sockets;
+        if let Some(factory) = &sockets.own_transport {
+            return Ok((factory.listen(identity).await?, None));
         }
+        let advertise = match sockets.has_port() {
+            true => sockets.advertise.clone(),
+            false => sockets.own_address(),
+        };
+        let options = TcpOptions {
+            identity,
+            listen: sockets
+                .listen_address()
+                .or(advertise.as_deref())
+                .unwrap_or_default()
+                .to_owned(),
+            advertise,
+            peers: sockets.cluster.clone(),
+            limits: sockets.limits.clone(),
+        };
+        let runtime = Arc::clone(&self.runtime);
+        let transport =
+            TcpTransport::create(self.network.clone(), options, sockets.tls.clone(), runtime)?;
+        let address = sockets.has_port().then(|| transport.local_address());
+        Ok((transport, address))
     }
 }
 
 #[async_trait]
-impl Ports for Sockets {
+impl TransportFactory for Prepared {
     fn connector(&self, id: Option<ClusterId>) -> Arc<dyn Connector> {
-        let Sockets { cluster, limits, runtime, tls, .. } = self.clone();
-        match runtime {
-            RuntimeKind::Std(runtime) => TcpConnector::create(cluster, id, limits, tls, runtime),
-            #[cfg(feature = "tokio")]
-            RuntimeKind::Tokio(runtime) => {
-                TokioConnector::create(cluster, id, limits, tls, runtime)
-            }
+        let Prepared { sockets, runtime, network, .. } = self.clone();
+        let Sockets { cluster, limits, tls, own_transport, .. } = sockets;
+        match own_transport {
+            Some(factory) => factory.connector(id),
+            None => TcpConnector::create(network, cluster, id, limits, tls, runtime),
         }
     }
 
@@ -183,4 +290,14 @@ pub(crate) async fn retry_while_held<T, E, F: Future<Output = Result<T, E>>>(
         }
         runtime.sleep(RELEASED_WITHIN / 40).await;
     }
+}
+
+#[test]
+fn connections_may_take_two_round_trips_of_slow_network() {
+    let mut sockets = Sockets::new(&"1=h:1".parse().unwrap(), NodeId(1));
+    sockets.fit_to(raft_core::Options::new(NodeId(1)).election_timeout);
+    assert_eq!(sockets.limits, TcpLimits::default());
+    let round_trip = Duration::from_millis(1200);
+    sockets.fit_to(10 * round_trip);
+    assert_eq!(sockets.limits.connect_timeout, 2 * round_trip);
 }

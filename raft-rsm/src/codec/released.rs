@@ -247,6 +247,7 @@ fn status() -> Status {
         lost: None,
         forgetful: Vec::new(),
         disk_full: false,
+        silent: Vec::new(),
         waits_for: None,
         catching_up: Vec::new(),
         priority: 0,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{Either, select};
 use raft_core::NodeId;
+use tracing::Instrument;
 
 use super::GroupId;
 use super::replica::Parts;
@@ -37,7 +38,10 @@ pub(super) fn start(parts: &Arc<Parts>, runtime: &Arc<dyn Runtime>) {
     let beats = beat(Arc::downgrade(parts), Arc::clone(runtime)).boxed();
     let wakes = wake(Arc::clone(&parts.routes), Arc::clone(runtime)).boxed();
     for (name, task) in [("beats", beats), ("wakes", wakes)] {
-        runtime.spawn(name, select(task, parts.routes.stopped().boxed()).map(drop).boxed());
+        runtime.spawn(
+            name,
+            select(task.in_current_span(), parts.routes.stopped().boxed()).map(drop).boxed(),
+        );
     }
 }
 

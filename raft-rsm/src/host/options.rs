@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::channel::oneshot;
 use raft_core::NodeId;
+use tracing::Instrument;
 
 use super::connector::Hosts;
 use super::groups::{Groups, WAIT_MAX};
@@ -17,16 +18,19 @@ use super::routes::Routes;
 use super::server::Server;
 use super::{GroupId, Host, NO_NAME, Probe};
 use crate::cluster::copy::refuse_copy_of_host;
-use crate::cluster::sockets::{RuntimeKind, Sockets, retry_while_held};
+#[cfg(feature = "tokio")]
+use crate::cluster::sockets::RuntimeKind;
+use crate::cluster::sockets::{Sockets, retry_while_held};
+use crate::identity::node_span;
 use crate::runtime::within;
 use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::shared::SharedLog;
 use crate::storage::{Env, FileStorageOptions, StorageError};
 use crate::sync::Permits;
-use crate::transport::TcpLimits;
 use crate::transport::contacts::Contacts;
 use crate::transport::host_link::HostParts;
-use crate::{Cluster, ClusterId, Options, Ports, Runtime, ServeError, StartError, StateMachine};
+use crate::transport::{Streams, TcpLimits, TransportFactory};
+use crate::{Cluster, ClusterId, Options, Runtime, ServeError, StartError, StateMachine};
 
 /// A host accepts connections when it has started its replicas, or after this time for each replica. The
 /// other hosts then wake their leaders, which stay awake until their followers run.
@@ -122,6 +126,14 @@ impl HostOptions {
         self
     }
 
+    /// Sets the election timeout of all groups, and raises the timeouts that depend on it, as
+    /// [`crate::ServeOptions::election_timeout`] does. A timeout that [`HostOptions::options`] sets does not change
+    /// those of the connections, because all groups share them.
+    pub fn election_timeout(mut self, timeout: Duration) -> HostOptions {
+        self.sockets.fit_to(timeout);
+        self.options(move |_, options| options.core.election_timeout = timeout)
+    }
+
     /// Sets the number of replicas at which the host refuses further ones. Default: 250,000. Lower it
     /// if the machines have databases, because each of these keeps files open.
     pub fn groups_max(self, groups_max: usize) -> HostOptions {
@@ -148,11 +160,17 @@ impl HostOptions {
         self
     }
 
+    /// Uses the connections of your application instead of a TCP port. The host keeps all its features.
+    pub fn streams(mut self, streams: Streams) -> HostOptions {
+        self.sockets.streams = Some(streams);
+        self
+    }
+
     /// Runs the host on a tokio runtime. By default, it starts its own threads.
     #[cfg(feature = "tokio")]
     pub fn tokio(mut self, handle: tokio::runtime::Handle) -> HostOptions {
         self.sockets.runtime =
-            RuntimeKind::Tokio(Arc::new(crate::runtime::TokioRuntime::new(handle)));
+            Some(RuntimeKind::Tokio(Arc::new(crate::runtime::TokioRuntime::new(handle))));
         self
     }
 
@@ -169,17 +187,12 @@ impl HostOptions {
     /// # Errors
     /// A machine has no name of its own, the port is in use, or the directory is missing, in use, damaged, or
     /// not that of this host. Or it is a copy, and its original runs. On a full disk, the call waits for room.
-    pub async fn serve(mut self) -> Result<Host, ServeError> {
-        if let Some(tls) = &self.sockets.tls {
-            tls.check_for_peers().map_err(|problem| ServeError::Certificate { problem })?;
-        }
-        if matches!(self.sockets.runtime, RuntimeKind::Std(_)) {
-            self.sockets.share_thread()?;
-            #[cfg(any(target_os = "linux", target_os = "android"))]
-            self.sockets.expect_long_rounds();
-        }
-        let sockets = self.sockets.clone();
-        self.serve_on(Arc::new(StdFileSystem), &sockets, sockets.runtime()).await
+    pub async fn serve(self) -> Result<Host, ServeError> {
+        let connections = self.sockets.clone().prepare()?;
+        connections.event_loop.iter().for_each(|it| it.expect_long_rounds());
+        let runtime = Arc::clone(&connections.runtime);
+        let span = node_span(self.id);
+        self.serve_on(Arc::new(StdFileSystem), &connections, runtime).instrument(span).await
     }
 
     /// Sets the length of the log's files, so that a test fills many of them.
@@ -206,7 +219,7 @@ impl HostOptions {
     pub async fn serve_on(
         self,
         fs: Arc<dyn FileSystem>,
-        ports: &dyn Ports,
+        ports: &dyn TransportFactory,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Host, ServeError> {
         let HostOptions {
@@ -224,6 +237,11 @@ impl HostOptions {
         let Some(address) = sockets.cluster.address(id).map(str::to_owned) else {
             return Err(ServeError::NotAMember { id, cluster: sockets.cluster });
         };
+        let options: GroupOptions = Arc::new(move |group| {
+            let mut options = options(group);
+            options.fit_to_election_timeout();
+            options
+        });
         let machines = by_name(machines).map_err(StartError::Options)?;
         let env = Env::new(storage, Arc::clone(&fs), Arc::clone(&runtime));
         let log = open_log(&env).await?;
@@ -276,7 +294,7 @@ impl HostOptions {
                 groups.stop_replicas().await;
             }
         };
-        runtime.spawn("host", Box::pin(watch));
+        runtime.spawn("host", Box::pin(watch.in_current_span()));
         within(&*runtime, silence, groups.all_tried()).await;
         groups.parts.routes.start(Arc::new(Server::new(Arc::clone(&groups))));
         super::beats::start(&groups.parts, &runtime);

@@ -10,6 +10,7 @@ use futures::future::select;
 use futures::{FutureExt, StreamExt};
 use raft_core::NodeId;
 use raft_core::sleep::Contact;
+use tracing::Instrument;
 
 use super::groups::Groups;
 use super::protocol::Change;
@@ -35,7 +36,10 @@ pub(super) fn start(groups: &Arc<Groups>, runtime: &dyn Runtime) {
     let groups = Arc::clone(groups);
     let task =
         async move { arrivals.for_each_concurrent(DELETING_MAX, |it| take(&groups, it)).await };
-    runtime.spawn("tombstones", select(task.boxed(), routes.stopped().boxed()).map(drop).boxed());
+    runtime.spawn(
+        "tombstones",
+        select(task.in_current_span().boxed(), routes.stopped().boxed()).map(drop).boxed(),
+    );
 }
 
 async fn take(groups: &Arc<Groups>, arrival: Arrival) {

@@ -11,8 +11,8 @@ use super::groups::Groups;
 use super::protocol::{Answer, Outcome, Upload};
 use super::{GroupError, GroupId};
 use crate::runtime::blocking;
+use crate::storage::export::EXPORT;
 use crate::storage::fs::FileSystem;
-use crate::storage::shared::EXPORT;
 
 /// The upload, the restored directory, and the entries in the shared log exist at the same time.
 const COPIES: u64 = 3;

@@ -13,12 +13,14 @@ use futures::StreamExt;
 use futures::channel::mpsc;
 use futures::future::select;
 use raft_core::Role;
+use tracing::Instrument;
 
 use crate::codec::protocol::{self, BackupRequest, Begun, Chunk, Failure};
 use crate::replica::handle::Handle;
 use crate::runtime::{blocking, within};
 use crate::storage::StorageError;
 use crate::storage::backup::Source;
+use crate::storage::own::OwnStorage;
 use crate::sync::{Watch, Watcher, lock};
 use crate::transport::Reply;
 use crate::{Options, Runtime, Status, Storage, with_causes};
@@ -48,14 +50,21 @@ pub(crate) struct Backups {
 }
 
 impl Backups {
-    pub(crate) fn new(storage: &dyn Storage, options: &Options) -> Backups {
+    /// `own` is `storage`, if that is a storage of the user with a data directory.
+    pub(crate) fn new(
+        storage: &dyn Storage,
+        own: Option<&Arc<OwnStorage>>,
+        options: &Options,
+    ) -> Backups {
         // The options guarantee that the transport carries a chunk of a snapshot.
         let chunk_bytes_max = options.snapshot_chunk_bytes.min(CHUNK_BYTES_MAX);
-        let source = match storage.on_host() {
-            Some(group) => Some(Arc::new(move || group.export()) as Open),
-            None => {
-                storage.data_dir().map(|(fs, dir)| Arc::new(move || Source::open(&fs, &dir)) as _)
-            }
+        let source = if let Some(group) = storage.on_host() {
+            Some(Arc::new(move || group.export()) as Open)
+        } else if let Some(own) = own.map(Arc::downgrade) {
+            // The user's transport may keep its service. That must not keep the directory locked.
+            Some(Arc::new(move || own.upgrade().ok_or(StorageError::Stopped)?.export()) as Open)
+        } else {
+            storage.data_dir().map(|(fs, dir)| Arc::new(move || Source::open(&fs, &dir)) as _)
         };
         let write_stall_max = options.core.write_stall_max;
         Backups { source, chunk_bytes_max, write_stall_max, open: Mutex::default() }
@@ -80,7 +89,7 @@ impl Backups {
         let Some(source) = self.source.clone() else {
             return refuse(
                 reply,
-                "its storage has no data directory; use the tools of that storage",
+                "its storage has no data directory; start the node with `ServeOptions::own_storage`",
             );
         };
         let Some(runtime) = handle.runtime() else { return fail(reply, Failure::Stopped) };
@@ -119,7 +128,7 @@ impl Backups {
         let until_stopped = async move {
             select(pin!(task), pin!(stopped.until(|status| !status.running))).await;
         };
-        runtime.spawn("backup", Box::pin(until_stopped));
+        runtime.spawn("backup", Box::pin(until_stopped.in_current_span()));
     }
 
     fn read(&self, backup: u64, chunk: Chunk, reply: Reply) {

@@ -61,7 +61,6 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use raft_core::{Effects, EntryId, Node, Role, Term};
-use tracing::Span;
 
 use self::apply_schedule::ApplySchedule;
 use self::callers::Callers;
@@ -77,6 +76,7 @@ pub(crate) use self::on_host::await_turn;
 use self::proposals::Proposals;
 use self::state::State;
 use crate::error::StopReason;
+use crate::identity::node_span;
 use crate::options::Options;
 use crate::replica::applier::{Answer, Applier, Opened, Report, Shared, Work};
 use crate::replica::intake::{Batch, Pending};
@@ -203,9 +203,9 @@ impl Driver {
 
     /// Runs until the node has stopped.
     pub(crate) async fn run(mut self: Box<Self>) {
-        let span = self.on_host.as_ref().map_or_else(Span::none, |on_host| on_host.span());
-        let Err(reason) = poll_fn(|cx| span.in_scope(|| self.poll(cx))).await;
         let node = self.state.node.id();
+        let span = self.on_host.as_ref().map_or_else(|| node_span(node), |it| it.span(node));
+        let Err(reason) = poll_fn(|cx| span.in_scope(|| self.poll(cx))).await;
         if reason == StopReason::Shutdown {
             span.in_scope(|| tracing::info!(%node, "shut down"));
         } else {

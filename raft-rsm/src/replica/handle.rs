@@ -39,7 +39,7 @@ pub(crate) struct Handle {
     pub(crate) runtime: OnceLock<Weak<dyn Runtime>>,
     /// An automatic node gets its transport, its address and its cluster only when it has data.
     pub(crate) transport: OnceLock<Weak<dyn Transport>>,
-    pub(crate) listens: OnceLock<(SocketAddr, ClusterId)>,
+    pub(crate) listens: OnceLock<(Option<SocketAddr>, ClusterId)>,
 }
 
 impl Handle {
@@ -100,6 +100,7 @@ impl Handle {
         self.published.change(|status| {
             (status.role, status.leader, status.transferring) = (Role::Follower, None, None);
             status.catching_up.clear();
+            status.silent.clear();
             std::mem::take(&mut status.running)
         });
         self.published.close();
@@ -127,7 +128,7 @@ impl Drop for StopGuard {
     }
 }
 
-/// A stream of the node's status after each change of its role, leader, term or divergence: see
+/// A stream of the node's status after each important change: see
 /// [`crate::Raft::status_changes`].
 #[derive(Debug)]
 pub struct StatusChanges {

@@ -14,7 +14,7 @@ use crate::options::Options;
 use crate::replica::applier::Frozen;
 use crate::replica::request::{Refusal, Request};
 use crate::replica::snapshot_transfer::sending::TransferResult;
-use crate::status::{Refused, Status};
+use crate::status::{FollowerStatus, Refused, Status};
 use crate::storage::StorageError;
 use crate::sync::lock;
 use crate::transport::{Inbox, Packet};
@@ -41,6 +41,8 @@ pub(crate) enum Completion {
     NoReplica(NodeId),
     /// A caller waits for the leader of this replica on a host, without a request to the replica.
     Awaited,
+    /// A call of [`crate::Raft::followers`]. It is no request, because a busy node must answer it too.
+    AskFollowers(oneshot::Sender<Vec<FollowerStatus>>),
     /// The node must stop.
     Stop(StopReason),
 }

@@ -31,7 +31,7 @@ use crate::replica::machine::{MachineGate, Value, check_decodable};
 use crate::replica::metrics::Metrics;
 use crate::replica::request::Request;
 use crate::replica::responder::{Proposer, Responder};
-use crate::status::{Refused, Remembered, Status};
+use crate::status::{FollowerStatus, Refused, Remembered, Status};
 use crate::sync::{Watcher, lock};
 use crate::transport::Connector;
 use crate::{Runtime, StateMachine, Storage, Transport, versions};
@@ -80,6 +80,9 @@ impl<M: StateMachine> Raft<M> {
     /// are applied to it. The state machine must be in its initial state, which must be the same on
     /// every replica, unless it has a database of its own ([`StateMachine::database`]). The
     /// replica also serves the clients that connect through `transport`.
+    ///
+    /// This is the bare start. [`crate::ServeOptions`] also takes a storage or a transport of your own, and
+    /// [gives them more features](crate::guide::embedding#what-each-plug-in-keeps).
     ///
     /// # Errors
     /// The disk cannot be read or its contents contradict each other, the options contradict each
@@ -384,23 +387,35 @@ impl<M: StateMachine> Raft<M> {
     }
 
     /// Returns the address on which the replica listens, with the actual port if port 0 was
-    /// requested. Returns `None` unless [`crate::ServeOptions`] or [`crate::serve`] has started the
-    /// replica, and while an automatic node has no data.
+    /// requested. Returns `None` if the library has opened no port for it, and in the same cases as
+    /// [`Raft::cluster_id`].
     #[must_use]
     pub fn local_address(&self) -> Option<SocketAddr> {
-        self.handle.listens.get().map(|(address, _)| *address)
+        self.handle.listens.get().and_then(|(address, _)| *address)
     }
 
-    /// Returns the id of the replica's cluster. Returns `None` in the same cases as
-    /// [`Raft::local_address`].
+    /// Returns the id of the replica's cluster. Returns `None` unless [`crate::ServeOptions`] or
+    /// [`crate::serve`] has started the replica, and while an automatic node has no data.
     #[must_use]
     pub fn cluster_id(&self) -> Option<crate::ClusterId> {
         self.handle.listens.get().map(|(_, cluster)| *cluster)
     }
 
-    /// Returns a stream of the status: the current one, and then one after each change of role,
-    /// leader, term or [`Status::waits_for`], and when a divergence ([`crate::Status::diverged`]) is
-    /// found or ends.
+    /// Returns how much of the log each other member has, and when it has last answered, sorted by id. The
+    /// list is empty unless this node leads.
+    ///
+    /// The call asks no other node, and does not wake a sleeping group. To learn when a member falls
+    /// silent or returns, watch [`Status::silent`] in [`Raft::status_changes`].
+    #[doc(alias = "replication", alias = "progress", alias = "match index")]
+    pub async fn followers(&self) -> Vec<FollowerStatus> {
+        let (respond, result) = oneshot::channel();
+        self.handle.intake.complete(Completion::AskFollowers(respond));
+        result.await.unwrap_or_default()
+    }
+
+    /// Returns a stream of the status: the current one, and then one after each change of the role, the
+    /// leader, the term, the [members](Status::configuration), the [silent members](Status::silent),
+    /// [`Status::waits_for`] or [`Status::diverged`].
     ///
     /// A slow reader gets only the latest status. The stream ends when the replica accepts no more
     /// requests; [`Raft::stopped`] completes later, when no part of the replica runs any more.
@@ -487,6 +502,7 @@ pub(crate) fn first_status(
         waits_for: None,
         catching_up: Vec::new(),
         priority: options.priority,
+        silent: Vec::new(),
     }
 }
 

@@ -14,7 +14,7 @@ use crate::codec::protocol::{
 };
 use crate::consistency::Consistency;
 use crate::deduplication::{SessionId, SessionRequest, check_name};
-use crate::identity::{Incarnation, check_address};
+use crate::identity::{Incarnation, check_any_address};
 use crate::membership::MembershipChange;
 use crate::replica::backups::Backups;
 use crate::replica::handle::Handle;
@@ -285,7 +285,7 @@ fn report_copy(node: NodeId, own: Incarnation, body: &[u8]) {
     if let Ok((incarnation, address)) = protocol::read::<protocol::CopyNotice>(FIRST, body)
         && incarnation == own
     {
-        let listed_at = check_address(&address).map_or("unknown", |()| &address);
+        let listed_at = check_any_address(&address).map_or("unknown", |()| &address);
         tracing::warn!(%node, listed_at, "a copy of this node's data directory was started, and has refused to run");
     }
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
+use tracing::Instrument;
 
 use crate::Runtime;
 use crate::error::StopReason;
@@ -31,13 +32,14 @@ impl Tasks {
 
     pub(crate) fn spawn(&self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
         let guard = self.begin();
-        self.runtime.spawn(name, Box::pin(task.map(|()| guard.end())));
+        self.runtime.spawn(name, Box::pin(task.in_current_span().map(|()| guard.end())));
     }
 
     pub(crate) fn spawn_blocking(&self, name: &str, work: impl FnOnce() + Send + 'static) {
         let guard = self.begin();
+        let span = tracing::Span::current();
         let guarded = move || {
-            work();
+            span.in_scope(work);
             guard.end();
         };
         self.runtime.spawn_blocking(name, Box::new(guarded));

@@ -1,4 +1,4 @@
-//! Runs the tasks, timers and sockets of a node on one thread (Linux and Android).
+//! Runs the tasks, timers and sockets of a node on one thread.
 //!
 //! The loop works in rounds: it waits for sockets and timers, and then runs the tasks that are ready.
 //! A message passes from the reading task through the driver to the writing task in one round,
@@ -22,9 +22,10 @@ use std::time::Duration;
 use std::{io, mem};
 
 use futures::future::BoxFuture;
+use mio::Events;
 
-use self::poller::{Events, Poller};
-pub(crate) use self::poller::{Registration, Side};
+use self::poller::{EVENTS_MAX, Poller};
+pub(crate) use self::poller::{Registered, Side};
 use self::task::Task;
 use super::Runtime;
 use super::suspension::Suspension;
@@ -93,7 +94,7 @@ impl EventLoop {
     /// Creates a loop that runs on blocking work of `threads`.
     ///
     /// # Errors
-    /// The process cannot open two more descriptors.
+    /// The process cannot open three more descriptors.
     pub(crate) fn new(threads: Arc<dyn Runtime>) -> io::Result<EventLoop> {
         let (timer, poller, (state, changed)) = (Timer::new(), Poller::new()?, Default::default());
         Ok(EventLoop(Arc::new(Shared { threads, timer, poller, state, changed })))
@@ -177,7 +178,8 @@ impl Shared {
     fn run(self: &Arc<Self>, generation: u64, threads_until: Duration) {
         self.timer.attach(Waker::from(Arc::clone(self)));
         let (mut standby, mut standby_at) = (self.start_standby(generation), Duration::ZERO);
-        let (mut events, mut uses_threads) = (Events::new(), !threads_until.is_zero());
+        let mut events = Events::with_capacity(EVENTS_MAX);
+        let mut uses_threads = !threads_until.is_zero();
         while let Some(mut state) = self.run_round(generation, uses_threads) {
             if state.tasks.is_empty() {
                 return self.stop(state);
@@ -191,7 +193,7 @@ impl Shared {
                 return tracing::error!(%error, "cannot wait for the sockets");
             }
             lock(&self.state).phase = Phase::Awake;
-            self.poller.wake(&mut events);
+            self.poller.wake(&events);
             self.timer.wake_due();
             uses_threads = uses_threads && self.timer.now() < threads_until;
             if standby.strong_count() == 0 && self.timer.now() >= standby_at {

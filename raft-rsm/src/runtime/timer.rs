@@ -142,7 +142,6 @@ impl Timer {
     }
 }
 
-#[cfg(any(target_os = "linux", target_os = "android"))]
 impl Timer {
     /// Lets the caller serve the sleeps instead of the timer's thread. The timer wakes `event_loop` when
     /// the result of [`Timer::next_wait`] has become too long.
@@ -226,7 +225,6 @@ mod tests {
         assert!(lock(&timer.state).sleepers.is_empty());
     }
 
-    #[cfg(any(target_os = "linux", target_os = "android"))]
     #[test]
     fn only_an_earlier_sleep_interrupts_the_wait() {
         struct Count(Mutex<u32>);

@@ -139,10 +139,7 @@ impl Source {
                 let (path, node) = (dir.display(), found.identity.node);
                 tracing::warn!(%path, %node, "the node is not a member, so its data may be old");
             }
-            let name = |path: &Path| {
-                let parts = path.strip_prefix(dir).unwrap_or(path).iter();
-                parts.map(|part| part.to_string_lossy()).collect::<Vec<_>>().join("/")
-            };
+            let name = |path: &Path| name_within(dir, path);
             let manifest = Manifest {
                 identity: data_dir::render(&found.owner),
                 marker: found.marker.map(|marker| marker.encode(found.identity.incarnation).into()),
@@ -284,6 +281,9 @@ impl Target {
     ) -> Result<Listed, StorageError> {
         let (path, write) =
             (self.dir.join(name), |error| StorageError::io("write", &self.dir)(error));
+        if let Some(subfolder) = path.parent().filter(|_| name.matches('/').count() > 1) {
+            data_dir::create_dirs(&*self.fs, subfolder)?;
+        }
         let copy = self.fs.create(&path).map_err(StorageError::io("create", &path))?;
         let listed = Listed::of_pieces(name, bytes, |piece, offset| {
             fill(piece, offset)?;
@@ -301,6 +301,12 @@ pub(crate) fn private_like(source: &Path, to: &Path) -> Result<Arc<dyn FileSyste
     Ok(Arc::new(fs.map_err(StorageError::io("open", source))?))
 }
 
+/// Returns the name of a file in the directory `dir`, with `/` between its parts.
+fn name_within(dir: &Path, path: &Path) -> String {
+    let parts = path.strip_prefix(dir).unwrap_or(path).iter();
+    parts.map(|part| part.to_string_lossy()).collect::<Vec<_>>().join("/")
+}
+
 /// Returns whether these file names belong to a node or to a complete backup.
 fn holds_data(names: &[String]) -> bool {
     names.iter().any(|name| name == IDENTITY) && !incomplete::is_marked(names)
@@ -312,14 +318,21 @@ fn is_data_file(name: &str) -> bool {
     let Some((folder @ (LOG | SNAPSHOTS | STATE), file)) = name.split_once('/') else {
         return false;
     };
-    file.starts_with(|c: char| c.is_ascii_digit() || (folder == STATE && c != '.'))
-        && file.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+    let is_plain = |part: &str| {
+        part.starts_with(|c: char| c.is_ascii_digit() || (folder == STATE && c != '.'))
+            && part.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+    };
+    // Only a database has subfolders.
+    if folder == STATE { file.split('/').all(is_plain) } else { is_plain(file) }
 }
 
 /// Like [`resolve`], but fails if `to` lies inside a data directory.
 fn resolve_outside(to: &Path) -> Result<PathBuf, StorageError> {
     let resolved = resolve(to).map_err(StorageError::io("find", to))?;
-    let is_data_dir = |dir: &&Path| data_dir::read_identity(&ReadOnly, &dir.join(IDENTITY)).is_ok();
+    let is_data_dir = |dir: &&Path| {
+        let owners = [IDENTITY, super::own::OWNER];
+        owners.iter().any(|name| data_dir::read_identity(&ReadOnly, &dir.join(name)).is_ok())
+    };
     if let Some(outer) = resolved.ancestors().skip(1).find(is_data_dir) {
         let problem = format!(
             "it lies inside {}, which holds the data of a node or a backup, and would be lost \
@@ -348,11 +361,14 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
 #[test]
 fn names_of_another_machine_stay_inside_the_backup() {
     assert!(is_data_file("log/01.log") && is_data_file("snapshots/07-02.snapshot"));
-    assert!(is_data_file("state/state.db-wal"));
+    assert!(is_data_file("state/state.db-wal") && is_data_file("state/tables/7/1.sst"));
     for name in [
         "identity",
         "state/..",
-        "state/a/b",
+        "state/a/../../b",
+        "state/a//b",
+        "state/a/",
+        "log/1/2",
         "log/",
         "log/..",
         "log/1/../../x",

@@ -7,6 +7,7 @@
 //!              a recovery or a repair
 //! identity.tmp there while the identity is being written
 //! .incarnation before an automatic start has created the other files: see `empty_dir.rs`
+//! .database    empty; the node has had a database in `state`
 //! lock         held by the process that uses it
 //! log/         the write-ahead log
 //! synced       names the last synced record of the log
@@ -27,7 +28,7 @@ use raft_core::{EntryId, LogIndex, NodeId, Term};
 use super::advice::JOIN_AGAIN;
 use super::fs::{FileSystem, Lock, StdFileSystem, empty_if_missing, read_up_to};
 use super::shared::SHARED;
-use super::{Env, FileStorageOptions, StorageError, incomplete};
+use super::{Env, FileStorageOptions, StorageError, incomplete, own};
 use crate::identity::{ClusterId, Identity, Incarnation};
 
 pub(super) const LOG: &str = "log";
@@ -41,6 +42,8 @@ pub(super) const DAMAGED: &str = "damaged";
 pub(crate) const IDENTITY: &str = "identity";
 const OF_HOST: &str = "it has the folder 'shared' of a host of many groups, and is no data directory of a \
                        single node; check the path, or start the host and back up a group";
+const OF_OWN_STORAGE: &str = "the node keeps its log in a storage of its own; start it with \
+                              `ServeOptions::own_storage`, and back it up over the network";
 const NO_IDENTITY: &str =
     "this is not a data directory, there is no file 'identity' in it; check the path";
 const IDENTITY_TEMPORARY: &str = "identity.tmp";
@@ -169,30 +172,12 @@ impl DataDir {
     /// Opens the data directory that the options name. If they name no cluster, the directory may
     /// belong to any cluster.
     pub(super) fn open(env: &Env) -> Result<DataDir, StorageError> {
-        let FileStorageOptions { dir: ref path, cluster, node, .. } = env.options;
+        let path = &env.options.dir;
         let dir = DataDir::open_any(&*env.fs, path)?;
         if dir.is_incomplete {
             return Err(incomplete::refusal(path));
         }
-        let identity = dir.owner.identity;
-        if let Some(cluster) = cluster
-            && identity.cluster != cluster
-        {
-            let problem = format!(
-                "it belongs to cluster {}, not to {cluster}; check the path, the members' addresses \
-                 and the pinned cluster id; if this directory is the right one, for example after \
-                 a recovery, stop the other nodes and empty their directories; otherwise empty this one",
-                identity.cluster
-            );
-            return Err(StorageError::refused(path, problem));
-        }
-        if identity.node != node {
-            let problem = format!(
-                "it belongs to node {}, not to node {node}; check the path and the id",
-                identity.node
-            );
-            return Err(StorageError::refused(path, problem));
-        }
+        check_belongs(dir.owner.identity, &env.options)?;
         if dir.owner.is_unfinished {
             let problem = "it is a backup, or its recovery was interrupted; restore the backup as \
                 a new cluster, or run the recovery once more";
@@ -265,6 +250,33 @@ impl DataDir {
     }
 }
 
+/// Fails if data with this identity belongs to another node or cluster than the options name.
+pub(super) fn check_belongs(
+    identity: Identity,
+    options: &FileStorageOptions,
+) -> Result<(), StorageError> {
+    let FileStorageOptions { dir: ref path, cluster, node, .. } = *options;
+    if let Some(cluster) = cluster
+        && identity.cluster != cluster
+    {
+        let problem = format!(
+            "it belongs to cluster {}, not to {cluster}; check the path, the members' addresses \
+                 and the pinned cluster id; if this directory is the right one, for example after \
+                 a recovery, stop the other nodes and empty their directories; otherwise empty this one",
+            identity.cluster
+        );
+        return Err(StorageError::refused(path, problem));
+    }
+    if identity.node != node {
+        let problem = format!(
+            "it belongs to node {}, not to node {node}; check the path and the id",
+            identity.node
+        );
+        return Err(StorageError::refused(path, problem));
+    }
+    Ok(())
+}
+
 /// Returns whether these file names belong to a data directory whose creation was complete.
 pub(super) fn has_node_files(names: &[String]) -> bool {
     let has = |wanted| names.iter().any(|name| name == wanted);
@@ -273,7 +285,16 @@ pub(super) fn has_node_files(names: &[String]) -> bool {
 
 /// Says why a directory with the files `names` is not that of a node.
 pub(super) fn no_identity(names: &[String]) -> &'static str {
-    if names.iter().any(|name| name == SHARED) { OF_HOST } else { NO_IDENTITY }
+    of_other_kind(names).unwrap_or(NO_IDENTITY)
+}
+
+/// Returns the problem if the files `names` belong to a host, or to a node with another storage.
+fn of_other_kind(names: &[String]) -> Option<&'static str> {
+    names.iter().find_map(|name| match name.as_str() {
+        SHARED => Some(OF_HOST),
+        own::OWNER => Some(OF_OWN_STORAGE),
+        _ => None,
+    })
 }
 
 /// The error for a directory that holds the files `names`, but no identity.
@@ -343,8 +364,8 @@ pub(super) fn refuse_unknown(
                 && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS, SYNC_MARKER, FILE_LIST]
                     .contains(&name.as_str()))
     };
-    if names.iter().any(|name| name == SHARED) {
-        return Err(StorageError::refused(path, OF_HOST));
+    if let Some(problem) = of_other_kind(names) {
+        return Err(StorageError::refused(path, problem));
     }
     if let Some(foreign) = names.iter().find(|name| !ours(name)) {
         let problem = format!(
@@ -457,9 +478,19 @@ pub(super) fn clear_dir(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageEr
 }
 
 fn write_temporary(fs: &dyn FileSystem, dir: &Path, owner: &Owner) -> Result<(), StorageError> {
-    let path = dir.join(IDENTITY_TEMPORARY);
+    write_owner(fs, dir, IDENTITY_TEMPORARY, owner)
+}
+
+/// Writes and syncs the file `name`, which may exist. Its name is not durable yet.
+pub(super) fn write_owner(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    name: &str,
+    owner: &Owner,
+) -> Result<(), StorageError> {
+    let path = dir.join(name);
     let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
-    let file = if names.iter().any(|name| name == IDENTITY_TEMPORARY) {
+    let file = if names.iter().any(|other| other == name) {
         fs.open(&path).map_err(StorageError::io("open", &path))?
     } else {
         fs.create(&path).map_err(StorageError::io("create", &path))?
@@ -472,11 +503,19 @@ fn write_temporary(fs: &dyn FileSystem, dir: &Path, owner: &Owner) -> Result<(),
     write().map_err(StorageError::io("write", &path))
 }
 
-/// Renames the temporary file to `identity`, and syncs the directory.
 fn rename_temporary(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-    let temporary = dir.join(IDENTITY_TEMPORARY);
-    let renamed = fs.rename(&temporary, &dir.join(IDENTITY));
-    renamed.map_err(StorageError::io("rename", &temporary))?;
+    rename_durably(fs, dir, IDENTITY_TEMPORARY, IDENTITY)
+}
+
+/// Renames a file in `dir`, and syncs the directory.
+pub(super) fn rename_durably(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    from: &str,
+    to: &str,
+) -> Result<(), StorageError> {
+    let from = dir.join(from);
+    fs.rename(&from, &dir.join(to)).map_err(StorageError::io("rename", &from))?;
     fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
 }
 

@@ -27,9 +27,8 @@ pub(crate) struct EmptyDir {
 impl EmptyDir {
     /// Opens a directory, which must exist. Returns `None` if it holds data.
     pub(crate) async fn open(env: &Env) -> Result<Option<EmptyDir>, StorageError> {
-        let drawn = Incarnation(env.runtime.random());
-        let work = move |env: &Env| {
-            let (fs, dir, node) = (&*env.fs, &env.options.dir, env.options.node);
+        let work = |env: &Env| {
+            let (fs, dir) = (&*env.fs, &env.options.dir);
             match refuse_foreign(fs, dir) {
                 Ok(()) => {}
                 Err(StorageError::Refused { .. })
@@ -47,11 +46,7 @@ impl EmptyDir {
                 Err(error) => return Err(error),
             }
             let lock = take_lock(fs, dir)?;
-            let path = dir.join(INCARNATION);
-            let incarnation =
-                keep(fs, &path, node, drawn).map_err(StorageError::io("write", &path))?;
-            fs.sync_dir(dir).map_err(StorageError::io("sync", dir))?;
-            Ok(Some(EmptyDir { incarnation, lock }))
+            Ok(Some(EmptyDir { incarnation: keep_incarnation(env)?, lock }))
         };
         env.blocking("open storage", work).await
     }
@@ -67,6 +62,16 @@ impl EmptyDir {
         env.blocking("open storage", |env| forget(&*env.fs, &env.options.dir)).await?;
         Ok(storage)
     }
+}
+
+/// Returns the incarnation that the locked directory stores. At first, it draws and stores one.
+pub(super) fn keep_incarnation(env: &Env) -> Result<Incarnation, StorageError> {
+    let Env { fs, options, runtime, .. } = env;
+    let path = options.dir.join(INCARNATION);
+    let kept = keep(&**fs, &path, options.node, Incarnation(runtime.random()));
+    let incarnation = kept.map_err(StorageError::io("write", &path))?;
+    fs.sync_dir(&options.dir).map_err(StorageError::io("sync", &options.dir))?;
+    Ok(incarnation)
 }
 
 /// Returns the incarnation in the file, or `drawn` if the file holds none. Makes the result durable.
@@ -97,7 +102,7 @@ fn keep(
 
 /// Removes the hidden file from a directory with data. `rm -r DIR/*` would leave this file, and the
 /// node would return with its old incarnation but without its votes.
-fn forget(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
+pub(super) fn forget(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     let names = fs.list(dir).map_err(StorageError::io("list", dir))?;
     if !names.iter().any(|name| name == INCARNATION) {
         return Ok(());

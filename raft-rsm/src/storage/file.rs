@@ -1,7 +1,7 @@
 //! [`FileStorage`] stores the data of a node on a disk. `wal.rs` appends and syncs each write.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
@@ -116,13 +116,7 @@ impl Inner {
     fn check(&self) -> Result<(), StorageError> {
         file_check::data_dir(self.fs.as_ref(), &self.dir, self.lock_file.as_deref())?;
         self.wal.check()?;
-        let folder = StateFolder::new(Arc::clone(&self.fs), &self.dir.path);
-        if let Ok(files) = folder.files()
-            && self.has_database.fetch_or(!files.is_empty(), Ordering::Relaxed)
-            && files.is_empty()
-        {
-            file_check::unchanged(&folder.path, Err(io::ErrorKind::NotFound.into()))?;
-        }
+        StateFolder::new(Arc::clone(&self.fs), &self.dir.path).check(&self.has_database)?;
         self.snapshots.check()
     }
 

@@ -79,7 +79,7 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     /// dropped, or when the process ends for any reason.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn Lock>>>;
 
-    /// Removes a directory with all its contents. Only a host needs this.
+    /// Removes a directory with all its contents. A host needs this, and a database with subfolders.
     #[doc(hidden)]
     fn remove_all(&self, _dir: &Path) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())

@@ -1,6 +1,7 @@
 //! [`RedbStorage`] keeps the data of a node in one redb database. `docs/formats.md` describes its
 //! tables. `redb/snapshots.rs` stores the snapshots, and `redb/file.rs` checks the file.
 
+mod factory;
 mod file;
 mod snapshots;
 
@@ -28,8 +29,8 @@ use crate::{ClusterId, Identity, Runtime};
 
 const FORMAT_VERSION: u32 = 1;
 /// The remedy if the database no longer shows what the node has voted for or acknowledged.
-const JOIN_AGAIN: &str =
-    "let the node join again with a new database without members (`RedbStorage::create`)";
+const JOIN_AGAIN: &str = "let the node join again, with an empty data directory or a new database without members \
+     (`RedbStorage::create`)";
 /// Has one row: the version of the format, and the [`Head`].
 const HEAD: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("head");
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
@@ -37,7 +38,7 @@ const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries")
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Stores the log, the hard state and the snapshots in one file, a [redb](https://www.redb.org)
-/// database. Pass it to [`crate::Raft::start`].
+/// database. Pass [`RedbStorage::factory`] to [`crate::ServeOptions::own_storage`].
 ///
 /// [`FileStorage`](super::FileStorage) is faster, and only that storage repairs damage and survives
 /// a full disk. With this storage, both stop the node.
@@ -82,9 +83,18 @@ impl RedbStorage {
         runtime: Arc<dyn Runtime>,
     ) -> Result<RedbStorage, StorageError> {
         let identity = Identity { cluster, node, incarnation: Incarnation(runtime.random()) };
+        RedbStorage::create_as(path.into(), identity, configuration, runtime).await
+    }
+
+    async fn create_as(
+        path: PathBuf,
+        identity: Identity,
+        configuration: Configuration,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<RedbStorage, StorageError> {
         let log = StoredState::of(&LogState::first_start(configuration));
         let file = |path: &Path| fs::File::create_new(path);
-        RedbStorage::start(path.into(), node, runtime, file, move |database, path| {
+        RedbStorage::start(path, identity.node, runtime, file, move |database, path| {
             let transaction = begin(database)?;
             transaction.open_table(ENTRIES)?;
             Head { identity, log, log_bytes: 0, snapshot: None }.commit(transaction)?;

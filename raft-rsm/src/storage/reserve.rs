@@ -18,7 +18,7 @@ use super::{Env, StorageError, snapshots};
 use crate::error::is_full;
 use crate::sync::lock;
 
-const NAME: &str = "reserve";
+pub(super) const NAME: &str = "reserve";
 
 /// The usual size of a block of a file system, in bytes.
 const BLOCK_BYTES: u64 = 4096;

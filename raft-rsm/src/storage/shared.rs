@@ -37,8 +37,8 @@ use std::time::Duration;
 
 use futures::channel::oneshot;
 use raft_core::Configuration;
+use tracing::Instrument;
 
-pub(crate) use self::copies::EXPORT;
 use self::group::Flags;
 pub use self::group::GroupStorage;
 use self::index::{Index, Log, base};
@@ -152,7 +152,8 @@ impl SharedLog {
     pub(crate) fn start(self: &Arc<Self>) {
         let (log, runtime) = (Arc::clone(self), &self.env.runtime);
         lock(&self.writer).iter_mut().for_each(|writer| writer.marker.start_syncs(runtime));
-        runtime.spawn("shared log", Box::pin(async move { log.write_all().await }));
+        runtime
+            .spawn("shared log", Box::pin(async move { log.write_all().await }.in_current_span()));
     }
 
     /// As a task, the writer runs after the replicas that are ready. So it gets the changes of all of them.

@@ -3,19 +3,22 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::data_dir::{
-    DataDir, IDENTITY, STATE, clear_dir, create_dirs, is_clutter, read_identity,
-};
+use super::data_dir::{DataDir, IDENTITY, LOCK, STATE, create_dirs, is_clutter, read_identity};
 use super::fs::{FileSystem, empty_if_missing};
-use super::{Env, Storage, StorageError, reserve};
+use super::{Env, Storage, StorageError, file_check, reserve};
 use crate::ClusterId;
+use crate::error::is_full;
+
+/// The name of an empty file beside the folder. It says that the node has had a database there.
+const USED: &str = ".database";
 
 /// All methods block.
 pub(crate) struct StateFolder {
     fs: Arc<dyn FileSystem>,
     pub(crate) path: PathBuf,
-    /// The result of [`StateFolder::clusters`] on a host, where a replica has no file `identity`.
+    /// The result of [`StateFolder::clusters`] for a replica that has no file `identity`.
     clusters: Option<Vec<ClusterId>>,
 }
 
@@ -48,14 +51,49 @@ impl StateFolder {
         create_dirs(&*self.fs, &self.path)
     }
 
-    /// Removes all files, if there are any.
-    pub(crate) fn clear(&self) -> Result<(), StorageError> {
-        if self.is_empty()? { Ok(()) } else { clear_dir(&*self.fs, &self.path) }
+    /// Records that the node has a database, for [`StateFolder::has_lost_database`]. Only a node with the file
+    /// `identity` can start without its state machine, so other replicas need no record.
+    pub(crate) fn mark_used(&self) -> Result<(), StorageError> {
+        let path = self.path.with_file_name(USED);
+        if self.clusters.is_some() || self.fs.len_bytes(&path).is_ok() {
+            return Ok(());
+        }
+        match self.fs.create(&path) {
+            // The node must start on a full disk too. A later start writes the file.
+            Err(error) if is_full(&error) || error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            created => created.map(drop).map_err(StorageError::io("create", &path)),
+        }
     }
 
-    /// Returns whether the folder is missing or has no files.
+    /// Returns whether the folder has had a database, and has no files now. It exists afterwards if so.
+    pub(crate) fn has_lost_database(&self) -> Result<bool, StorageError> {
+        if self.fs.len_bytes(&self.path.with_file_name(USED)).is_ok() {
+            self.create()?;
+        }
+        self.is_emptied()
+    }
+
+    /// Removes all files and subfolders, if there are any.
+    pub(crate) fn clear(&self) -> Result<(), StorageError> {
+        let paths = self.list(&self.path).map_err(StorageError::io("list", &self.path))?;
+        remove_from(&*self.fs, &self.path, &paths)
+    }
+
+    /// Fails if the files of a running node's database are gone. `has_seen_files` remembers whether an earlier
+    /// call has found some.
+    pub(super) fn check(&self, has_seen_files: &AtomicBool) -> Result<(), StorageError> {
+        if let Ok(is_empty) = self.is_empty()
+            && has_seen_files.fetch_or(!is_empty, Ordering::Relaxed)
+            && is_empty
+        {
+            return file_check::unchanged(&self.path, Err(io::ErrorKind::NotFound.into()));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the folder is missing or empty.
     pub(crate) fn is_empty(&self) -> Result<bool, StorageError> {
-        Ok(self.files().map_err(StorageError::io("list", &self.path))?.is_empty())
+        Ok(self.list(&self.path).map_err(StorageError::io("list", &self.path))?.is_empty())
     }
 
     /// Returns whether the folder exists without files. A start leaves it so if the database is lost.
@@ -63,10 +101,23 @@ impl StateFolder {
         Ok(self.fs.list(&self.path).is_ok() && self.is_empty()?)
     }
 
-    /// Returns the paths of all files, except hidden ones.
+    /// Returns the paths of all files, also in subfolders, except hidden ones.
     pub(super) fn files(&self) -> io::Result<Vec<PathBuf>> {
-        let names = empty_if_missing(self.fs.list(&self.path))?;
-        Ok(names.iter().filter(|name| !is_clutter(name)).map(|name| self.path.join(name)).collect())
+        let mut unvisited = self.list(&self.path)?;
+        let mut files = Vec::new();
+        while let Some(path) = unvisited.pop() {
+            // If a folder cannot be listed, the caller fails to read it as a file.
+            match self.fs.list(&path) {
+                Ok(names) => unvisited.extend(visible(&path, &names)),
+                Err(_) => files.push(path),
+            }
+        }
+        files.sort();
+        Ok(files)
+    }
+
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        Ok(visible(dir, &empty_if_missing(self.fs.list(dir))?))
     }
 
     /// Returns the cluster id of the data directory, and then its ids before its recoveries. The list is
@@ -80,4 +131,26 @@ impl StateFolder {
             owner.into_iter().flat_map(|it| [it.identity].into_iter().chain(it.former));
         identities.map(|identity| identity.cluster).collect()
     }
+}
+
+fn visible(dir: &Path, names: &[String]) -> Vec<PathBuf> {
+    // Some engines open their lock file without creating it, so a backup needs it.
+    let is_visible = |name: &&String| *name == LOCK || !is_clutter(name);
+    names.iter().filter(is_visible).map(|name| dir.join(name)).collect()
+}
+
+/// Durably removes these files and subfolders of `dir`.
+pub(super) fn remove_from(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    paths: &[PathBuf],
+) -> Result<(), StorageError> {
+    for path in paths {
+        let removed = if fs.list(path).is_ok() { fs.remove_all(path) } else { fs.remove(path) };
+        removed.map_err(StorageError::io("remove", path))?;
+    }
+    if paths.is_empty() {
+        return Ok(());
+    }
+    fs.sync_dir(dir).map_err(StorageError::io("sync", dir))
 }

@@ -1,9 +1,10 @@
-//! The conformance suite for [`Storage`]. It has a check for each sentence in the documentation of
-//! the trait. A check panics if the storage violates the sentence.
+//! The conformance suite for [`Storage`]. It has a check for each rule in the documentation of the
+//! trait. A check panics with the text of its rule if the storage breaks it.
 //! [`storage_conformance!`](crate::storage_conformance) turns each check into a test.
 
 #![allow(clippy::expect_used, reason = "a check fails by a panic")]
 
+mod cluster;
 mod log;
 mod snapshots;
 
@@ -16,9 +17,8 @@ use raft_core::{
     Payload, Restored, SnapshotMeta, Term, TermRuns, Vote, Write, WriteId,
 };
 
+use super::rules::rules;
 use crate::Storage;
-pub use log::*;
-pub use snapshots::*;
 
 /// Creates and restarts the storage that a check tests.
 pub trait StorageUnderTest {
@@ -61,6 +61,8 @@ macro_rules! storage_conformance {
     ($under_test:expr) => {
         $crate::storage_conformance!(@tests $under_test;
             a_first_start_has_an_empty_log_and_the_first_configuration
+            the_incarnation_never_changes
+            an_intact_storage_reports_no_damage
             what_was_written_is_there_after_a_crash
             entries_replace_those_at_their_index_and_all_after
             a_compaction_drops_what_is_before_and_keeps_what_is_after
@@ -83,6 +85,7 @@ macro_rules! storage_conformance {
             several_snapshots_are_written_at_once
             a_snapshot_stays_readable_while_a_newer_one_replaces_it
             a_crash_between_a_snapshot_and_its_reset_leaves_the_log_as_it_was
+            a_cluster_changes_its_members
         );
     };
     (@tests $under_test:expr; $($check:ident)*) => {
@@ -93,6 +96,95 @@ macro_rules! storage_conformance {
             }
         )*
     };
+}
+
+rules! {
+    under_test: &mut dyn StorageUnderTest;
+
+    /// `Storage::load`: always returns the same incarnation.
+    log::the_incarnation_never_changes;
+
+    /// `Storage::check` and `Storage::load_partial`: report nothing while the data is intact.
+    log::an_intact_storage_reports_no_damage;
+
+    /// `Storage::load`: a new node has an empty log, no vote, and the configuration that it was created with.
+    log::a_first_start_has_an_empty_log_and_the_first_configuration;
+
+    /// `Storage::write`: returns when the write is durable.
+    log::what_was_written_is_there_after_a_crash;
+
+    /// `Write::entries`: the new entries replace the stored entry at their first index and all later
+    /// ones.
+    log::entries_replace_those_at_their_index_and_all_after;
+
+    /// `Write::compact`: the log then starts after the last entry of the snapshot, with the
+    /// configuration of the snapshot. Later entries stay.
+    log::a_compaction_drops_what_is_before_and_keeps_what_is_after;
+
+    /// `Write::compact`: may remove all entries. New entries then follow the snapshot.
+    log::a_compaction_of_everything_leaves_an_empty_log_that_goes_on;
+
+    /// `Write::reset`: replaces the log by an empty one. Its start may be after the old log or within
+    /// it.
+    log::a_reset_replaces_the_whole_log;
+
+    /// `Write`: all fields take effect, in the order in which the struct declares them.
+    log::a_write_takes_effect_in_the_order_of_its_fields;
+
+    /// `Write::hard_state`: `None` keeps the stored hard state.
+    log::a_write_without_a_hard_state_keeps_the_last_one;
+
+    /// `Storage::write`: a write that does not fit the stored state fails, for example if it leaves a gap in the
+    /// log. Nothing of it is stored, and later writes fail with `StorageError::Stopped`.
+    log::a_write_that_does_not_fit_is_an_error_and_the_last;
+
+    /// `Storage::read`: returns consecutive entries. A range that goes beyond the log ends with the last entry.
+    log::every_range_is_read_without_a_gap;
+
+    /// `Storage::read`: stops before the sum of `Entry::cost_bytes` exceeds the limit, but always returns the
+    /// first entry.
+    log::a_read_stops_before_the_bytes_exceed_the_limit_but_not_before_the_first_entry;
+
+    /// `Storage::read`: returns `None` if the log does not hold the first entry.
+    log::what_the_log_does_not_hold_is_read_as_none;
+
+    /// `Storage::read`: returns empty, short and long entries as they were written.
+    log::entries_come_back_byte_for_byte_whatever_their_length;
+
+    /// `Storage::read`: may run at the same time as a write, and sees the durable state before or after the
+    /// write.
+    log::a_read_runs_beside_writes;
+
+    /// `Storage::log_bytes`: the size of the entries that are not compacted.
+    log::the_size_of_the_log_grows_with_entries_and_shrinks_with_a_compaction;
+
+    /// `Storage::open_snapshot`: a new node has no snapshot.
+    snapshots::a_first_start_has_no_snapshot;
+
+    /// `SnapshotWriter::finish`: makes the snapshot durable. The image may be empty.
+    snapshots::a_finished_snapshot_is_there_after_a_crash;
+
+    /// `SnapshotReader`: reads from any position, and returns the length of the image.
+    snapshots::a_snapshot_is_read_from_any_position;
+
+    /// `SnapshotWriter`: dropping an unfinished writer discards its snapshot.
+    snapshots::an_unfinished_snapshot_leaves_nothing;
+
+    /// `SnapshotWriter::finish`: the snapshot becomes the newest one, unless there is one that ends at a greater index.
+    snapshots::the_snapshot_that_ends_last_is_the_newest;
+
+    /// `Storage::create_snapshot`: several snapshots may be written at the same time, even with the same last
+    /// entry.
+    snapshots::several_snapshots_are_written_at_once;
+
+    /// `Storage::open_snapshot`: an open snapshot stays readable while newer ones replace it.
+    snapshots::a_snapshot_stays_readable_while_a_newer_one_replaces_it;
+
+    /// `SnapshotWriter::finish`: does not change the log. Only the `Write::reset` that follows does.
+    snapshots::a_crash_between_a_snapshot_and_its_reset_leaves_the_log_as_it_was;
+
+    /// A cluster with a node on this storage adds, restarts, wipes and removes a node, and forwards a command.
+    cluster::a_cluster_changes_its_members;
 }
 
 /// The storage of a check, with the contents that it must have after the writes so far.

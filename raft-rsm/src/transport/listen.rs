@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs};
 use raft_core::NodeId;
 
 use crate::Cluster;
+use crate::addresses::host_in;
 
 /// Opens a port of a node at `address`, `HOST:PORT`. The transports do this for
 /// [`TcpOptions::listen`](super::TcpOptions::listen). A program can open the ports of other protocols
@@ -67,12 +68,23 @@ pub(super) fn is_public(address: &SocketAddr) -> bool {
 /// up counts as another machine, because the names of this machine need no name server.
 fn has_peer_elsewhere(node: NodeId, cluster: &Cluster) -> bool {
     let mut others = cluster.addresses().filter(|(id, _)| *id != node);
-    others.any(|(_, name)| look_up(name).map_or(true, |found| found.iter().any(is_public)))
+    others.any(|(_, address)| match (host_in(address), 0).to_socket_addrs() {
+        Ok(mut found) => found.any(|found| is_public(&found)),
+        Err(_) => true,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn url_of_a_peer_counts_by_its_host() {
+        let is_elsewhere =
+            |url| has_peer_elsewhere(NodeId(1), &Cluster::new([(NodeId(2), url)]).unwrap());
+        assert!(!is_elsewhere("http://127.0.0.1:8102/raft"));
+        assert!(is_elsewhere("http://192.0.2.1/raft"));
+    }
 
     fn listens_on(listen: &str, peer: &str) -> SocketAddr {
         let cluster = format!("1={listen},2={peer}").parse().unwrap();

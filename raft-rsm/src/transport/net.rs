@@ -1,4 +1,4 @@
-//! The implementation of the TCP transports and connectors.
+//! The implementation of the transports and connectors over TCP and over the streams of an application.
 //!
 //! Packets to a peer go out on a connection that this node dials. Packets from the peer arrive on a
 //! connection that the peer dials. When a node dials a peer, it can ask the peer to dial it back,
@@ -24,7 +24,7 @@
 //! | [`reader`], [`writer`], [`queue`], [`turns`] | read and write the frames of a connection |
 //! | [`frame`], [`batch`], [`handshake`] | the bytes on the wire |
 //! | [`connection`], [`security`] | add TLS to a socket |
-//! | [`socket`] | the sockets of std, with or without an event loop, and of tokio |
+//! | [`socket`] | the time limits of a stream, and the sources of streams |
 
 mod accepted;
 mod address_book;

@@ -47,7 +47,7 @@ impl TcpOptions {
     ///
     /// # Errors
     /// [`TcpOptions::advertise`] is not a valid address.
-    pub(super) fn advertised(&self, bound: SocketAddr) -> io::Result<Option<String>> {
+    pub(crate) fn advertised(&self, bound: SocketAddr) -> io::Result<Option<String>> {
         if let Some(address) = &self.advertise {
             return match check_address(address) {
                 Ok(()) => Ok(Some(address.clone())),
@@ -66,7 +66,8 @@ impl TcpOptions {
     }
 }
 
-/// The limits of all queues, buffers and waits of a TCP transport or connector.
+/// The limits of all queues, buffers and waits of a transport or connector, over TCP or over
+/// [`Streams`](super::Streams).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TcpLimits {
     /// The maximum length of a packet, request or answer, in bytes. A longer one is not sent, and a

@@ -5,9 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_core::NodeId;
 
-use super::{CallError, Connector};
+use super::{CallError, Connector, IdentifyError};
 use crate::codec::protocol;
 use crate::status::Status;
+use crate::{ClusterId, Identity};
 
 /// Sends `request` by `call`. A node that knows no versions of state machines cannot read a request
 /// that names versions, and refuses it. This function then sends the request again without them.
@@ -38,4 +39,19 @@ pub(crate) async fn status_of(
     let answer = call_any_release(&request, |it| connector.call(node, it, timeout)).await.ok()?;
     let (version, body) = protocol::decode_response(&answer).ok()?.ok()?;
     protocol::read(version, body).ok()
+}
+
+/// Calls [`Connector::identify`], but fails for a node that has no data yet. The library's transports refuse
+/// such a connection, whereas a transport of the user returns the placeholder of its cluster.
+pub(crate) async fn identify(
+    connector: &dyn Connector,
+    address: &str,
+    deadline: Duration,
+) -> Result<Identity, IdentifyError> {
+    let identity = connector.identify(address, deadline).await?;
+    if identity.cluster == ClusterId::NO_DATA {
+        let reason = format!("node {} has no data yet", identity.node);
+        return Err(IdentifyError { address: address.to_owned(), reason });
+    }
+    Ok(identity)
 }

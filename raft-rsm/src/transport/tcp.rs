@@ -2,17 +2,17 @@
 //!
 //! The types for threads and for tokio differ only in their runtime and their [`Network`], so one
 //! macro defines both pairs. A transport forwards to an [`Endpoint`], a connector to a [`Caller`].
-//!
-//! [`Network`]: socket::Network
+//! Within the crate, the pair for threads also serves the other networks.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use raft_core::{Member, NodeId};
+use tracing::Span;
 
 #[cfg(feature = "tls")]
 use super::Tls;
@@ -20,16 +20,16 @@ use super::net::caller::Caller;
 use super::net::context::Context;
 use super::net::endpoint::{Delivery, Endpoint};
 use super::net::security::MaybeTls;
-use super::net::socket;
+use super::net::socket::Network;
 use super::{
     BindError, CallError, Connector, IdentifyError, Inbox, Packet, Service, TcpLimits, TcpOptions,
     Transport, TransportCounters,
 };
-use crate::identity::GroupId;
-use crate::{Addresses, Cluster, ClusterId, Identity, TlsStatus};
+use crate::identity::{GroupId, node_span};
+use crate::{Addresses, Cluster, ClusterId, Identity, Runtime, TlsStatus};
 
 macro_rules! transport_and_connector {
-    ($transport:ident, $connector:ident, $runtime:ty, $network:path, $new_node_network:expr, $sockets:literal) => {
+    ($transport:ident, $connector:ident, $runtime:ty, $network:path, $sockets:literal) => {
         #[doc = concat!("A node's TCP transport ", $sockets)]
         /// Peers and clients use the same port.
         pub struct $transport(Arc<Endpoint>, Arc<$connector>);
@@ -44,7 +44,7 @@ macro_rules! transport_and_connector {
                 options: TcpOptions,
                 runtime: Arc<$runtime>,
             ) -> Result<Arc<Self>, BindError> {
-                Self::create(options, None, runtime)
+                Self::create($network(Arc::clone(&runtime)), options, None, runtime)
             }
 
             /// Does the same as [`Self::bind`], with mutual TLS. `None` means plain TCP.
@@ -57,33 +57,25 @@ macro_rules! transport_and_connector {
                 tls: impl Into<Option<Tls>>,
                 runtime: Arc<$runtime>,
             ) -> Result<Arc<Self>, BindError> {
-                Self::create(options, Tls::erased(tls), runtime)
+                Self::create($network(Arc::clone(&runtime)), options, Tls::erased(tls), runtime)
             }
 
             pub(crate) fn create(
+                network: Network,
                 options: TcpOptions,
                 tls: MaybeTls,
-                runtime: Arc<$runtime>,
-            ) -> Result<Arc<Self>, BindError> {
-                let failed = |source| BindError { address: options.listen.clone(), source };
-                let network = $new_node_network(Arc::clone(&runtime)).map_err(failed)?;
-                Self::create_on(network, options, tls, runtime)
-            }
-
-            pub(crate) fn create_on(
-                network: impl socket::Network,
-                options: TcpOptions,
-                tls: MaybeTls,
-                runtime: Arc<$runtime>,
+                runtime: Arc<dyn Runtime>,
             ) -> Result<Arc<Self>, BindError> {
                 let connector = $connector::create(
+                    network.clone(),
                     options.peers.clone(),
                     Some(options.identity.cluster),
                     options.limits.clone(),
                     tls.clone(),
                     Arc::clone(&runtime),
                 );
-                let context = Context::new(network, runtime, options.limits.clone(), tls);
+                let span = node_span(options.identity.node);
+                let context = Context::new(network, runtime, options.limits.clone(), tls, span);
                 Ok(Arc::new(Self(Endpoint::bind(options, context)?, connector)))
             }
 
@@ -91,7 +83,8 @@ macro_rules! transport_and_connector {
             /// was requested.
             #[must_use]
             pub fn local_address(&self) -> SocketAddr {
-                self.0.local_address
+                // Only a transport on streams has no address, and no public function returns one.
+                self.0.local_address.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into())
             }
 
             /// Returns the counters of this transport.
@@ -178,7 +171,7 @@ macro_rules! transport_and_connector {
                 limits: TcpLimits,
                 runtime: Arc<$runtime>,
             ) -> Arc<Self> {
-                Self::create(nodes, cluster, limits, None, runtime)
+                Self::create($network(Arc::clone(&runtime)), nodes, cluster, limits, None, runtime)
             }
 
             /// Does the same as [`Self::new`], with mutual TLS. `None` means plain TCP.
@@ -191,17 +184,19 @@ macro_rules! transport_and_connector {
                 tls: impl Into<Option<Tls>>,
                 runtime: Arc<$runtime>,
             ) -> Arc<Self> {
-                Self::create(nodes, cluster, limits, Tls::erased(tls), runtime)
+                let network = $network(Arc::clone(&runtime));
+                Self::create(network, nodes, cluster, limits, Tls::erased(tls), runtime)
             }
 
             pub(crate) fn create(
+                network: Network,
                 nodes: impl Into<Addresses>,
                 cluster: Option<ClusterId>,
                 limits: TcpLimits,
                 tls: MaybeTls,
-                runtime: Arc<$runtime>,
+                runtime: Arc<dyn Runtime>,
             ) -> Arc<Self> {
-                let context = Context::new($network(Arc::clone(&runtime)), runtime, limits, tls);
+                let context = Context::new(network, runtime, limits, tls, Span::none());
                 Arc::new(Self(Caller::new(nodes.into(), cluster, context)))
             }
 
@@ -280,10 +275,9 @@ macro_rules! transport_and_connector {
 transport_and_connector!(
     TcpTransport,
     TcpConnector,
-    dyn crate::Runtime,
-    socket::threads::ThreadNetwork,
-    socket::NodeNetwork::new,
-    "on `std::net` and threads, for programs without an async runtime."
+    dyn Runtime,
+    Network::on_threads,
+    "on a thread of its own, for programs without an async runtime."
 );
 
 #[cfg(feature = "tokio")]
@@ -291,7 +285,6 @@ transport_and_connector!(
     TokioTransport,
     TokioConnector,
     crate::runtime::TokioRuntime,
-    socket::tokio::TokioNetwork,
-    |runtime| Ok(socket::tokio::TokioNetwork(runtime)),
+    Network::Tokio,
     "on tokio."
 );

@@ -296,6 +296,10 @@ impl Security for Tls {
         self.current().check_for_peers().map_err(|denial| TlsError::at(&path, denial).0)
     }
 
+    fn check_address(&self, address: &str) -> Result<(), Denial> {
+        host_of(address).map(drop)
+    }
+
     fn assign(&self, node: NodeId, address: Option<&str>) -> Result<(), Denial> {
         let host = address.and_then(|address| host_of(address).ok());
         self.shared.owner.get_or_init(|| Owner { node, host });

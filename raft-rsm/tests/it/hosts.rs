@@ -509,3 +509,33 @@ fn removed_log_stops_all_replicas_even_in_their_sleep() {
     });
     assert_fails(site.hosts[&1].group::<Sum>(GroupId(9)), "no replica");
 }
+
+#[test]
+fn host_with_a_long_election_timeout_runs_groups() {
+    let mut site = Site::stopped(1);
+    let long = Duration::from_secs(60);
+    site.start(1, |host| host.options(move |_, options| options.core.election_timeout = long));
+    site.create(ONE, &[1]).unwrap();
+    assert_eq!(site.add(ONE, 3), 3);
+}
+
+#[test]
+fn leader_on_a_host_reports_a_stopped_host() {
+    let mut site = Site::new(3);
+    site.create(ONE, &[1, 2, 3]).unwrap();
+    site.add(ONE, 1);
+    let wait_for_silent = |site: &Site, expected: &[u64]| {
+        eventually("the silent members", || {
+            let mut replicas = site.hosts.values().filter_map(|host| host.group::<Sum>(ONE).ok());
+            let leader = replicas.find(|raft| raft.leadership().is_some())?;
+            let followers = block_on(leader.followers());
+            let has_answered = followers.iter().all(|it| it.is_silent || it.since_answer.is_some());
+            (has_answered && leader.status().silent == ids(expected)).then_some(())
+        });
+    };
+    wait_for_silent(&site, &[]);
+    site.stop(3);
+    wait_for_silent(&site, &[3]);
+    site.start(3, |it| it);
+    wait_for_silent(&site, &[]);
+}

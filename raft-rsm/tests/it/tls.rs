@@ -24,3 +24,4 @@ mod hosts;
 mod plain_addresses;
 mod refusals;
 mod reloads;
+mod streams;

@@ -63,8 +63,6 @@ impl Network for Tcp {
         let transport = TcpTransport::bind(options, Arc::clone(&self.runtime)).unwrap();
         let address = transport.local_address().to_string();
         nodes.insert(id, (address, Arc::clone(&transport)));
-        let peers = peers(&nodes);
-        nodes.values().for_each(|(_, transport)| transport.set_peers(&peers));
         transport
     }
 

@@ -48,7 +48,9 @@ fn has_test(path: &Path, name: &str) -> bool {
     let Ok(text) = fs::read_to_string(path) else { return false };
     let lines: Vec<&str> = text.lines().map(str::trim).collect();
     let head = format!("fn {name}(");
-    let defines = |line: &&str| line.trim_start_matches("pub ").starts_with(&head);
+    let defines = |line: &&str| {
+        line.trim_start_matches("pub ").trim_start_matches("pub(super) ").starts_with(&head)
+    };
     let Some(at) = lines.iter().position(defines) else { return false };
     let mut attributes = lines[..at].iter().rev().take_while(|line| line.starts_with("#["));
     if attributes.any(|line| *line == "#[test]") {

@@ -64,7 +64,7 @@ pub struct NodeArgs {
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     listen: Option<String>,
     /// Tell the other nodes to reach this node at this address [default: where it listens]
-    #[arg(long, value_name = "HOST:PORT", value_parser = reachable)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = of_node)]
     advertise: Option<String>,
     /// The directory for the log, the snapshots and the database of this node
     #[arg(long, value_name = "DIR")]
@@ -96,7 +96,7 @@ pub struct NodeArgs {
     /// too short, the nodes keep electing new leaders. If it is long, clients wait longer for a new
     /// leader after a failure. Use the same value on all nodes [default: 500]
     #[arg(long, value_name = "MS", value_parser = milliseconds)]
-    election_timeout_ms: Option<Duration>,
+    pub(super) election_timeout_ms: Option<Duration>,
     /// Send heartbeats at this interval while this node leads. Choose at least the longest round
     /// trip between two nodes, and at most half of --election-timeout-ms [default: a fifth of
     /// --election-timeout-ms]
@@ -287,6 +287,10 @@ impl NodeArgs {
 
 fn address(text: &str) -> Result<String, String> {
     addresses::address(&text.replace(PLACEHOLDER, "1")).map(|_| text.to_owned())
+}
+
+fn of_node(text: &str) -> Result<String, String> {
+    addresses::of_node(&text.replace(PLACEHOLDER, "1")).map(|_| text.to_owned())
 }
 
 fn reachable(text: &str) -> Result<String, String> {

@@ -75,8 +75,11 @@ pub(crate) async fn run(
     refuse_options_of_nodes(&matches)?;
     let args = NodeArgs::from_arg_matches(&matches).map_err(Failure::environment)?;
     let settings = args.clone().settings(|_| ())?;
-    let mut options =
-        configure(options(&settings)?).options(move |_, it| args.override_options(it));
+    let mut options = configure(options(&settings)?);
+    if let Some(timeout) = args.election_timeout_ms {
+        options = options.election_timeout(timeout);
+    }
+    options = options.options(move |_, it| args.override_options(it));
     if let Some(groups_max) = matches.get_one("groups_max") {
         options = options.groups_max(*groups_max);
     }
@@ -148,6 +151,11 @@ fn options(settings: &Settings) -> Result<HostOptions, Failure> {
             limits.connections_max = *connections_max;
             limits.handshakes_max = limits.handshakes_max.max(connections_max / 8);
         });
+    let options = match crate::streams::current() {
+        // The application's streams need its runtime.
+        Some(streams) => options.streams(streams).tokio(tokio::runtime::Handle::current()),
+        None => options,
+    };
     Ok(listen.iter().fold(options, HostOptions::listen))
 }
 

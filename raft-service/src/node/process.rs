@@ -183,10 +183,10 @@ pub(super) fn warn_of_plain_http(
     bound: Option<SocketAddr>,
     address: SocketAddr,
 ) {
-    // Warn only if the Raft port is local and the HTTP port is not. If the Raft port is
-    // reachable from other machines, the transport has already logged this warning.
+    // If the node has a Raft port that other machines reach, the transport has already logged this warning.
     let is_local = |address: SocketAddr| address.ip().to_canonical().is_loopback();
-    if settings.tls.is_none() && bound.is_some_and(is_local) && !is_local(address) {
+    let has_public_port = crate::streams::current().is_none() && !bound.is_some_and(is_local);
+    if settings.tls.is_none() && !has_public_port && !is_local(address) {
         tracing::warn!(%address, "this node has no TLS: any program that reaches it can read and change all data; see docs/tls.md");
     }
 }

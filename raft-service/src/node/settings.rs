@@ -12,7 +12,7 @@ use super::starting::StartArgs;
 use crate::addresses::is_wildcard_address;
 use crate::command_line::program;
 use crate::failure::Failure;
-use crate::http;
+use crate::{http, streams};
 
 /// The default growth of the log between two snapshots, in bytes.
 pub const SNAPSHOT_LOG_BYTES: u64 = 16 * MIB;
@@ -102,8 +102,8 @@ impl Settings {
     }
 
     fn serve_options(&self) -> Result<ServeOptions, Failure> {
-        let Settings { id, cluster, advertise, data, begin, start, options, .. } = self;
-        let address = self.address()?;
+        let Settings { id, cluster, listen, advertise, data, begin, start, options, .. } = self;
+        self.address()?;
         if *begin == Begin::Join || (start.auto && cluster.address(*id).is_none()) {
             // Fail before the data directory is created if the node has no address at which other
             // nodes can reach it.
@@ -116,7 +116,6 @@ impl Settings {
             )));
         }
         let serve = (start.options(cluster, *id, data, *begin))
-            .listen(address)
             .tokio(tokio::runtime::Handle::try_current().map_err(Failure::environment)?)
             .tls(self.tls.clone())
             .storage(|storage| {
@@ -132,6 +131,8 @@ impl Settings {
                 own.clone_from(options);
                 own.verify_start |= verifies_start;
             });
+        let serve = streams::current().into_iter().fold(serve, ServeOptions::streams);
+        let serve = listen.iter().fold(serve, ServeOptions::listen);
         Ok(advertise.iter().fold(serve, ServeOptions::advertise))
     }
 
@@ -166,14 +167,19 @@ impl Settings {
 
     /// Returns the address on which the node listens.
     pub fn address(&self) -> Result<&str, Failure> {
-        let Settings { id, cluster, listen, .. } = self;
-        if let Some(address) = listen.as_deref().or(cluster.address(*id)) {
+        let Settings { id, cluster, listen, advertise, .. } = self;
+        // On streams, the application listens.
+        let (option, given) = match streams::current() {
+            Some(_) => ("--advertise", advertise),
+            None => ("--listen", listen),
+        };
+        if let Some(address) = given.as_deref().or(cluster.address(*id)) {
             return Ok(address);
         }
         let members: Vec<_> = cluster.addresses().map(|(id, _)| id.to_string()).collect();
         let members = members.join(", ");
         Err(Failure::environment(format!(
-            "node {id} is not in the cluster {cluster}, which has the nodes {members}; use --listen to set the address of a node that is not in it"
+            "node {id} is not in the cluster {cluster}, which has the nodes {members}; use {option} to set the address of a node that is not in it"
         )))
     }
 }

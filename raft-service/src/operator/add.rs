@@ -14,7 +14,7 @@ use raft_rsm::{
 use super::Client;
 use super::members::{change_failure, change_in_turn, left, pause, print_members, view_within};
 use super::view::{View, catch_up, has_no_data, is_tls_refusal, no_members};
-use crate::addresses::reachable;
+use crate::addresses::of_node;
 use crate::client::{Target, for_command};
 use crate::command_line::{named, program};
 use crate::failure::Failure;
@@ -54,7 +54,7 @@ pub(super) struct AddArgs {
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), required_unless_present = "all")]
     id: Option<u64>,
     /// The address at which the other nodes reach it [default: its address in --cluster]
-    #[arg(long, value_name = "HOST:PORT", value_parser = reachable)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = of_node)]
     address: Option<String>,
     /// Make each node in --cluster a voter, and wait for nodes that do not run yet. With --learner,
     /// add each node that is no member as a learner
@@ -86,7 +86,7 @@ pub(super) async fn add(args: AddArgs) -> Result<(), Failure> {
     let address = address.ok_or_else(|| {
         Failure::environment(format!("--cluster has no address of node {id}; use --address"))
     })?;
-    reachable(address).map_err(|problem| Failure::environment(format!("{address}: {problem}")))?;
+    of_node(address).map_err(|problem| Failure::environment(format!("{address}: {problem}")))?;
     if target.cluster.cluster().is_none() {
         adding.client.discover().await.map_err(|error| no_members([error]))?;
     }
@@ -113,7 +113,7 @@ impl Adding<'_> {
             if configuration.is_voter(id) || (self.learner && configuration.contains(id)) {
                 continue;
             }
-            reachable(address)
+            of_node(address)
                 .map_err(|problem| Failure::environment(format!("{address}: {problem}")))?;
             self.wait_for_start(id, address).await?;
             let added = self.one(id, address).await;

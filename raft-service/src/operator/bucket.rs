@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::{FutureExt, TryStreamExt};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use object_store::path::Path as Key;
+use object_store::path::{Path as Key, PathPart};
 use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
 use tokio::fs;
 use tokio::io::AsyncWriteExt;
@@ -23,9 +23,10 @@ use crate::stdio::tell;
 /// This file is uploaded last, so that an interrupted upload cannot be mistaken for a complete
 /// backup.
 const IDENTITY: &str = "identity";
-/// Only the backup of a machine with a database has this folder.
+/// Only the backup of a machine with a database has this folder. It may have subfolders and empty files.
 const STATE: &str = "state";
-const FOLDERS: [&str; 4] = ["log", "snapshots", STATE, ""];
+/// The folders of each backup. Their empty files, such as the lock, do not belong to it.
+const FOLDERS: [&str; 3] = ["log", "snapshots", ""];
 /// How many bytes one request downloads. `object_store` resumes a broken download only in the first
 /// three minutes of its request.
 const RANGE_BYTES: usize = 8 << 20;
@@ -85,11 +86,8 @@ impl Bucket {
             fs::create_dir_all(local).await?;
             fs::set_permissions(local, fs::metadata(dir).await?.permissions()).await?;
         }
-        let mut items = Vec::new();
+        let mut items = self.database_items(dir)?;
         for folder in FOLDERS {
-            if folder == STATE && !fs::try_exists(dir.join(folder)).await? {
-                continue;
-            }
             for file in std::fs::read_dir(dir.join(folder))? {
                 let file = file?;
                 let metadata = file.metadata()?;
@@ -99,12 +97,51 @@ impl Bucket {
                 }
             }
         }
-        items.sort_by_key(|item| item.key.filename() == Some(IDENTITY));
+        items.sort_by_key(|item| item.key == self.key("", IDENTITY));
         let mut signals = Signals::new()?;
         let signal = async move { signals.next().await }.boxed().shared();
         let progress = Progress::start("uploading", items.iter().map(|item| item.bytes).sum());
         let progress = &|bytes| progress.add(bytes);
         Upload { store: &*self.store, signal, progress }.run(&items).await
+    }
+
+    /// Returns the files of the database in the backup `dir`.
+    fn database_items(&self, dir: &Path) -> io::Result<Vec<Item>> {
+        let mut items = Vec::new();
+        let mut unvisited = vec![(dir.join(STATE), self.key("", STATE))];
+        while let Some((path, key)) = unvisited.pop() {
+            if path.is_dir() {
+                for entry in std::fs::read_dir(&path)? {
+                    let name = entry?.file_name();
+                    // Unlike `from`, `parse` encodes no character, so a download gets the same name.
+                    let text = name.to_string_lossy();
+                    let part = PathPart::parse(&text).map_err(io::Error::other)?;
+                    let below = key.parts().chain([part]).collect();
+                    unvisited.push((path.join(&name), below));
+                }
+            } else if path.try_exists()? {
+                items.push(Item { bytes: path.metadata()?.len(), path, key });
+            }
+        }
+        Ok(items)
+    }
+
+    /// Returns the objects of the database with their paths in `dir`, and creates their folders.
+    async fn database_objects(&self, dir: &Path) -> Outcome<Vec<(PathBuf, ObjectMeta)>> {
+        let state = self.key("", STATE);
+        let objects: Vec<_> = self.store.list(Some(&state)).try_collect().await?;
+        let path_of = |object: &ObjectMeta| {
+            // A key has no part such as `..`, so the path stays within `dir`.
+            let parts = object.location.prefix_match(&state).into_iter().flatten();
+            parts.fold(dir.join(STATE), |path, part| path.join(part.as_ref()))
+        };
+        let mut files: Vec<_> = objects.into_iter().map(|it| (path_of(&it), it)).collect();
+        for (path, _) in &files {
+            fs::create_dir_all(path.parent().unwrap_or(dir)).await?;
+        }
+        // Some stores represent each folder by an empty object.
+        files.retain(|(path, _)| !path.is_dir());
+        Ok(files)
     }
 
     async fn download_files(&self, dir: &Path) -> Outcome<()> {
@@ -117,12 +154,9 @@ impl Bucket {
             }
             found => found?,
         };
-        let mut files = Vec::new();
+        let mut files = self.database_objects(dir).await?;
         for folder in FOLDERS {
             let listed = self.store.list_with_delimiter(Some(&self.key(folder, ""))).await?;
-            if folder == STATE && listed.objects.is_empty() {
-                continue;
-            }
             fs::create_dir_all(dir.join(folder)).await?;
             for object in listed.objects {
                 if let Some(name) = object.location.filename().filter(|_| object.size > 0) {

@@ -160,8 +160,7 @@ pub(super) fn no_members(errors: impl IntoIterator<Item = ClientError>) -> Failu
 
 /// Returns the members as a list.
 pub(super) fn addresses(members: &Configuration) -> Option<Cluster> {
-    let entry = |member: &Member| format!("{}={}", member.id, member.address);
-    members.members().into_iter().map(entry).collect::<Vec<_>>().join(",").parse().ok()
+    Cluster::new(members.members().into_iter().map(|member| (member.id, &member.address))).ok()
 }
 
 /// Formats the last entry of a log for a table. The term comes first, since logs are compared by

@@ -13,10 +13,6 @@ use crate::transport::{Inbox, Packet, Reply, Service};
 use crate::versions::FIRST;
 use crate::{ClusterId, Incarnation, Principal};
 
-/// The cluster id in the handshakes with an empty node. Such a node refuses all other handshakes,
-/// so no client and no joining node can mistake it for a member of a cluster.
-pub(super) const NO_CLUSTER: ClusterId = ClusterId(u64::from_be_bytes(*b"no data!"));
-
 /// The body of a request of the kind [`Kind::IsEmpty`].
 #[derive(Serialize, Deserialize)]
 pub(super) struct Question {

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use futures::future::select;
 use raft_core::{Configuration, Member};
+use tracing::Instrument;
 
 use super::decision::Own;
 use super::round::{Asker, request};
 use super::{ASK_AGAIN, Automatic};
 use crate::codec::protocol::{Failure, Kind};
+use crate::transport::request::identify;
 use crate::{Identity, MembershipError, Raft, StateMachine, Status};
 
 /// How often a node checks that it is still a member, while it is one and has a leader.
@@ -33,7 +35,7 @@ impl Automatic {
         let task = async move {
             select(pin!(raft.stopped()), pin!(self.watch_place(&raft, identity))).await;
         };
-        runtime.spawn("rejoin", Box::pin(task));
+        runtime.spawn("rejoin", Box::pin(task.in_current_span()));
     }
 
     pub(super) fn own(&self, identity: Identity) -> Own<'_> {
@@ -92,7 +94,7 @@ impl Automatic {
                 leader.id
             );
         }
-        if let Ok(there) = asker.running.identify(&place.address, self.patience).await
+        if let Ok(there) = identify(&*asker.running, &place.address, self.patience).await
             && there.incarnation != own.incarnation
         {
             return format!("the end of the other process that answers at {}", place.address);

@@ -10,10 +10,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::Automatic;
-use super::empty::{Empty, NO_CLUSTER, Question};
+use super::empty::{Empty, Question};
 use crate::client::ask_once;
 use crate::codec::protocol::{self, Failure, Kind};
 use crate::transport::Connector;
+use crate::transport::request::identify;
 use crate::{Cluster, ClusterId, Status};
 
 /// The result of asking one node.
@@ -48,7 +49,7 @@ impl Asker {
             list: auto.cluster.clone(),
             patience: auto.patience,
             running: auto.ports.connector(None),
-            empty: auto.ports.connector(Some(NO_CLUSTER)),
+            empty: auto.ports.connector(Some(ClusterId::NO_DATA)),
             voters: Vec::new(),
         }
     }
@@ -68,7 +69,7 @@ impl Asker {
     }
 
     async fn ask(&self, id: NodeId, address: &str, founds: bool) -> Answer {
-        let identity = match self.running.identify(address, self.patience).await {
+        let identity = match identify(&*self.running, address, self.patience).await {
             Ok(identity) if identity.node == id => identity,
             Ok(other) => return Answer::Silent(format!("node {} answers there", other.node)),
             Err(error) => {

@@ -2,14 +2,17 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use raft_core::{Incarnation, Member, Node, NodeId, Restored};
 
 use super::empty::Question;
 use super::*;
+use crate::Transport;
 use crate::codec::protocol::{self, Kind};
 use crate::replica::raft::first_status;
 use crate::runtime::ThreadRuntime;
+use crate::transport::{BindError, Connector};
 use crate::transport::{CallError, IdentifyError, Reply, Service};
 use crate::{Options, Status, block_on};
 
@@ -71,7 +74,7 @@ impl Connector for Scripted {
 }
 
 #[async_trait]
-impl Ports for Scripted {
+impl TransportFactory for Scripted {
     fn connector(&self, _: Option<ClusterId>) -> Arc<dyn Connector> {
         Arc::new(self.clone())
     }

@@ -25,6 +25,7 @@
 //! | `transfers.rs` | decides which followers get a snapshot, and when |
 //! | `snapshots.rs` | decides when the node takes a snapshot |
 //! | `catch_up.rs` | shows the progress of followers that are behind, and warns if one gains nothing |
+//! | `followers.rs` | knows when each follower has last answered, and which ones are silent |
 //! | `routes.rs` | tells the transport the addresses of the members; runs in the effects phase |
 //! | `divergence.rs` | compares checksums of the state with the other members; reacts only to inputs |
 
@@ -32,6 +33,7 @@ mod apply_stall;
 mod catch_up;
 mod disk_space;
 mod divergence;
+mod followers;
 mod leadership;
 mod membership;
 mod peers;
@@ -52,6 +54,7 @@ use self::apply_stall::ApplyStall;
 use self::catch_up::CatchUps;
 use self::disk_space::DiskSpace;
 use self::divergence::Comparison;
+use self::followers::Followers;
 use self::leadership::LeadershipTransfer;
 use self::membership::Membership;
 use self::peers::Peers;
@@ -90,6 +93,7 @@ pub(super) struct Duties {
     pub(super) transfers: Transfers,
     pub(super) snapshots: Snapshots,
     pub(super) catch_ups: CatchUps,
+    pub(super) followers: Followers,
     pub(super) routes: Routes,
     pub(super) divergence: Comparison,
     /// The earliest deadline of the last run. `None` if the duties must run again at once.
@@ -128,6 +132,7 @@ impl Duties {
             transfers: Transfers::new(random),
             snapshots: Snapshots::new(stored, program_version, state),
             catch_ups: CatchUps::default(),
+            followers: Followers::default(),
             routes: Routes::default(),
             divergence: Comparison::new(state.node.id()),
             deadline: None,
@@ -161,6 +166,7 @@ impl Duties {
             self.transfers.run(state, &self.snapshots),
             self.snapshots.run(state, callers, &self.disk_space, &self.transfers),
             self.catch_ups.run(state, &self.transfers, &self.snapshots, chunks),
+            self.followers.run(state),
         ];
         let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
         self.deadline = Some(firm_at.min(check_at).min(peers_at).min(self.versions_at));
@@ -213,6 +219,7 @@ impl Duties {
     pub(super) fn heard_beat(&mut self, peer: NodeId, at: Duration) {
         self.disk_space.heard_beat(peer, at);
         self.tick_entries.heard_beat(peer, at);
+        self.followers.heard(peer, at);
     }
 
     /// Checks whether a leader may add this proposal to its log. Other nodes leave the refusal to the

@@ -142,8 +142,12 @@ impl Driver {
             status.version = state.active_version;
             status.transferring = node.transferring();
             status.counters = *node.counters();
-            if status.configuration != *node.configuration() {
+            let silent = &self.duties.followers.silent;
+            let members_changed =
+                status.configuration != *node.configuration() || status.silent != *silent;
+            if members_changed {
                 status.configuration = node.configuration().clone();
+                status.silent.clone_from(silent);
             }
             self.io.publish(status);
             self.duties.publish(status, state);
@@ -154,7 +158,7 @@ impl Driver {
                     leader = status.leader.map(|leader| leader.0), "changed"
                 );
             }
-            changed || diverged != status.diverged
+            changed || members_changed || diverged != status.diverged
         });
         let leadership = state.leadership();
         if std::mem::replace(&mut self.published_leadership, leadership) != leadership {

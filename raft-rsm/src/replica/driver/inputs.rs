@@ -39,6 +39,7 @@ impl Driver {
             self.duties.transfers.disconnected(peer);
             self.duties.tick_entries.disconnected(peer);
             self.duties.priorities.disconnected(peer);
+            self.duties.followers.disconnected(peer);
             self.state.node.step(Input::Disconnected(peer));
         }
         if let Some(on_host) = &mut self.on_host {
@@ -176,6 +177,7 @@ impl Driver {
             }
             // `OnHost::begin_round` has seen it.
             Completion::Awaited => {}
+            Completion::AskFollowers(respond) => drop(respond.send(duties.followers.report(state))),
             Completion::NoReplica(host) => {
                 if let Some(peers) = &mut duties.peers {
                     peers.host_answered(host, false);
@@ -216,6 +218,7 @@ impl Driver {
         duties.catch_ups.take_message(&envelope, state);
         if matches!(envelope.message, Message::HeartbeatResponse { .. }) && state.is_member(from) {
             duties.disk_space.heard(from, state.now);
+            duties.followers.answered(from, incarnation, state);
             duties.transfers.alive_until(from, state.after(state.election_timeout()));
         }
         let is_of_follower = matches!(

@@ -88,9 +88,9 @@ impl OnHost {
         })
     }
 
-    /// Returns the span that adds the group to the log lines of the driver, at each level.
-    pub(super) fn span(&self) -> tracing::Span {
-        tracing::error_span!(parent: None, "group", id = self.link.group.0)
+    /// Returns the span that adds the group and the host to the log lines of the driver, at each level.
+    pub(super) fn span(&self, host: NodeId) -> tracing::Span {
+        tracing::error_span!(parent: None, "group", id = self.link.group.0, node = host.0)
     }
 
     /// Whether the replicas do not fit into the processor's cache together. The threshold is `turns_max`

@@ -33,11 +33,11 @@ impl Loaded {
         mut machine: Box<dyn Machine>,
         own_version: u32,
         storage: &Arc<dyn Storage>,
+        folder: Option<StateFolder>,
         runtime: &dyn Runtime,
         (log, lost): (&mut Restored, Option<EntryId>),
     ) -> Result<Loaded, StartError> {
         let saved = if machine.commits() { None } else { machine.saved_bookmark() };
-        let folder = StateFolder::of(&**storage);
         let (home, advice) = match (&saved, &folder) {
             (None, _) if !machine.commits() => {
                 return Ok(Loaded { machine, database: None, home: Home::Snapshots });
@@ -77,6 +77,9 @@ impl Loaded {
         let (machine, bookmark, clusters) = done.map_err(|_| StorageError::Stopped)?;
         let refused = |problem| StartError::Database { problem };
         let bookmark = bookmark.map_err(|unusable| match unusable {
+            Unusable::Damaged(problem) if home == Home::Folder => {
+                refused(format!("{problem}; {advice}"))
+            }
             Unusable::Damaged(problem) => {
                 refused(format!("{problem}; let the node join again with an empty disk"))
             }
@@ -125,8 +128,22 @@ fn open_or_replace(
     folder: Option<&StateFolder>,
     storage: &dyn Storage,
 ) -> Result<Option<Bookmark>, Unusable> {
-    let found = open(machine, own_version, folder);
-    let (Err(Unusable::Damaged(problem)), Some(folder)) = (&found, folder) else { return found };
+    let Some(folder) = folder else { return open(machine, own_version, None) };
+    folder.mark_used()?;
+    let was_empty = folder.is_empty()?;
+    let found = open(machine, own_version, Some(folder));
+    if was_empty && matches!(found, Ok(None)) && has_stub(storage)? {
+        // The new database would hide the loss from the next start.
+        machine.open(None).map_err(StorageError::io("close", &folder.path))?;
+        folder.clear()?;
+        let problem = format!(
+            "the database in {} is lost; start the node through `ServeOptions` or `Begin::storage`, \
+             which rebuild it",
+            folder.path.display()
+        );
+        return Err(Unusable::Other(StartError::Database { problem }));
+    }
+    let Err(Unusable::Damaged(problem)) = &found else { return found };
     if has_stub(storage)? {
         return found;
     }

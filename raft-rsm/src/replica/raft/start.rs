@@ -22,6 +22,8 @@ use crate::replica::intake::{Batch, Completion, Intake, Pending};
 use crate::replica::machine::MachineGate;
 use crate::replica::request::Refusal;
 use crate::replica::server::Server;
+use crate::storage::StateFolder;
+use crate::storage::own::OwnStorage;
 use crate::sync::Watcher;
 use crate::transport::{Connector, HostLink};
 use crate::{Runtime, StateMachine, Storage, TlsStatus, Transport};
@@ -31,6 +33,7 @@ use crate::{Runtime, StateMachine, Storage, TlsStatus, Transport};
 pub(crate) struct Starting<M: StateMachine> {
     pub(crate) raft: Raft<M>,
     options: Options,
+    own_storage: Option<Arc<OwnStorage>>,
     /// `None` once the driver has taken it.
     stop: Option<StopGuard>,
 }
@@ -49,13 +52,13 @@ impl<M: StateMachine> Starting<M> {
         let handle = Handle::new(&options, status);
         handle.runtime.get_or_init(|| Arc::downgrade(runtime));
         let stop = Some(StopGuard { handle: Arc::clone(&handle), reason: StopReason::Dropped });
-        Ok(Starting { raft: Raft { handle, gate }, options, stop })
+        Ok(Starting { raft: Raft { handle, gate }, options, own_storage: None, stop })
     }
 
     /// Checks the options at once. [`Starting::launch`] checks them only after the node has found
     /// its cluster.
-    pub(crate) fn check_options(&self, packet_bytes_max: usize) -> Result<(), StartError> {
-        check_options(&self.options, Some(packet_bytes_max))
+    pub(crate) fn check_options(&self, packet_bytes_max: Option<usize>) -> Result<(), StartError> {
+        check_options(&self.options, packet_bytes_max)
     }
 
     /// Sets [`crate::Status::tls`] for the time before the replica has its transport.
@@ -67,8 +70,13 @@ impl<M: StateMachine> Starting<M> {
     }
 
     /// Records the results of [`Raft::local_address`] and [`Raft::cluster_id`].
-    pub(crate) fn listens_on(&self, address: SocketAddr, cluster: crate::ClusterId) {
+    pub(crate) fn listens_on(&self, address: Option<SocketAddr>, cluster: crate::ClusterId) {
         self.raft.handle.listens.get_or_init(|| (address, cluster));
+    }
+
+    /// Returns the storage for [`Starting::launch`], which then also uses its data directory.
+    pub(crate) fn use_own_storage(&mut self, storage: Arc<OwnStorage>) -> Arc<dyn Storage> {
+        Arc::clone(self.own_storage.insert(storage)) as _
     }
 
     /// Runs `work`, and meanwhile refuses all requests to the handle. Returns `None` after a call of
@@ -117,14 +125,17 @@ impl<M: StateMachine> Starting<M> {
         runtime: Arc<dyn Runtime>,
         connector: Option<Arc<dyn Connector>>,
     ) -> Result<(), StartError> {
+        let own_storage = self.own_storage.take();
         let (handle, options) = (&self.raft.handle, self.options.clone());
         options.check(transport.packet_bytes_max()).map_err(StartError::Options)?;
         let (mut restored, lost) = storage.load_partial().await?;
         let snapshot = restored.snapshot.as_ref().map(|meta| meta.last);
         let own_version = M::version().min(options.version_max);
         let log = (&mut restored, lost);
+        let folder = own_storage.as_ref().map(|own| own.state_folder());
+        let folder = folder.or_else(|| StateFolder::of(&*storage));
         let Loaded { machine, database, home } =
-            Loaded::open(Box::new(machine), own_version, &storage, &*runtime, log).await?;
+            Loaded::open(Box::new(machine), own_version, &storage, folder, &*runtime, log).await?;
         let mut core = options.core.clone();
         // The random number makes replicas draw different election timeouts even if they were
         // started with the same options.
@@ -148,7 +159,8 @@ impl<M: StateMachine> Starting<M> {
         if let Some(connector) = &connector {
             handle.forwarder.connector.get_or_init(|| Arc::downgrade(connector));
         }
-        let (gate, backups) = (Arc::clone(&self.raft.gate), Backups::new(&*storage, &options));
+        let gate = Arc::clone(&self.raft.gate);
+        let backups = Backups::new(&*storage, own_storage.as_ref(), &options);
         let server =
             Server { handle: Arc::clone(handle), gate, backups, has_refused_forward: false.into() };
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));

@@ -1,43 +1,41 @@
-//! Waits for the sockets of an event loop, with edge-triggered epoll.
+//! Waits for the sockets of an event loop, with mio.
+//!
+//! mio reports only that a socket has become ready. So a task may wait for an event only after a call
+//! on the socket has shown that nothing more can be read or written.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::{Poll, Waker, ready};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use futures::FutureExt;
-use rustix::buffer::spare_capacity;
-use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
-use rustix::event::{EventfdFlags, Timespec, eventfd};
-use rustix::io::Errno;
+use mio::event::{Event, Source};
+use mio::{Events, Interest, Registry, Token};
 
 use super::EventLoop;
 use crate::sync::lock;
 
 /// A round serves at most this many sockets, so that it stays short. The others are next in turn.
-const EVENTS_MAX: usize = 256;
+pub(super) const EVENTS_MAX: usize = 256;
 
-/// The id of the events that only end a wait. The ids of sockets are greater.
-const INTERRUPTION: u64 = 0;
+/// The token of the events that only end a wait. The tokens of sockets are greater.
+const INTERRUPTION: Token = Token(0);
 
 pub(super) struct Poller {
-    epoll: OwnedFd,
-    /// An eventfd. Each write causes an event, so the loop never has to read it.
-    interruption: OwnedFd,
-    sockets: Mutex<BTreeMap<u64, Arc<Mutex<Readiness>>>>,
-    last_id: AtomicU64,
+    /// The thread of the loop holds this lock while it waits.
+    poll: Mutex<mio::Poll>,
+    registry: Registry,
+    interruption: mio::Waker,
+    sockets: Mutex<BTreeMap<Token, Arc<Mutex<Readiness>>>>,
+    next_token: AtomicUsize,
 }
 
-pub(super) struct Events(Vec<epoll::Event>);
-
-/// Connects one non-blocking socket to the loop, until this value is dropped.
-pub(crate) struct Registration {
+/// A non-blocking socket whose events the loop reports.
+pub(crate) struct Registered<S: Source> {
+    pub(crate) socket: S,
     event_loop: EventLoop,
-    id: u64,
+    token: Token,
     readiness: Arc<Mutex<Readiness>>,
 }
 
@@ -63,105 +61,106 @@ struct Waiter {
     waker: Option<Waker>,
 }
 
-impl Events {
-    pub(super) fn new() -> Events {
-        Events(Vec::with_capacity(EVENTS_MAX))
-    }
-}
-
 impl Poller {
     pub(super) fn new() -> io::Result<Poller> {
-        let epoll = epoll::create(CreateFlags::CLOEXEC)?;
-        let interruption = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        let (id, flags) = (EventData::new_u64(INTERRUPTION), EventFlags::IN | EventFlags::ET);
-        epoll::add(&epoll, &interruption, id, flags)?;
-        Ok(Poller { epoll, interruption, sockets: Mutex::default(), last_id: INTERRUPTION.into() })
+        let poll = mio::Poll::new()?;
+        Ok(Poller {
+            registry: poll.registry().try_clone()?,
+            interruption: mio::Waker::new(poll.registry(), INTERRUPTION)?,
+            poll: Mutex::new(poll),
+            sockets: Mutex::default(),
+            next_token: AtomicUsize::new(INTERRUPTION.0 + 1),
+        })
     }
 
     /// Ends the current wait, or the next one.
     pub(super) fn interrupt(&self) {
-        // The write fails only if the counter of 64 bits overflows.
-        let _ = rustix::io::write(&self.interruption, &1u64.to_ne_bytes());
-    }
-
-    /// Waits for events. The system rounds `timeout` up to whole milliseconds.
-    pub(super) fn wait(&self, events: &mut Events, timeout: Duration) -> io::Result<()> {
-        let timeout = Timespec::try_from(timeout).ok();
-        match epoll::wait(&self.epoll, spare_capacity(&mut events.0), timeout.as_ref()) {
-            Ok(_) | Err(Errno::INTR) => Ok(()),
-            Err(error) => Err(error.into()),
+        if let Err(error) = self.interruption.wake() {
+            tracing::error!(%error, "cannot wake the thread of the sockets");
         }
     }
 
-    /// Wakes the tasks that wait for these events, and empties the list.
-    pub(super) fn wake(&self, events: &mut Events) {
-        for epoll::Event { flags, data, .. } in events.0.drain(..) {
-            let socket = lock(&self.sockets).get(&data.u64()).cloned();
-            socket.inspect(|socket| notify(socket, flags));
+    /// Waits for events. The system may round `timeout` up to whole milliseconds.
+    pub(super) fn wait(&self, events: &mut Events, timeout: Duration) -> io::Result<()> {
+        match lock(&self.poll).poll(events, Some(timeout)) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(()),
+            waited => waited,
+        }
+    }
+
+    /// Wakes the tasks that wait for these events.
+    pub(super) fn wake(&self, events: &Events) {
+        for event in events {
+            let socket = lock(&self.sockets).get(&event.token()).cloned();
+            socket.inspect(|socket| notify(socket, event));
         }
     }
 }
 
-fn notify(readiness: &Mutex<Readiness>, flags: EventFlags) {
+fn notify(readiness: &Mutex<Readiness>, event: &Event) {
+    let has_ended = event.is_read_closed() || event.is_write_closed() || event.is_error();
     let mut readiness = lock(readiness);
-    let has_ended = flags.intersects(EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR);
     readiness.has_ended |= has_ended;
-    let wakers =
-        [(Side::Read, EventFlags::IN), (Side::Write, EventFlags::OUT)].map(|(side, flag)| {
-            let is_ready = has_ended || flags.contains(flag);
-            is_ready.then(|| std::mem::take(&mut readiness.sides[side as usize]).waker).flatten()
-        });
+    let sides = [(Side::Read, event.is_readable()), (Side::Write, event.is_writable())];
+    let wakers = sides.map(|(side, is_ready)| {
+        let waiter = &mut readiness.sides[side as usize];
+        if is_ready || has_ended { std::mem::take(waiter).waker } else { None }
+    });
     drop(readiness);
     wakers.into_iter().flatten().for_each(Waker::wake);
 }
 
 impl EventLoop {
     /// Adds a non-blocking socket. Its events arrive only while the loop has tasks.
-    pub(crate) fn register(&self, socket: impl AsFd) -> io::Result<Registration> {
+    pub(crate) fn register<S: Source>(&self, socket: S) -> io::Result<Registered<S>> {
+        self.register_with(socket, Readiness::default())
+    }
+
+    /// Adds a socket that is being connected, so that its first write waits for an event. On Windows, only this
+    /// event tells that the connection exists.
+    pub(crate) fn register_connecting<S: Source>(&self, socket: S) -> io::Result<Registered<S>> {
+        let mut readiness = Readiness::default();
+        readiness.sides[Side::Write as usize].must_wait = true;
+        self.register_with(socket, readiness)
+    }
+
+    fn register_with<S: Source>(&self, socket: S, first: Readiness) -> io::Result<Registered<S>> {
         let poller = &self.0.poller;
-        let (id, readiness) = (poller.last_id.fetch_add(1, Ordering::Relaxed) + 1, Arc::default());
-        lock(&poller.sockets).insert(id, Arc::clone(&readiness));
-        let registration = Registration { event_loop: self.clone(), id, readiness };
-        let flags = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
-        epoll::add(&poller.epoll, socket, EventData::new_u64(id), flags)?;
-        Ok(registration)
+        let token = Token(poller.next_token.fetch_add(1, Ordering::Relaxed));
+        let readiness = Arc::new(Mutex::new(first));
+        lock(&poller.sockets).insert(token, Arc::clone(&readiness));
+        let mut registered = Registered { socket, event_loop: self.clone(), token, readiness };
+        let interests = Interest::READABLE | Interest::WRITABLE;
+        poller.registry.register(&mut registered.socket, token, interests)?;
+        Ok(registered)
     }
 }
 
-impl Registration {
-    /// Repeats `call` whenever the socket is ready, as long as the call fails with `WouldBlock`. Returns
-    /// this error after `timeout`.
+impl<S: Source> Registered<S> {
+    /// Makes `call` if the socket may be ready. If the call would block, the next event wakes the task.
     ///
     /// `is_drained` tells from a result that the next call would block, which saves that call.
-    pub(crate) async fn attempt<T>(
+    pub(crate) fn poll<T>(
         &self,
         side: Side,
-        timeout: Duration,
-        mut call: impl FnMut() -> io::Result<T>,
+        cx: &Context<'_>,
+        mut call: impl FnMut(&S) -> io::Result<T>,
         is_drained: impl Fn(&T) -> bool,
-    ) -> io::Result<T> {
-        let mut sleep = None;
-        poll_fn(|cx| {
-            loop {
-                let must_wait = self.must_wait(side, cx.waker());
-                if must_wait {
-                    // A last call follows the timeout, because the process may have been paused.
-                    let timer = &self.event_loop.0.timer;
-                    ready!(sleep.get_or_insert_with(|| timer.sleep(timeout)).poll_unpin(cx));
-                }
-                match call() {
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock && !must_wait => {}
-                    result => {
-                        let mut readiness = lock(&self.readiness);
-                        if readiness.has_ended || !result.as_ref().is_ok_and(&is_drained) {
-                            readiness.sides[side as usize].must_wait = false;
-                        }
-                        return Poll::Ready(result);
+    ) -> Poll<io::Result<T>> {
+        while !self.must_wait(side, cx.waker()) {
+            match call(&self.socket) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => self.assume_ready(side),
+                result => {
+                    let mut readiness = lock(&self.readiness);
+                    if readiness.has_ended || !result.as_ref().is_ok_and(&is_drained) {
+                        readiness.sides[side as usize].must_wait = false;
                     }
+                    return Poll::Ready(result);
                 }
             }
-        })
-        .await
+        }
+        Poll::Pending
     }
 
     /// Returns whether the task must wait for an event. Otherwise the task may make one call. The flag
@@ -174,15 +173,17 @@ impl Registration {
         std::mem::replace(&mut waiter.must_wait, true)
     }
 
-    /// Makes the waiting tasks repeat their calls.
-    pub(crate) fn wake(&self) {
-        notify(&self.readiness, EventFlags::IN | EventFlags::OUT);
+    /// Lets the next [`Registered::poll`] make its call, even without an event.
+    pub(crate) fn assume_ready(&self, side: Side) {
+        lock(&self.readiness).sides[side as usize].must_wait = false;
     }
 }
 
-impl Drop for Registration {
-    /// The system removes the socket from epoll when the socket is closed.
+impl<S: Source> Drop for Registered<S> {
     fn drop(&mut self) {
-        lock(&self.event_loop.0.poller.sockets).remove(&self.id);
+        let poller = &self.event_loop.0.poller;
+        // This fails only if the socket could not be registered.
+        let _ = poller.registry.deregister(&mut self.socket);
+        lock(&poller.sockets).remove(&self.token);
     }
 }

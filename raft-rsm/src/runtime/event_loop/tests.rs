@@ -1,6 +1,6 @@
 use std::future::poll_fn;
 use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
+use std::net::{TcpListener, TcpStream};
 use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -14,6 +14,8 @@ use super::*;
 use crate::runtime::{ThreadRuntime, yield_now};
 
 const HANG: Duration = Duration::from_secs(30);
+
+type Socket = Registered<mio::net::TcpStream>;
 
 /// Drops blocking work with this name so many times, as if no thread could start.
 struct Without(&'static str, ThreadRuntime, AtomicI64);
@@ -64,16 +66,18 @@ fn spawn<T: Send + 'static>(
 }
 
 /// Returns a socket of the loop, and a blocking socket that is connected to it.
-fn pair(event_loop: &EventLoop) -> ((UnixStream, Registration), UnixStream) {
-    let (ours, theirs) = UnixStream::pair().unwrap();
+fn pair(event_loop: &EventLoop) -> (Socket, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let theirs = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let (ours, _) = listener.accept().unwrap();
     ours.set_nonblocking(true).unwrap();
-    let registration = event_loop.register(&ours).unwrap();
-    ((ours, registration), theirs)
+    (event_loop.register(mio::net::TcpStream::from_std(ours)).unwrap(), theirs)
 }
 
-async fn read(socket: &(UnixStream, Registration), timeout: Duration) -> io::Result<usize> {
-    let read = || (&socket.0).read(&mut [0; 8]);
-    socket.1.attempt(Side::Read, timeout, read, |got| *got < 8).await
+async fn read(socket: &Socket) -> io::Result<usize> {
+    let read = |mut socket: &mio::net::TcpStream| socket.read(&mut [0; 8]);
+    let is_drained = |got: &usize| cfg!(target_os = "linux") && *got < 8;
+    poll_fn(|cx| socket.poll(Side::Read, cx, read, is_drained)).await
 }
 
 crate::runtime_conformance!(@tests Arc::new(event_loop());
@@ -108,7 +112,7 @@ fn blocked_tasks_stop_neither_sockets_nor_timers() {
     }
     let timer = event_loop.clone();
     let got = spawn(&event_loop, async move {
-        let got = read(&socket, Duration::MAX).await;
+        let got = read(&socket).await;
         timer.sleep(Duration::from_millis(1)).await;
         got
     });
@@ -208,11 +212,11 @@ fn read_is_not_repeated_without_an_event() {
     let (socket, mut other) = pair(&event_loop);
     let (called, calls) = channel();
     let ended = spawn(&event_loop, async move {
-        let read = || {
+        let read = |mut socket: &mio::net::TcpStream| {
             called.send(()).unwrap();
-            (&socket.0).read(&mut [0; 8])
+            socket.read(&mut [0; 8])
         };
-        socket.1.attempt(Side::Read, Duration::MAX, read, |_| true).await
+        poll_fn(|cx| socket.poll(Side::Read, cx, &read, |_| true)).await
     });
     calls.recv_timeout(HANG).unwrap();
     spawn(&event_loop, event_loop.sleep(Duration::from_millis(5))).recv_timeout(HANG).unwrap();
@@ -226,22 +230,10 @@ fn end_that_arrives_with_the_last_data_is_read() {
     let event_loop = without("standby");
     let (socket, mut other) = pair(&event_loop);
     let got = spawn(&event_loop, async move {
-        assert!(read(&socket, Duration::MAX).now_or_never().is_none());
+        assert!(read(&socket).now_or_never().is_none());
         other.write_all(b"ab").unwrap();
         drop(other);
-        [read(&socket, Duration::MAX).await.unwrap(), read(&socket, Duration::MAX).await.unwrap()]
+        [read(&socket).await.unwrap(), read(&socket).await.unwrap()]
     });
     assert_eq!(got.recv_timeout(HANG), Ok([2, 0]));
-}
-
-#[test]
-fn read_times_out_only_if_no_data_has_arrived() {
-    let event_loop = event_loop();
-    let (socket, mut other) = pair(&event_loop);
-    // The loop has no task, so it reports no event.
-    let error = block_on(read(&socket, Duration::from_millis(1))).unwrap_err();
-    assert_eq!(error.kind(), io::ErrorKind::WouldBlock);
-    assert!(read(&socket, Duration::MAX).now_or_never().is_none());
-    other.write_all(b"ab").unwrap();
-    assert_eq!(block_on(read(&socket, Duration::from_millis(1))).unwrap(), 2);
 }

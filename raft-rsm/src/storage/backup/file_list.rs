@@ -87,8 +87,10 @@ pub(super) fn renew_database(
     list.retain(|listed| !listed.name.starts_with(STATE));
     for path in folder.files().map_err(StorageError::io("list", &folder.path))? {
         fs.open(&path).and_then(|file| file.sync()).map_err(StorageError::io("sync", &path))?;
-        let name = format!("{STATE}/{}", path.file_name().unwrap_or_default().display());
-        list.push(Listed::of(fs, dir, &name)?);
+        for subfolder in path.ancestors().skip(1).take_while(|above| *above != folder.path) {
+            fs.sync_dir(subfolder).map_err(StorageError::io("sync", subfolder))?;
+        }
+        list.push(Listed::of(fs, dir, &super::name_within(dir, &path))?);
     }
     fs.sync_dir(&folder.path).map_err(StorageError::io("sync", &folder.path))
 }

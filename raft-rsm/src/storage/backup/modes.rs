@@ -48,10 +48,14 @@ impl PrivateFileSystem {
     }
 }
 
-/// Whether all users can read the directory and its files.
+/// Whether all users can read the directory with all its contents.
 fn is_public(dir: &Path) -> bool {
     let mut files = fs::read_dir(dir).into_iter().flatten().flatten();
-    allows(dir, 0o055) && files.all(|file| allows(&file.path(), 0o044))
+    let is_readable = |file: fs::DirEntry| match file.file_type().is_ok_and(|it| it.is_dir()) {
+        true => is_public(&file.path()),
+        false => allows(&file.path(), 0o044),
+    };
+    allows(dir, 0o055) && files.all(is_readable)
 }
 
 /// Whether the mode of a file has all of `bits`. Also true if the file does not exist.
@@ -110,6 +114,10 @@ impl FileSystem for PrivateFileSystem {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         StdFileSystem.remove(path)
+    }
+
+    fn remove_all(&self, dir: &Path) -> io::Result<()> {
+        StdFileSystem.remove_all(dir)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {

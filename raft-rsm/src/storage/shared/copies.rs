@@ -1,39 +1,49 @@
 //! A backup of a group is an ordinary data directory. This file converts in both directions, and all its
 //! functions block.
 
-use std::io;
-use std::path::Path;
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-use raft_core::{Entries, Entry, HardState, LogIndex, Write, WriteId};
+use raft_core::{Entry, LogIndex};
 
-use super::super::backup::{IN_DATABASE, Source};
-use super::super::data_dir::{
-    DataDir, IDENTITY, LOCK, LOG, Owner, SNAPSHOTS, SYNC_MARKER, create_dirs,
-};
+use super::super::backup::Source;
+use super::super::data_dir::{IDENTITY, LOCK, LOG, Owner, SYNC_MARKER};
+use super::super::export::{Original, STEP_BYTES, export};
 use super::super::fs::empty_if_missing;
-use super::super::inspection::{ATTEMPTS_MAX, changes_too_fast};
 use super::super::log_state::LogState;
-use super::super::snapshots::{self, ImageWriter};
-use super::super::wal::Wal;
-use super::super::{Env, FileStorageOptions, Inspection, SnapshotReader, StorageError};
+use super::super::{Inspection, SnapshotReader, StorageError};
 use super::GroupStorage;
 use super::index::{Log, base};
 use super::record::{Change, Sections};
-use crate::codec::image::STUB_BYTES;
 use crate::sync::OnDrop;
 
-/// Entries are copied in steps of about this size.
-const STEP_BYTES: usize = 4 * 1024 * 1024;
+impl Original for GroupStorage {
+    fn place(&self) -> PathBuf {
+        self.dir()
+    }
 
-/// The beginning of the name of a folder, beside those of the groups, in which a backup is prepared.
-pub(crate) const EXPORT: &str = "backup-";
+    fn log(&self) -> Result<(Owner, LogState), StorageError> {
+        let Log { identity, former, state, lost } = self.with(|_, log| log.clone())?;
+        Ok((Owner { former, lost, ..Owner::of(identity) }, state))
+    }
+
+    fn entries(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        self.read_now(first, last, bytes_max)
+    }
+
+    fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        self.open_image()
+    }
+}
 
 impl GroupStorage {
     /// Opens a copy of the replica. Its files vanish with the result.
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
-        let Env { fs, runtime, .. } = &self.log.env;
         let image_bytes = self.open_image()?.map_or(0, |image| image.len_bytes());
         let bytes = image_bytes.saturating_add(self.with(|group, _| group.log_bytes())?);
         let of_others = self.log.exporting_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -45,82 +55,7 @@ impl GroupStorage {
             );
             return Err(StorageError::refused(&self.dir(), problem));
         }
-        for _ in 0..ATTEMPTS_MAX {
-            let dir = self.log.groups_dir().join(format!("{EXPORT}{:016x}", runtime.random()));
-            create_dirs(&**fs, &dir)?;
-            let mut opened = self
-                .write_copy(&dir)
-                .and_then(|is_whole| is_whole.then(|| Source::open(fs, &dir)).transpose());
-            match &mut opened {
-                // Windows may refuse to remove a folder with open files. After a crash, the next
-                // start removes it.
-                Ok(Some(source)) if cfg!(windows) => source.remove_on_drop(Arc::clone(fs)),
-                Ok(_) | Err(_) => fs.remove_all(&dir).map_err(StorageError::io("remove", &dir))?,
-            }
-            if let Some(source) = opened? {
-                return Ok(source);
-            }
-        }
-        Err(changes_too_fast(&self.dir()))
-    }
-
-    /// Returns `false` if the replica has compacted or replaced entries in the meantime.
-    pub(super) fn write_copy(&self, dir: &Path) -> Result<bool, StorageError> {
-        let Env { fs, runtime, .. } = &self.log.env;
-        // In this order, the snapshot reaches at least to the start of the log.
-        let Log { identity, former, state, lost } = self.with(|_, log| log.clone())?;
-        // A busy group on a large host compacts its short log faster than the files below are created.
-        let first =
-            self.read_now(state.start.last.index.next(), state.terms.last().index, STEP_BYTES)?;
-        let image = self.open_image()?;
-        if image.as_ref().is_some_and(|image| image.len_bytes() == STUB_BYTES) {
-            return Err(StorageError::refused(&self.dir(), IN_DATABASE));
-        }
-        let (owner, mut is_whole) = (Owner { former, lost, ..Owner::of(identity) }, false);
-        DataDir::write_files(&**fs, dir, &owner, |dir| {
-            let mut empty = LogState::first_start(Default::default());
-            empty.reset(&state.start);
-            Wal::create(&**fs, &**runtime, &dir.join(LOG), &identity, &empty)?;
-            let options = FileStorageOptions::new(dir, identity.cluster, identity.node);
-            // The source keeps each file open.
-            let options =
-                FileStorageOptions { segment_bytes: u64::MAX, preallocate_bytes: 0, ..options };
-            let env = Env::new(options, Arc::clone(fs), Arc::clone(runtime));
-            is_whole = self.copy_entries(&state, first, &Wal::open(&env, dir, &owner, None)?)?;
-            image.filter(|_| is_whole).map_or(Ok(()), |image| self.copy_image(image, dir))
-        })?;
-        Ok(is_whole)
-    }
-
-    fn copy_entries(
-        &self,
-        state: &LogState,
-        mut read: Option<Vec<Entry>>,
-        wal: &Wal,
-    ) -> Result<bool, StorageError> {
-        let write = |entries: Entries, hard_state: Option<HardState>| {
-            wal.write(&Write { id: WriteId(0), reset: None, compact: None, entries, hard_state })
-        };
-        while wal.last_index() < state.terms.last().index {
-            match read.filter(|entries| entries.iter().all(|it| state.terms.contains(it.id))) {
-                Some(entries) => write(entries.into(), None)?,
-                None => return Ok(false),
-            }
-            read = self.read_now(wal.last_index().next(), state.terms.last().index, STEP_BYTES)?;
-        }
-        write(Entries::new(), Some(state.hard_state)).map(|()| true)
-    }
-
-    fn copy_image(
-        &self,
-        mut image: Box<dyn SnapshotReader>,
-        dir: &Path,
-    ) -> Result<(), StorageError> {
-        let path = dir.join(SNAPSHOTS).join(snapshots::name(image.meta().last));
-        let file = self.log.env.fs.create(&path).map_err(StorageError::io("create", &path))?;
-        let mut copy = ImageWriter::new(file, false);
-        io::copy(&mut image, &mut copy).map_err(StorageError::io("write", &path))?;
-        copy.finish(&path, image.meta())
+        export(self, &self.log.env, &self.log.groups_dir())
     }
 
     /// Makes the data directory in the folder of the group its replica. The snapshot and the database

@@ -120,13 +120,7 @@ impl GroupStorage {
     }
 
     fn check_files(&self) -> Result<(), StorageError> {
-        let folder = self.state_folder();
-        if let Ok(files) = folder.files()
-            && self.lease.flags.has_seen_database.fetch_or(!files.is_empty(), Ordering::Relaxed)
-            && files.is_empty()
-        {
-            file_check::unchanged(&folder.path, Err(io::ErrorKind::NotFound.into()))?;
-        }
+        self.state_folder().check(&self.lease.flags.has_seen_database)?;
         file_check::readable(&self.dir(), self.open_snapshot().map(|_| true))
     }
 }

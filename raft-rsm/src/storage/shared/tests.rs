@@ -308,7 +308,7 @@ fn restore_that_fills_the_disk_leaves_no_live_data() {
         let (old, new) = (host.create(GroupId(1)), host.log.storage(GroupId(2)).unwrap());
         host.run(old.write(write_of(2, &[7; 1000]))).unwrap();
         crate::storage::data_dir::create_dirs(&*host.log.env.fs, &new.dir()).unwrap();
-        assert!(old.write_copy(&new.dir()).unwrap());
+        assert!(crate::storage::export::write_copy(&old, &old.log.env, &new.dir()).unwrap());
         let live_bytes = host.log.usage().live_bytes;
         disk.set_free_bytes(Some(free_bytes));
         let is_restored = new.import(b"restored").is_ok();

@@ -11,19 +11,40 @@ use super::{
     Harness, StorageUnderTest, append, compact, entries, hard_state, load, meta, nothing, read,
     read_all, reset, write,
 };
+use crate::runtime::random::hash;
 use crate::storage::StorageError;
+use crate::sync::OnDrop;
 
-/// `load`: a new node has an empty log, no vote, and the configuration that it was created with.
-pub fn a_first_start_has_an_empty_log_and_the_first_configuration(
+pub(super) fn a_first_start_has_an_empty_log_and_the_first_configuration(
     under_test: &mut dyn StorageUnderTest,
 ) {
     let mut test = Harness::new(under_test);
     test.check_across_crash();
 }
 
-/// `write`: returns when the write is durable. Some storages that users wrote for other libraries
-/// did not sync (openraft #418, robustmq PR 2039).
-pub fn what_was_written_is_there_after_a_crash(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn the_incarnation_never_changes(under_test: &mut dyn StorageUnderTest) {
+    let mut test = Harness::new(under_test);
+    let first = load(test.storage()).incarnation;
+    for change in [nothing(), append(entries(1, 1, 3)), compact(1, 2), reset(2, 9)] {
+        test.write(change);
+        assert_eq!(load(test.storage()).incarnation, first);
+        test.crash();
+        assert_eq!(load(test.storage()).incarnation, first);
+    }
+}
+
+pub(super) fn an_intact_storage_reports_no_damage(under_test: &mut dyn StorageUnderTest) {
+    let mut test = Harness::new(under_test);
+    for change in [append(entries(1, 1, 3)), compact(1, 2), reset(2, 9)] {
+        test.write(change);
+        block_on(test.storage().check()).expect("`check` has failed");
+        test.crash();
+        let partial = block_on(test.storage().load_partial()).expect("`load_partial` has failed");
+        assert_eq!(partial, (load(test.storage()), None));
+    }
+}
+
+pub(super) fn what_was_written_is_there_after_a_crash(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
     for i in 1..=20 {
         let hard_state = Some(hard_state(i, (i % 3 > 0).then_some(i % 3), (i - 1) * 3));
@@ -35,9 +56,9 @@ pub fn what_was_written_is_there_after_a_crash(under_test: &mut dyn StorageUnder
     }
 }
 
-/// `Write::entries`: the new entries replace the stored entry at their first index and all later
-/// ones.
-pub fn entries_replace_those_at_their_index_and_all_after(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn entries_replace_those_at_their_index_and_all_after(
+    under_test: &mut dyn StorageUnderTest,
+) {
     let mut test = Harness::new(under_test);
     test.write(append(entries(1, 1, 20)));
     for (term, first, last) in [(2, 15, 16), (3, 16, 30), (4, 1, 5), (5, 6, 6), (6, 6, 40)] {
@@ -47,9 +68,7 @@ pub fn entries_replace_those_at_their_index_and_all_after(under_test: &mut dyn S
     }
 }
 
-/// `Write::compact`: the log then starts after the last entry of the snapshot, with the
-/// configuration of the snapshot. Later entries stay.
-pub fn a_compaction_drops_what_is_before_and_keeps_what_is_after(
+pub(super) fn a_compaction_drops_what_is_before_and_keeps_what_is_after(
     under_test: &mut dyn StorageUnderTest,
 ) {
     let mut test = Harness::new(under_test);
@@ -66,8 +85,7 @@ pub fn a_compaction_drops_what_is_before_and_keeps_what_is_after(
     }
 }
 
-/// `Write::compact`: may remove all entries. New entries then follow the snapshot.
-pub fn a_compaction_of_everything_leaves_an_empty_log_that_goes_on(
+pub(super) fn a_compaction_of_everything_leaves_an_empty_log_that_goes_on(
     under_test: &mut dyn StorageUnderTest,
 ) {
     let mut test = Harness::new(under_test);
@@ -79,9 +97,7 @@ pub fn a_compaction_of_everything_leaves_an_empty_log_that_goes_on(
     test.check_across_crash();
 }
 
-/// `Write::reset`: replaces the log by an empty one. Its start may be after the old log or within
-/// it.
-pub fn a_reset_replaces_the_whole_log(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn a_reset_replaces_the_whole_log(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
     test.write(append(entries(1, 1, 10)));
     for (term, index) in [(2, 50), (2, 51), (3, 70)] {
@@ -95,8 +111,9 @@ pub fn a_reset_replaces_the_whole_log(under_test: &mut dyn StorageUnderTest) {
     }
 }
 
-/// `Write`: all fields take effect, in the order in which the struct declares them.
-pub fn a_write_takes_effect_in_the_order_of_its_fields(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn a_write_takes_effect_in_the_order_of_its_fields(
+    under_test: &mut dyn StorageUnderTest,
+) {
     let mut test = Harness::new(under_test);
     test.write(append(entries(1, 1, 10)));
     let hard = Some(hard_state(4, Some(2), 33));
@@ -108,17 +125,18 @@ pub fn a_write_takes_effect_in_the_order_of_its_fields(under_test: &mut dyn Stor
     test.check_across_crash();
 }
 
-/// `Write::hard_state`: `None` keeps the stored hard state.
-pub fn a_write_without_a_hard_state_keeps_the_last_one(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn a_write_without_a_hard_state_keeps_the_last_one(
+    under_test: &mut dyn StorageUnderTest,
+) {
     let mut test = Harness::new(under_test);
     test.write(Write { hard_state: Some(hard_state(7, Some(3), 0)), ..nothing() });
     test.write(append(entries(7, 1, 3)));
     test.check_across_crash();
 }
 
-/// `write`: a write that does not fit the stored state fails, for example if it leaves a gap in the
-/// log. Nothing of it is stored, and later writes fail with [`StorageError::Stopped`].
-pub fn a_write_that_does_not_fit_is_an_error_and_the_last(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn a_write_that_does_not_fit_is_an_error_and_the_last(
+    under_test: &mut dyn StorageUnderTest,
+) {
     let mut test = Harness::new(under_test);
     test.write(append(entries(2, 1, 5)));
     let wrong = [
@@ -141,8 +159,7 @@ pub fn a_write_that_does_not_fit_is_an_error_and_the_last(under_test: &mut dyn S
     }
 }
 
-/// `read`: returns consecutive entries. A range that goes beyond the log ends with the last entry.
-pub fn every_range_is_read_without_a_gap(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn every_range_is_read_without_a_gap(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
     for (first, last) in [(1, 1), (2, 7), (8, 8), (9, 20)] {
         test.write(append(entries(1, first, last)));
@@ -161,9 +178,7 @@ pub fn every_range_is_read_without_a_gap(under_test: &mut dyn StorageUnderTest) 
     }
 }
 
-/// `read`: stops before the sum of [`Entry::cost_bytes`] exceeds the limit, but always returns the
-/// first entry.
-pub fn a_read_stops_before_the_bytes_exceed_the_limit_but_not_before_the_first_entry(
+pub(super) fn a_read_stops_before_the_bytes_exceed_the_limit_but_not_before_the_first_entry(
     under_test: &mut dyn StorageUnderTest,
 ) {
     let mut test = Harness::new(under_test);
@@ -186,8 +201,7 @@ pub fn a_read_stops_before_the_bytes_exceed_the_limit_but_not_before_the_first_e
     }
 }
 
-/// `read`: returns `None` if the log does not hold the first entry.
-pub fn what_the_log_does_not_hold_is_read_as_none(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn what_the_log_does_not_hold_is_read_as_none(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
     assert_eq!(read(test.storage(), 1, 5, 100), None);
     test.write(append(entries(1, 1, 10)));
@@ -199,8 +213,7 @@ pub fn what_the_log_does_not_hold_is_read_as_none(under_test: &mut dyn StorageUn
     assert_eq!(read_all(test.storage(), 8, 8), entries(2, 8, 8));
 }
 
-/// `read`: returns empty, short and long entries as they were written.
-pub fn entries_come_back_byte_for_byte_whatever_their_length(
+pub(super) fn entries_come_back_byte_for_byte_whatever_their_length(
     under_test: &mut dyn StorageUnderTest,
 ) {
     let mut test = Harness::new(under_test);
@@ -222,9 +235,7 @@ pub fn entries_come_back_byte_for_byte_whatever_their_length(
     }
 }
 
-/// `read`: may run at the same time as a write, and sees the durable state before or after the
-/// write.
-pub fn a_read_runs_beside_writes(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn a_read_runs_beside_writes(under_test: &mut dyn StorageUnderTest) {
     const WRITES_MIN: u64 = 40;
     const READS_MIN: u64 = 200;
     let test = Harness::new(under_test);
@@ -259,6 +270,8 @@ pub fn a_read_runs_beside_writes(under_test: &mut dyn StorageUnderTest) {
             i < WRITES_MIN
                 || (reads.load(Ordering::Acquire) < READS_MIN && readers.iter().all(go_on))
         };
+        // The readers must end even if a write panics.
+        let _done = OnDrop(|| done.store(true, Ordering::Release));
         let mut i = 0;
         while goes_on(i) {
             i += 1;
@@ -273,17 +286,17 @@ pub fn a_read_runs_beside_writes(under_test: &mut dyn StorageUnderTest) {
                 write(storage, compact(term, index));
             }
         }
-        done.store(true, Ordering::Release);
     });
 }
 
-/// `log_bytes`: the size of the entries that are not compacted.
-pub fn the_size_of_the_log_grows_with_entries_and_shrinks_with_a_compaction(
+pub(super) fn the_size_of_the_log_grows_with_entries_and_shrinks_with_a_compaction(
     under_test: &mut dyn StorageUnderTest,
 ) {
     let mut test = Harness::new(under_test);
+    // A storage may compress its entries, so their bytes must look random.
     let entry = |index| {
-        Entry::command(EntryId::new(Term(1), LogIndex(index)), Bytes::from(vec![1; 10_000]))
+        let noise = (0..1_250).flat_map(|word| hash([index, word]).to_le_bytes());
+        Entry::command(EntryId::new(Term(1), LogIndex(index)), noise.collect::<Bytes>())
     };
     for first in (1..=100).step_by(5) {
         test.write(append((first..first + 5).map(entry).collect()));

@@ -56,14 +56,12 @@ fn check(test: &mut Harness<'_>, expected: Option<(&SnapshotMeta, &[u8])>) {
     check(test.storage());
 }
 
-/// `open_snapshot`: a new node has no snapshot.
-pub fn a_first_start_has_no_snapshot(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn a_first_start_has_no_snapshot(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
     check(&mut test, None);
 }
 
-/// `finish`: makes the snapshot durable. The image may be empty.
-pub fn a_finished_snapshot_is_there_after_a_crash(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn a_finished_snapshot_is_there_after_a_crash(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
     for (index, len) in (1..).zip([0, 1, 65_535, 65_536, 65_537, 131_072, IMAGE_BYTES]) {
         let (meta, image) = (meta(1, index), image(len, len));
@@ -72,8 +70,7 @@ pub fn a_finished_snapshot_is_there_after_a_crash(under_test: &mut dyn StorageUn
     }
 }
 
-/// [`SnapshotReader`]: reads from any position, and returns the length of the image.
-pub fn a_snapshot_is_read_from_any_position(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn a_snapshot_is_read_from_any_position(under_test: &mut dyn StorageUnderTest) {
     let test = Harness::new(under_test);
     let image = image(0, IMAGE_BYTES);
     take(test.storage(), &meta(1, 1), &image);
@@ -93,8 +90,7 @@ pub fn a_snapshot_is_read_from_any_position(under_test: &mut dyn StorageUnderTes
     assert!(reader.seek(SeekFrom::Current(-1 - IMAGE_BYTES as i64)).is_err(), "before the start");
 }
 
-/// [`SnapshotWriter`]: dropping an unfinished writer discards its snapshot.
-pub fn an_unfinished_snapshot_leaves_nothing(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn an_unfinished_snapshot_leaves_nothing(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
     drop(begin(test.storage(), &meta(1, 5), &image(1, IMAGE_BYTES)));
     check(&mut test, None);
@@ -106,8 +102,7 @@ pub fn an_unfinished_snapshot_leaves_nothing(under_test: &mut dyn StorageUnderTe
     check(&mut test, Some((&meta(1, 5), b"short")));
 }
 
-/// `finish`: the snapshot becomes the newest one, unless there is one that ends at a greater index.
-pub fn the_snapshot_that_ends_last_is_the_newest(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn the_snapshot_that_ends_last_is_the_newest(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
     let (late, late_image) = (meta(3, 20), image(1, IMAGE_BYTES));
     take(test.storage(), &meta(2, 10), &image(2, 500));
@@ -120,9 +115,7 @@ pub fn the_snapshot_that_ends_last_is_the_newest(under_test: &mut dyn StorageUnd
     check(&mut test, Some((&late, &again)));
 }
 
-/// `create_snapshot`: several snapshots may be written at the same time, even with the same last
-/// entry.
-pub fn several_snapshots_are_written_at_once(under_test: &mut dyn StorageUnderTest) {
+pub(super) fn several_snapshots_are_written_at_once(under_test: &mut dyn StorageUnderTest) {
     let mut test = Harness::new(under_test);
     let (late, late_image) = (meta(1, 9), image(1, IMAGE_BYTES));
     let first = begin(test.storage(), &meta(1, 5), &image(2, 5000));
@@ -136,8 +129,7 @@ pub fn several_snapshots_are_written_at_once(under_test: &mut dyn StorageUnderTe
     check(&mut test, Some((&late, &late_image)));
 }
 
-/// `open_snapshot`: an open snapshot stays readable while newer ones replace it.
-pub fn a_snapshot_stays_readable_while_a_newer_one_replaces_it(
+pub(super) fn a_snapshot_stays_readable_while_a_newer_one_replaces_it(
     under_test: &mut dyn StorageUnderTest,
 ) {
     let test = Harness::new(under_test);
@@ -155,8 +147,7 @@ pub fn a_snapshot_stays_readable_while_a_newer_one_replaces_it(
     assert!([front, rest].concat() == old, "another image");
 }
 
-/// `finish`: does not change the log. Only the [`raft_core::Write::reset`] that follows does.
-pub fn a_crash_between_a_snapshot_and_its_reset_leaves_the_log_as_it_was(
+pub(super) fn a_crash_between_a_snapshot_and_its_reset_leaves_the_log_as_it_was(
     under_test: &mut dyn StorageUnderTest,
 ) {
     let mut test = Harness::new(under_test);

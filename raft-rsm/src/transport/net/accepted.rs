@@ -2,11 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use async_trait::async_trait;
 use raft_core::NodeId;
 
 use super::connection::Connection;
@@ -14,10 +14,11 @@ use super::context::Context;
 use super::endpoint::Endpoint;
 use super::handshake::{Dialler, Refusal, Refused};
 use super::requests::Requests;
-use super::socket::{Listener, Socket};
+use super::socket::{Closed, Listener, Socket};
+use crate::runtime::yield_now;
 use crate::sync::lock;
 use crate::transport::budget::{CONNECTIONS_MIN, ConnectionBudget, Counted};
-use crate::{Incarnation, Principal, Runtime};
+use crate::{Incarnation, Principal};
 
 /// How many of the oldest handshakes the node compares when it must close one.
 const HANDSHAKES_COMPARED: usize = 64;
@@ -166,7 +167,7 @@ impl Accepted {
             self.close_stalled_handshake(client, &endpoint.context);
         } else if !self.close_idle_client() {
             return Err(if is_at_limit { busy(clients) } else { out_of_files(clients) });
-        } else if endpoint.may_warn("too many clients") {
+        } else if endpoint.context.may_warn("too many clients") {
             let limit = if is_at_limit { "connections_max" } else { "open files" };
             tracing::warn!(%me, clients, limit, "too many clients: closed an idle one");
         }
@@ -199,7 +200,7 @@ impl Accepted {
                         "two nodes have the id {node}: the one with data directory {before} is connected"
                     )));
                 }
-                if endpoint.may_warn("another incarnation takes the place") {
+                if endpoint.context.may_warn("another incarnation takes the place") {
                     tracing::warn!(%me, peer = %node, %before, now = %incarnation, "two nodes have the same id");
                 }
             }
@@ -285,19 +286,33 @@ fn out_of_files(open: usize) -> Refused {
 
 /// Accepts slowly while the process is short of descriptors. A connection that the table has closed
 /// keeps its descriptor until its task has run.
-pub(crate) struct PacedListener(pub(crate) Arc<dyn Listener>, pub(crate) Arc<dyn Runtime>);
+pub(crate) struct PacedListener {
+    listener: Box<dyn Listener>,
+    stopped: Closed,
+}
 
-#[async_trait]
-impl Listener for PacedListener {
-    async fn accept(&self) -> io::Result<Socket> {
-        if ConnectionBudget::are_files_scarce() {
-            self.1.sleep(ACCEPT_PAUSE).await;
-        }
-        self.0.accept().await
+impl PacedListener {
+    pub(crate) fn new(listener: Box<dyn Listener>) -> PacedListener {
+        PacedListener { listener, stopped: Closed::default() }
     }
 
-    fn stop(&self) {
-        self.0.stop();
+    /// Returns the next connection, or an error after [`PacedListener::stop`].
+    pub(crate) async fn accept(&self, context: &Context) -> io::Result<Socket> {
+        if ConnectionBudget::are_files_scarce() {
+            context.runtime.sleep(ACCEPT_PAUSE).await;
+        }
+        // The previous connection begins its handshake first. Otherwise a burst of connections would
+        // exceed the limit on handshakes.
+        yield_now().await;
+        let stream = poll_fn(|cx| {
+            self.stopped.watch(cx)?;
+            self.listener.poll_accept(cx)
+        });
+        Ok(Socket::new(stream.await?, context.network.runtime()?))
+    }
+
+    pub(crate) fn stop(&self) {
+        self.stopped.set();
     }
 }
 

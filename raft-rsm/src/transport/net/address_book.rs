@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use raft_core::NodeId;
 
 use super::moved::shares_no_address;
-use crate::identity::check_address;
 use crate::{Addresses, Cluster, ClusterId, Identity};
 
 /// The maximum number of learned nodes. It is far above the size of any configuration. It limits
@@ -78,9 +77,9 @@ impl AddressBook {
         self.given = given;
     }
 
-    /// Replaces the learned addresses. Entries without a valid address are skipped.
-    pub(crate) fn learn(&mut self, nodes: &[(NodeId, String)]) {
-        let nodes = nodes.iter().filter(|(_, address)| check_address(address).is_ok());
+    /// Replaces the learned addresses. Skips those that `is_valid` refuses.
+    pub(crate) fn learn(&mut self, nodes: &[(NodeId, String)], is_valid: impl Fn(&str) -> bool) {
+        let nodes = nodes.iter().filter(|(_, address)| is_valid(address));
         self.learned = nodes.take(LEARNED_MAX).cloned().collect();
         self.reaches_members |= self.learned.values().any(|address| self.is_plain(address));
     }
@@ -135,6 +134,10 @@ mod tests {
         (NodeId(id), address.to_owned())
     }
 
+    fn is_valid(address: &str) -> bool {
+        crate::check_address(address).is_ok()
+    }
+
     fn book() -> AddressBook {
         AddressBook::new("1=a:1,2=b:2".parse().unwrap())
     }
@@ -163,7 +166,7 @@ mod tests {
     fn load_balancer_is_a_detour_until_a_member_is_reached() {
         let mut book = AddressBook::new("balancer:1".parse().unwrap());
         book.reached("balancer:1", identity(7, 1), None);
-        book.learn(&[node(1, "a:1"), node(2, "b:2")]);
+        book.learn(&[node(1, "a:1"), node(2, "b:2")], is_valid);
         assert_eq!(book.detours(NodeId(2)), ["balancer:1"]);
         assert!(book.detours(NodeId(9)).is_empty());
         book.reached("a:1", identity(7, 1), None);
@@ -174,7 +177,7 @@ mod tests {
     fn tunnel_to_one_node_is_no_detour_to_another() {
         let mut book = AddressBook::new("tunnel:1,tunnel:2".parse().unwrap());
         book.reached("tunnel:1", identity(7, 1), None);
-        book.learn(&[node(1, "a:1"), node(2, "b:2")]);
+        book.learn(&[node(1, "a:1"), node(2, "b:2")], is_valid);
         assert_eq!(book.addresses(NodeId(1)), ["tunnel:1", "a:1"]);
         assert_eq!(book.detours(NodeId(2)), ["tunnel:2"]);
     }
@@ -182,20 +185,20 @@ mod tests {
     #[test]
     fn given_address_precedes_if_the_whole_cluster_has_moved() {
         let mut book = book();
-        book.learn(&[node(1, "old:1"), node(2, "old:2")]);
+        book.learn(&[node(1, "old:1"), node(2, "old:2")], is_valid);
         assert_eq!(book.addresses(NodeId(2)), ["b:2", "old:2"]);
     }
 
     #[test]
     fn learned_address_precedes_given_one() {
         let mut book = book();
-        book.learn(&[node(2, "b:9"), node(3, "c:3"), node(1, "a:1")]);
+        book.learn(&[node(2, "b:9"), node(3, "c:3"), node(1, "a:1")], is_valid);
         assert_eq!(book.nodes(), [NodeId(1), NodeId(2), NodeId(3)]);
         assert_eq!(book.addresses(NodeId(1)), ["a:1"]);
         assert_eq!(book.addresses(NodeId(2)), ["b:9", "b:2"]);
         assert_eq!(book.addresses(NodeId(3)), ["c:3"]);
         assert!(book.addresses(NodeId(4)).is_empty());
-        book.learn(&[node(2, "b:2"), node(5, "e:5")]);
+        book.learn(&[node(2, "b:2"), node(5, "e:5")], is_valid);
         assert_eq!(book.addresses(NodeId(2)), ["b:2"]);
         assert_eq!(book.nodes(), [1, 2, 5].map(NodeId), "node 3 is gone");
         assert!(book.knows(&[node(5, "e:5"), node(2, "b:2")]));
@@ -207,7 +210,7 @@ mod tests {
     #[test]
     fn invalid_addresses_are_not_learned() {
         let mut book = book();
-        book.learn(&[node(1, ""), node(3, ""), node(4, "nonsense")]);
+        book.learn(&[node(1, ""), node(3, ""), node(4, "nonsense")], is_valid);
         assert_eq!(book.nodes(), [NodeId(1), NodeId(2)]);
         assert_eq!(book.addresses(NodeId(1)), ["a:1"]);
     }
@@ -216,7 +219,7 @@ mod tests {
     fn learned_nodes_are_bounded() {
         let mut book = book();
         let many = |from: u64| (from..from + 3_000).map(|id| node(id, "x:1")).collect::<Vec<_>>();
-        book.learn(&many(10));
+        book.learn(&many(10), is_valid);
         assert_eq!(book.nodes().len(), 2 + LEARNED_MAX);
     }
 }

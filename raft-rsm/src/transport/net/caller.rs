@@ -102,7 +102,8 @@ impl Caller {
 
     pub(crate) fn learn(&self, nodes: &[(NodeId, String)]) {
         if !lock(&self.state).book.knows(nodes) {
-            self.change_addresses(|book| book.learn(nodes));
+            let is_valid = |address: &str| self.context.network.understands(address);
+            self.change_addresses(|book| book.learn(nodes, is_valid));
         }
     }
 
@@ -129,11 +130,12 @@ impl Caller {
     ) -> Result<Identity, String> {
         let expected = lock(&self.state).book.first_at(address);
         expected.map_or(Ok(()), |node| self.check_pause(&lock(&self.state), node))?;
+        self.check_network()?;
         let cluster = self.given_cluster.filter(|_| lock(&self.state).book.is_plain(address));
         let (found, identity) = oneshot::channel();
         let (caller, address) = (Arc::clone(self), address.to_owned());
-        // Dialling may block, so it runs in a separate task. Each send fails if the future of
-        // `identify` was dropped.
+        // Only the runtime of the network can dial. Each send fails if the future of `identify` was
+        // dropped.
         self.context.spawn("net-identify", async move {
             match dial(&caller.context, &address, &Hello::of_client(cluster, None)).await {
                 Ok(dialled) => {
@@ -202,6 +204,7 @@ impl Caller {
             }
         }
         self.check_pause(&state, to)?;
+        self.check_network()?;
         let addresses: Vec<_> = state.book.addresses(to).into_iter().map(str::to_owned).collect();
         if addresses.is_empty() && state.book.detours(to).is_empty() {
             return Err(NO_ADDRESS.to_owned());
@@ -284,6 +287,12 @@ impl Caller {
         Ok(dialled)
     }
 
+    /// Fails if no task could start.
+    fn check_network(&self) -> Result<(), String> {
+        let runtime = self.context.network.runtime();
+        runtime.map(drop).map_err(|error| format!("this process cannot open a socket: {error}"))
+    }
+
     /// Fails during the pause that follows a connection which `node` has refused.
     fn check_pause(&self, state: &State, node: NodeId) -> Result<(), String> {
         let pause =
@@ -313,40 +322,49 @@ impl Caller {
 #[cfg(test)]
 mod tests {
     use std::io;
-    use std::net::{SocketAddr, TcpListener};
 
     use futures::FutureExt;
     use futures::executor::block_on;
     use futures::future::BoxFuture;
+    use futures::io::Cursor;
 
     use super::*;
-    use crate::runtime::ThreadRuntime;
-    use crate::transport::TcpLimits;
-    use crate::transport::net::socket::{Listener, Network, Socket};
+    use crate::Runtime;
+    use crate::transport::net::socket::Network;
+    use crate::transport::{Streams, TcpLimits};
 
-    /// A network that refuses each connection at once, before the call waits for its outcome.
-    struct Refusing;
+    /// Runs each task at once, before the call waits for its outcome.
+    struct AtOnce;
 
-    #[async_trait::async_trait]
-    impl Network for Refusing {
+    impl Runtime for AtOnce {
         fn spawn(&self, _name: &str, task: BoxFuture<'static, ()>) {
             assert!(task.now_or_never().is_some(), "the task does not wait");
         }
 
-        fn listen(&self, _listener: TcpListener) -> io::Result<Arc<dyn Listener>> {
-            Err(io::ErrorKind::Unsupported.into())
+        fn spawn_blocking(&self, _name: &str, work: Box<dyn FnOnce() + Send>) {
+            work();
         }
 
-        async fn connect(&self, _address: SocketAddr, _timeout: Duration) -> io::Result<Socket> {
-            Err(io::ErrorKind::ConnectionRefused.into())
+        fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+            std::future::pending().boxed()
+        }
+
+        fn now(&self) -> Duration {
+            Duration::ZERO
+        }
+
+        fn random(&self) -> u64 {
+            0
         }
     }
 
     #[test]
     fn call_reports_reason_of_immediate_dial_failure() {
-        let limits = TcpLimits::default();
-        let runtime = Arc::new(ThreadRuntime::new());
-        let context = Context::new(Refusing, runtime, limits, None);
+        let refuse =
+            |_| async { Err::<Cursor<Vec<u8>>, _>(io::ErrorKind::ConnectionRefused.into()) };
+        let network = Network::Streams(Streams::new(refuse), Arc::new(AtOnce));
+        let span = tracing::Span::none();
+        let context = Context::new(network, Arc::new(AtOnce), TcpLimits::default(), None, span);
         let caller = Caller::new("1=10.0.0.1:1".parse().unwrap(), None, context);
         caller.learn(&[(NodeId(1), "10.0.0.2:2".to_owned())]);
         let call = caller.call(NodeId(1), Bytes::new(), Duration::from_secs(30));

@@ -16,8 +16,8 @@ use super::batch::WriteBatch;
 use super::frame::FrameDecoder;
 use super::security::{Cause, Cipher, Denial, MaybeTls};
 use super::socket::{Socket, is_timeout};
-use crate::Principal;
 use crate::sync::lock;
+use crate::{Principal, Quoted};
 
 /// The first byte of a TLS handshake. No frame begins with it.
 const TLS_HANDSHAKE: u8 = 22;
@@ -41,7 +41,7 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) fn accepted(socket: Socket, tls: MaybeTls) -> Connection {
         Connection {
-            peer_address: socket.peer_address().ok(),
+            peer_address: socket.stream.peer_address(),
             socket,
             tls,
             cipher: OnceLock::new(),
@@ -77,14 +77,25 @@ impl Connection {
         self.is_outdated.load(Ordering::Relaxed)
     }
 
-    /// Checks that the other side has the certificate of `node`. Its first frame must have arrived.
+    /// Checks that the other side is `node`, as far as its certificate and the application tell. Its
+    /// first frame must have arrived.
     pub(crate) fn authenticate_node(&self, node: NodeId) -> Result<(), Denial> {
+        if let Some(named) = self.socket.stream.principal().filter(|it| it.node != Some(node)) {
+            let name = Quoted(&named.name);
+            let reason = format!("the stream was accepted for {name}, and not for node {node}");
+            return Err(Denial::new(Cause::Identity, reason));
+        }
         self.authenticate(|cipher| cipher.authenticate_node(node)).map(drop)
     }
 
-    /// Returns the client on the other side, or `None` without TLS. Its first frame must have arrived.
+    /// Returns the client on the other side, or `None` if neither a certificate nor the application
+    /// names it. Its first frame must have arrived.
     pub(crate) fn authenticate_client(&self) -> Result<Option<Principal>, Denial> {
-        self.authenticate(|cipher| cipher.authenticate_client())
+        let certified = self.authenticate(|cipher| cipher.authenticate_client())?;
+        Ok(match (self.socket.stream.principal().cloned(), certified) {
+            (Some(named), Some(certified)) => Some(certified.limited_by(&named)),
+            (named, certified) => named.or(certified),
+        })
     }
 
     fn authenticate<T>(

@@ -1,26 +1,36 @@
 //! The parts that all connections of one transport or connector share.
 
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::channel::oneshot;
-use futures::future::Shared;
+use futures::future::{Either, Shared, select};
+use tracing::{Instrument, Span};
 
 use super::connection::Connection;
 use super::counters::Counters;
 use super::resolver::Resolver;
 use super::runs::RunId;
-use super::security::MaybeTls;
-use super::socket::Network;
+use super::security::{Denial, MaybeTls};
+use super::socket::{ByteStream, Network, Socket};
 use crate::Runtime;
+use crate::runtime::within;
 use crate::sync::lock;
 use crate::transport::TcpLimits;
+
+/// The minimum time between two warnings of the same kind.
+const WARN_AGAIN: Duration = Duration::from_secs(10);
 
 /// The settings of a transport or connector. It also tracks their tasks and connections, so that a
 /// shutdown can end them.
 pub(crate) struct Context {
-    pub(crate) network: Box<dyn Network>,
+    pub(crate) network: Network,
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) limits: TcpLimits,
     pub(crate) tls: MaybeTls,
@@ -29,6 +39,12 @@ pub(crate) struct Context {
     pub(crate) run: RunId,
     /// Completes after [`Context::stop`], when the last task has ended.
     pub(crate) tasks_ended: Shared<oneshot::Receiver<()>>,
+    /// Completes at [`Context::stop`].
+    stopped: Shared<oneshot::Receiver<()>>,
+    /// For each kind of warning, the time at which it was last logged.
+    warned: Mutex<BTreeMap<String, Duration>>,
+    /// The span of all tasks.
+    span: Span,
     /// `None` after [`Context::stop`].
     running: Mutex<Option<Running>>,
     /// The readers check this flag for each frame, because it needs no lock.
@@ -38,20 +54,24 @@ pub(crate) struct Context {
 struct Running {
     /// Each task holds a clone. Dropping the last clone completes [`Context::tasks_ended`].
     task_token: Arc<oneshot::Sender<()>>,
+    /// Dropping it completes [`Context::stopped`].
+    _stop: oneshot::Sender<()>,
     connections: Vec<Weak<Connection>>,
 }
 
 impl Context {
     pub(crate) fn new(
-        network: impl Network,
+        network: Network,
         runtime: Arc<dyn Runtime>,
         limits: TcpLimits,
         tls: MaybeTls,
+        span: Span,
     ) -> Arc<Context> {
         let (task_token, tasks_ended) = oneshot::channel();
-        let running = Running { task_token: Arc::new(task_token), connections: Vec::new() };
+        let (_stop, stopped) = oneshot::channel();
+        let running = Running { task_token: Arc::new(task_token), _stop, connections: Vec::new() };
         Arc::new(Context {
-            network: Box::new(network),
+            network,
             run: RunId(runtime.random()),
             runtime,
             limits,
@@ -59,17 +79,41 @@ impl Context {
             counters: Counters::default(),
             resolver: Resolver::new(),
             tasks_ended: tasks_ended.shared(),
+            stopped: stopped.shared(),
+            warned: Mutex::default(),
+            span,
             running: Mutex::new(Some(running)),
             is_stopped: AtomicBool::new(false),
         })
     }
 
-    /// Calls [`Network::spawn`]. After [`Context::stop`], drops the task instead.
+    /// Runs a task on the runtime of the network. Drops the task after [`Context::stop`], and if that
+    /// runtime cannot be created.
     pub(crate) fn spawn(&self, name: &str, task: impl Future<Output = ()> + Send + 'static) {
         let token = lock(&self.running).as_ref().map(|running| Arc::clone(&running.task_token));
-        if let Some(token) = token {
-            self.network.spawn(name, task.map(move |()| drop(token)).boxed());
+        if let Some(token) = token
+            && let Ok(runtime) = self.network.runtime()
+        {
+            let task = task.instrument(self.span.clone());
+            runtime.spawn(name, task.map(move |()| drop(token)).boxed());
         }
+    }
+
+    /// Waits until `attempt` has opened a stream, for at most `timeout`. [`Context::stop`] ends the wait.
+    pub(crate) async fn connect(
+        &self,
+        timeout: Duration,
+        attempt: impl Future<Output = io::Result<Box<dyn ByteStream>>>,
+    ) -> io::Result<Socket> {
+        let runtime = self.network.runtime()?;
+        let stream = match within(&*runtime, timeout, select(pin!(attempt), self.stopped.clone()))
+            .await
+        {
+            Some(Either::Left((stream, _))) => stream?,
+            Some(Either::Right(_)) => return Err(io::ErrorKind::ConnectionAborted.into()),
+            None => return Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out")),
+        };
+        Ok(Socket::new(stream, runtime))
     }
 
     /// Makes [`Context::stop`] close this connection. Returns `None` if the stop has happened.
@@ -91,6 +135,26 @@ impl Context {
         self.is_stopped.store(true, Ordering::Release);
         let Some(running) = lock(&self.running).take() else { return };
         running.connections.iter().filter_map(Weak::upgrade).for_each(|open| open.close());
+    }
+
+    /// Logs that a connection or a request is not allowed, unless that was logged a moment ago.
+    pub(crate) fn report(&self, denial: &Denial, from: Option<SocketAddr>) {
+        match &self.tls {
+            Some(tls) => tls.report(denial, from),
+            None if self.may_warn(denial.cause.name()) => tracing::warn!("refused: {denial}"),
+            None => {}
+        }
+    }
+
+    /// Returns whether to log a warning of this kind. A refused node may dial again every second,
+    /// for days, so the same warning is logged at most every [`WARN_AGAIN`].
+    pub(crate) fn may_warn(&self, kind: &str) -> bool {
+        let (now, mut warned) = (self.runtime.now(), lock(&self.warned));
+        let is_due = warned.get(kind).is_none_or(|last| now.saturating_sub(*last) >= WARN_AGAIN);
+        if is_due {
+            warned.insert(kind.to_owned(), now);
+        }
+        is_due
     }
 
     pub(crate) fn is_stopped(&self) -> bool {

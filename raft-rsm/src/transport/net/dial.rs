@@ -14,10 +14,10 @@ use super::frame::FrameKind;
 use super::handshake::{ANSWER_BYTES, Dialler, Hello, HelloAnswer, NoHandshake, Refusal};
 use super::reader::{FrameReader, ReadError};
 use super::runs::RunId;
-use super::security::{Cause, MaybeTls, NO_TLS};
+use super::security::{Cause, MaybeTls, NO_TLS, one_line};
 use super::socket::Socket;
-use crate::Identity;
 use crate::runtime::within;
+use crate::{Identity, with_causes};
 
 /// How long a connection attempt runs alone. After this time, the next address of the same host name
 /// is tried too. RFC 8305 recommends this value.
@@ -39,7 +39,7 @@ pub(crate) struct DialError(pub(crate) Failure, pub(crate) String);
 
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum Failure {
-    /// No TCP connection was established.
+    /// No connection was established.
     Unreachable,
     /// The node closed the connection at the start of TLS.
     NoTls,
@@ -67,6 +67,10 @@ impl DialError {
             "{address} is node {node} of cluster {cluster}, but the connection was meant for {to}"
         );
         DialError(Failure::Refused(Refusal::WrongNode), text)
+    }
+
+    fn unreachable(address: &str, error: &io::Error) -> DialError {
+        DialError(Failure::Unreachable, format!("{address}: {}", one_line(&with_causes(error))))
     }
 
     fn stopped() -> DialError {
@@ -97,15 +101,31 @@ pub(crate) async fn dial(
     dialled
 }
 
-/// If the host name has several addresses, dials each of them until one is that of the node. If an
-/// address does not answer at once, the attempt for the next address runs beside it (RFC 8305).
 async fn dial_with(
     tls: &MaybeTls,
     context: &Arc<Context>,
     address: &str,
     hello: &Hello,
 ) -> Result<Dialled, DialError> {
-    let unreachable = |error| DialError(Failure::Unreachable, format!("{address}: {error}"));
+    let Some(streams) = context.network.streams() else {
+        return dial_host(tls, context, address, hello).await;
+    };
+    // The application's protocol has a handshake of its own.
+    let timeout = context.limits.connect_timeout.saturating_add(context.limits.handshake_timeout);
+    let socket = context.connect(timeout, streams.dial(address)).await;
+    let socket = socket.map_err(|error| DialError::unreachable(address, &error))?;
+    greet(socket, tls, context, address, hello).await
+}
+
+/// If the host name has several addresses, dials each of them until one is that of the node. If an
+/// address does not answer at once, the attempt for the next address runs beside it (RFC 8305).
+async fn dial_host(
+    tls: &MaybeTls,
+    context: &Arc<Context>,
+    address: &str,
+    hello: &Hello,
+) -> Result<Dialled, DialError> {
+    let unreachable = |error| DialError::unreachable(address, &error);
     let (timeout, runtime) = (context.limits.connect_timeout, &*context.runtime);
     let found = context.resolver.resolve(address, timeout, runtime).await.map_err(unreachable)?;
     // Each attempt owns one sender, so the channel closes when the last attempt has ended.
@@ -116,8 +136,9 @@ async fn dial_with(
         if let Some((sender, to)) = untried.next() {
             let task_context = Arc::clone(context);
             context.spawn("net-connect", async move {
+                let socket = task_context.connect(timeout, task_context.network.connect(to)).await;
                 // If another address was faster, the receiver is gone, and the socket is closed.
-                let _ = sender.unbounded_send(task_context.network.connect(to, timeout).await);
+                let _ = sender.unbounded_send(socket);
             });
         }
         let error = match within(runtime, NEXT_ADDRESS_AFTER, attempts.next()).await {

@@ -14,17 +14,14 @@ use super::incoming::accept_connections;
 use super::link::Link;
 use super::moved::left_addresses;
 use super::runs::Runs;
-use super::socket::Listener;
+use super::socket::Port;
 use crate::identity::GroupId;
 use crate::runtime::{within, yield_now};
 use crate::sync::lock;
 use crate::transport::budget::open_files_max;
-use crate::transport::listen::{is_public, listen};
+use crate::transport::listen::is_public;
 use crate::transport::{BindError, Inbox, Packet, Service, TcpOptions};
 use crate::{Cluster, Identity, Incarnation, TlsStatus};
-
-/// The minimum time between two warnings of the same kind.
-const WARN_AGAIN: Duration = Duration::from_secs(10);
 
 /// The interval at which a shutdown checks whether all clients have left.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
@@ -35,17 +32,16 @@ pub(crate) struct Endpoint {
     /// Code that needs both locks takes this one before that of `links`.
     pub(crate) accepted: Mutex<Accepted>,
     pub(crate) runs: Runs,
-    pub(crate) local_address: SocketAddr,
+    /// `None` if the application accepts the connections.
+    pub(crate) local_address: Option<SocketAddr>,
     /// The address that this node reports to the peers that it dials.
     pub(crate) advertised: Option<String>,
     /// The addresses of the peers from the options of the transport. The node dials a peer also at
     /// this address, as long as the peer does not answer at another one.
     given: Cluster,
     /// `None` after the shutdown has begun.
-    listener: Mutex<Option<Arc<dyn Listener>>>,
+    listener: Mutex<Option<Arc<PacedListener>>>,
     links: RwLock<Links>,
-    /// For each kind of warning, the time at which it was last logged.
-    warned: Mutex<BTreeMap<String, Duration>>,
     /// `None` before the start and after the stop. The stop must drop the inbox: the inbox may own
     /// this transport, and neither could be freed as long as each one holds the other.
     delivery: Mutex<Option<Delivery>>,
@@ -71,26 +67,21 @@ pub(crate) struct Delivery {
 
 impl Endpoint {
     pub(crate) fn bind(
-        mut options: TcpOptions,
+        options: TcpOptions,
         context: Arc<Context>,
     ) -> Result<Arc<Endpoint>, BindError> {
         let failed = |source| BindError { address: options.listen.clone(), source };
-        let (listener, name) =
-            listen(&options.listen, options.identity.node, &options.peers).map_err(failed)?;
-        options.advertise = options.advertise.take().or(name);
-        let local_address = listener.local_addr().map_err(failed)?;
-        let listener = context.network.listen(listener).map_err(failed)?;
-        let listener = PacedListener(listener, Arc::clone(&context.runtime));
+        let Port { listener, local_address, advertised } =
+            context.network.listen(&options).map_err(failed)?;
         let endpoint = Arc::new(Endpoint {
             identity: options.identity,
             accepted: Mutex::new(Accepted::new()),
             runs: Runs::new(&context.limits),
             local_address,
-            advertised: options.advertised(local_address).map_err(failed)?,
-            listener: Mutex::new(Some(Arc::new(listener))),
+            advertised,
+            listener: Mutex::new(Some(Arc::new(PacedListener::new(listener)))),
             given: options.peers,
             links: RwLock::default(),
-            warned: Mutex::default(),
             delivery: Mutex::default(),
             context,
         });
@@ -113,7 +104,7 @@ impl Endpoint {
     }
 
     fn warn_of_risks(&self) {
-        let (me, address) = (self.identity.node, self.local_address);
+        let me = self.identity.node;
         let (fit, wanted) =
             (lock(&self.accepted).budget.connections_max(), self.context.limits.connections_max);
         if fit < wanted {
@@ -121,13 +112,14 @@ impl Endpoint {
             tracing::warn!(%me, "the limit of {limit} open files allows only {fit} of {wanted} client connections; raise it (`ulimit -n`)");
         }
         let Some(tls) = &self.context.tls else {
-            if is_public(&address) {
+            if let Some(address) = self.local_address.filter(is_public) {
                 tracing::warn!(%me, %address, "this node has no TLS: any program that reaches it can read and change all data; see docs/tls.md");
             }
             return;
         };
         if tls.accepts_plain() {
-            tracing::warn!(%me, %address, "this node also accepts connections without TLS, which have all rights");
+            let address = self.local_address.map(tracing::field::display);
+            tracing::warn!(%me, address, "this node also accepts connections without TLS, which have all rights");
         }
         if let Err(denial) = tls.assign(me, self.given.address(me).or(self.advertised.as_deref())) {
             tracing::error!(%me, "others will refuse this node until its certificate is replaced: {denial}");
@@ -293,17 +285,6 @@ impl Endpoint {
     /// Tells the node that a connection to or from this peer was closed.
     pub(crate) fn disconnected(&self, peer: NodeId) {
         self.delivery().inspect(|delivery| delivery.inbox.disconnected(peer));
-    }
-
-    /// Returns whether to log a warning of this kind. A refused node may dial again every second,
-    /// for days, so the same warning is logged at most every [`WARN_AGAIN`].
-    pub(crate) fn may_warn(&self, kind: &str) -> bool {
-        let (now, mut warned) = (self.context.runtime.now(), lock(&self.warned));
-        let is_due = warned.get(kind).is_none_or(|last| now.saturating_sub(*last) >= WARN_AGAIN);
-        if is_due {
-            warned.insert(kind.to_owned(), now);
-        }
-        is_due
     }
 
     fn read_links(&self) -> RwLockReadGuard<'_, Links> {

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use raft_core::NodeId;
 
 use super::security::one_line;
-use crate::identity::check_address;
+use crate::identity::check_any_address;
 use crate::{ClusterId, Identity, Incarnation};
 
 /// The version of the protocol, which covers all frames and messages.
@@ -46,8 +46,8 @@ pub(crate) enum Dialler {
     Peer {
         node: NodeId,
         incarnation: Incarnation,
-        /// The address at which the node asks to be dialled back, `HOST:PORT`. `None` if it does
-        /// not ask for this.
+        /// The address at which the node asks to be dialled back. `None` if it does not
+        /// ask for this.
         address: Option<String>,
     },
     Client,
@@ -205,7 +205,7 @@ fn decode_address(bytes: &[u8]) -> Result<Option<String>, NoHandshake> {
         return Ok(None);
     }
     let address = std::str::from_utf8(bytes).map_err(|_| NoHandshake)?;
-    check_address(address).map_err(|_| NoHandshake)?;
+    check_any_address(address).map_err(|_| NoHandshake)?;
     Ok(Some(address.to_owned()))
 }
 
@@ -346,14 +346,12 @@ mod tests {
 
     #[test]
     fn hello_with_invalid_address_is_refused() {
-        let longest = format!("{}:65535", "h".repeat(253));
+        let longest = "h".repeat(512);
         for (address, is_one) in [
             ("h:1", true),
+            ("http://h/raft", true),
             (&*longest, true),
             (&*format!("h{longest}"), false),
-            ("h", false),
-            (":1", false),
-            ("h:65536", false),
             ("h\n:1", false),
         ] {
             let mut out = BytesMut::new();

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_core::NodeId;
 
-use super::accepted::{Admission, Admitted, PeerId, admit};
+use super::accepted::{Admission, Admitted, PacedListener, PeerId, admit};
 use super::batch::WriteBatch;
 use super::connection::Connection;
 use super::endpoint::Endpoint;
@@ -16,7 +16,6 @@ use super::handshake::{
 use super::packets::receive_packets;
 use super::reader::{FrameReader, ReadError};
 use super::runs::{Connected, Process, RunId};
-use super::socket::Listener;
 use crate::sync::{OnDrop, lock};
 use crate::{ClusterId, Identity, Incarnation, Principal};
 
@@ -28,11 +27,11 @@ const UNDISCLOSED: Identity =
     Identity { cluster: ClusterId(0), node: NodeId(0), incarnation: Incarnation(0) };
 
 /// Accepts connections until the listener is stopped.
-pub(crate) async fn accept_connections(endpoint: Arc<Endpoint>, listener: Arc<dyn Listener>) {
+pub(crate) async fn accept_connections(endpoint: Arc<Endpoint>, listener: Arc<PacedListener>) {
     let context = &endpoint.context;
     let has_ended = || context.is_stopped() || lock(&endpoint.accepted).is_leaving;
     while !has_ended() {
-        match listener.accept().await {
+        match listener.accept(context).await {
             Ok(socket) => {
                 let connection = Connection::accepted(socket, context.tls.clone());
                 let Some(connection) = context.track(connection) else { return };
@@ -95,7 +94,7 @@ fn log_end(endpoint: &Endpoint, connection: &Connection, whose: &str, error: &Re
         ReadError::Denied(_) => {}
         ReadError::BadFrame(_) => {
             endpoint.context.counters.bad_frames.add(1);
-            if endpoint.may_warn("bad frame") {
+            if endpoint.context.may_warn("bad frame") {
                 tracing::warn!(%me, ?from, %error, "closed the connection of {whose}");
             }
         }
@@ -105,19 +104,22 @@ fn log_end(endpoint: &Endpoint, connection: &Connection, whose: &str, error: &Re
 /// Reads the first frame. Logs the reason and returns `None` if no valid hello arrives.
 async fn read_hello(endpoint: &Endpoint, reader: &mut FrameReader) -> Option<Hello> {
     let (context, from) = (&endpoint.context, reader.connection.peer_address);
+    let can_dial = |hello: &Hello| {
+        hello.dialler.address().is_none_or(|address| context.network.understands(address))
+    };
     let error = match reader.next_within(context.limits.handshake_timeout).await {
         Ok(Frame { kind, body }) => match (kind, Hello::decode(body)) {
-            (FrameKind::Hello, Ok(hello)) => return Some(hello),
+            (FrameKind::Hello, Ok(hello)) if can_dial(&hello) => return Some(hello),
             _ => NoHandshake.to_string(),
         },
         Err(ReadError::Denied(denial)) => {
-            context.tls.as_ref()?.report(&denial, from);
+            context.report(&denial, from);
             return None;
         }
         Err(error) => error.to_string(),
     };
     context.counters.failed_handshakes.add(1);
-    if endpoint.may_warn("no handshake") {
+    if endpoint.context.may_warn("no handshake") {
         let me = endpoint.identity.node;
         tracing::warn!(%me, ?from, error, "closed a connection without a valid handshake");
     }
@@ -141,7 +143,7 @@ async fn answer_hello(
             };
             let admitted = admitted.await.inspect_err(|refused: &Refused| {
                 context.counters.refuse(refused.refusal);
-                if endpoint.may_warn(&format!("{:?}", refused.refusal)) {
+                if endpoint.context.may_warn(&format!("{:?}", refused.refusal)) {
                     let (me, from) = (endpoint.identity.node, reader.connection.peer_address);
                     tracing::warn!(%me, ?from, ?dialler, reason = %refused, "refused a connection");
                 }
@@ -162,8 +164,8 @@ async fn answer_hello(
     admitted.ok()
 }
 
-/// Checks the certificate of the dialling side, and whether it may learn the identity of this node.
-/// Returns the client that the certificate names, if any.
+/// Authenticates the dialling side, and checks whether it may learn the identity of this node. Returns
+/// the client that the certificate or the application names, if any.
 fn authorize(
     endpoint: &Endpoint,
     connection: &Connection,
@@ -174,7 +176,7 @@ fn authorize(
         Dialler::Client => connection.authenticate_client(),
     };
     let client = client.map_err(|denial| {
-        endpoint.context.tls.as_ref().inspect(|tls| tls.report(&denial, connection.peer_address));
+        endpoint.context.report(&denial, connection.peer_address);
         Refusal::Denied.because(denial.reason)
     })?;
     let Identity { cluster, node, .. } = endpoint.identity;

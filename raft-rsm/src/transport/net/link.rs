@@ -307,7 +307,7 @@ async fn read_echoes(
             }
             Err(error) => {
                 context.counters.failed_dials.add(1);
-                if endpoint.may_warn("no renewal") {
+                if endpoint.context.may_warn("no renewal") {
                     tracing::warn!(me = %endpoint.identity.node, %error, "cannot move a connection to the new certificates");
                 }
             }

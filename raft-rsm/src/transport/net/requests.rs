@@ -33,7 +33,7 @@ pub(crate) struct Requests {
     context: Arc<Context>,
     /// The reference is weak, because a late reply must not keep the socket open.
     connection: Weak<Connection>,
-    /// The client, or `None` on a connection without TLS.
+    /// The client, or `None` if it is not authenticated.
     client: Option<Principal>,
     outgoing: BatchQueue<Outgoing>,
     inflight: Mutex<Inflight>,
@@ -146,13 +146,14 @@ impl Requests {
             };
             let requests = Arc::clone(self);
             let reply = Reply::new(move |answer| requests.answer(id, answer, request_bytes));
-            let (Some(client), Some(tls)) = (&self.client, &self.context.tls) else {
-                // Without TLS, the sender could also connect as a peer.
+            let Some(client) = &self.client else {
+                // The sender could also connect as a peer.
                 delivery.service.call_from_node(body, reply);
                 continue;
             };
             if let Err(reason) = delivery.service.call_as(client, body, reply) {
-                tls.report(&Denial::new(Cause::Role, reason), reader.connection.peer_address);
+                self.context
+                    .report(&Denial::new(Cause::Role, reason), reader.connection.peer_address);
             }
         }
     }

@@ -39,6 +39,9 @@ pub(crate) trait Security: Send + Sync {
     /// Fails if a node with this certificate cannot connect to peers, whichever authorities they trust.
     fn check_for_peers(&self) -> Result<(), String>;
 
+    /// Fails if no certificate can name the host in this address.
+    fn check_address(&self, address: &str) -> Result<(), Denial>;
+
     /// Records that `node` uses this certificate at `address`. Fails if its peers will refuse it.
     fn assign(&self, node: NodeId, address: Option<&str>) -> Result<(), Denial>;
 

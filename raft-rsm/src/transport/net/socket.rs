@@ -1,87 +1,120 @@
-//! One interface over three kinds of sockets.
+//! All connections are byte streams. A [`Socket`] adds the time limits to a stream, and lets any task
+//! close it. So the rest of the transport does not know where its streams come from.
 //!
-//! | file | sockets | used by |
-//! |---|---|---|
-//! | `polled.rs` | of std, on one event loop | `TcpTransport` on Linux and Android |
-//! | `threads.rs` | of std, with a thread for each task | `TcpConnector`; `TcpTransport` on other systems |
-//! | `tokio.rs` | of tokio | `TokioTransport`, `TokioConnector` |
-//!
-//! The futures of this interface may block the thread that polls them. So a task awaits one of them
-//! at a time, and never selects between two. Another task can end the wait with [`Socket::close`] or
-//! [`Listener::stop`].
+//! | file | source of the streams |
+//! |---|---|
+//! | `network.rs` | chooses one of the three sources |
+//! | `mio.rs` | TCP, on the library's event loop |
+//! | `tokio.rs` | TCP, on tokio |
+//! | `streams.rs` | the application, through [`Streams`] |
 
-#[cfg(any(target_os = "linux", target_os = "android"))]
-mod polled;
-pub(crate) mod threads;
+mod mio;
+mod network;
+mod streams;
+#[cfg(test)]
+mod tests;
 #[cfg(feature = "tokio")]
-pub(crate) mod tokio;
+mod tokio;
 
-use std::io;
-use std::net::{SocketAddr, TcpListener};
-use std::sync::Arc;
+use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use async_trait::async_trait;
-use bytes::Buf;
+use bytes::{Buf, BytesMut};
+use futures::FutureExt;
 use futures::future::BoxFuture;
+use futures::task::AtomicWaker;
 
-#[cfg(any(target_os = "linux", target_os = "android"))]
-pub(crate) use self::polled::PolledNetwork as NodeNetwork;
-#[cfg(not(any(target_os = "linux", target_os = "android")))]
-pub(crate) use self::threads::ThreadNetwork as NodeNetwork;
-use super::batch::WriteBatch;
+pub(crate) use self::network::{Network, Port};
+pub use self::streams::Streams;
+use super::batch::{SLICES_MAX, WriteBatch};
 use super::frame::FrameDecoder;
+use crate::runtime::event_loop::Side;
+use crate::sync::lock;
+use crate::{Principal, Runtime};
 
-/// Opens connections and runs the tasks that use them.
-#[async_trait]
-pub(crate) trait Network: Send + Sync + 'static {
-    /// Runs a task beside all others. The task may block only in the calls of its sockets.
-    fn spawn(&self, name: &str, task: BoxFuture<'static, ()>);
+/// A connection. One task reads, and one writes. Dropping the stream closes it.
+pub(crate) trait ByteStream: Send + Sync {
+    /// Appends at most `wanted` bytes to `buffer`, and returns their number. 0 means that the other
+    /// side has closed the connection.
+    fn poll_read(
+        &self,
+        cx: &mut Context<'_>,
+        buffer: &mut BytesMut,
+        wanted: usize,
+    ) -> Poll<io::Result<usize>>;
 
-    fn listen(&self, listener: TcpListener) -> io::Result<Arc<dyn Listener>>;
+    /// Writes a part of `slices`, and returns its length.
+    fn poll_write(&self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>>;
 
-    async fn connect(&self, address: SocketAddr, timeout: Duration) -> io::Result<Socket>;
+    fn poll_flush(&self, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// Lets the next poll ask the operating system, even if no event has been reported.
+    fn assume_ready(&self, _side: Side) {}
+
+    fn peer_address(&self) -> Option<SocketAddr> {
+        None
+    }
+
+    /// Returns the other side, if the application has authenticated it.
+    fn principal(&self) -> Option<&Principal> {
+        None
+    }
 }
 
-#[async_trait]
+/// Delivers the connections that others have dialled. Dropping it frees the address.
 pub(crate) trait Listener: Send + Sync {
-    /// Returns the next connection, or an error after [`Listener::stop`].
-    async fn accept(&self) -> io::Result<Socket>;
-
-    /// Makes the current call of [`Listener::accept`] fail. If there is none, the next call fails.
-    fn stop(&self);
+    fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<Box<dyn ByteStream>>>;
 }
 
-/// A connected socket. One task reads, one writes, and any task may close it.
-///
-/// This is an enum, because a trait object would allocate a future for each read and write.
-pub(crate) enum Socket {
-    Blocking(threads::BlockingSocket),
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    Polled(polled::PolledSocket),
-    #[cfg(feature = "tokio")]
-    Tokio(tokio::TokioSocket),
+/// A stream with time limits. One task reads, one writes, and any task may close it.
+pub(crate) struct Socket {
+    pub(crate) stream: Box<dyn ByteStream>,
+    /// The runtime of the tasks that use the stream.
+    runtime: Arc<dyn Runtime>,
+    /// The index is a [`Side`].
+    sides: [Waiter; 2],
+}
+
+#[derive(Default)]
+struct Waiter {
+    closed: Closed,
+    /// A timer, and the time at which it fires. Later waits keep it until then, because a timer for
+    /// each wait would be slow.
+    timer: Mutex<Option<(Duration, BoxFuture<'static, ()>)>>,
+}
+
+/// A flag that ends the wait of one task.
+#[derive(Default)]
+pub(crate) struct Closed {
+    is_set: AtomicBool,
+    waker: AtomicWaker,
 }
 
 impl Socket {
+    pub(crate) fn new(stream: Box<dyn ByteStream>, runtime: Arc<dyn Runtime>) -> Socket {
+        Socket { stream, runtime, sides: Default::default() }
+    }
+
     /// Reads the available data into the decoder, at least one byte. Returns the number of bytes.
     ///
     /// # Errors
-    /// `UnexpectedEof` if the other side has closed the connection. `TimedOut` or `WouldBlock` if
-    /// no data has arrived within `timeout`.
+    /// `UnexpectedEof` if the other side has closed the connection. `TimedOut` if no data has arrived
+    /// within `timeout`.
     pub(crate) async fn read(
         &self,
         decoder: &mut FrameDecoder,
         timeout: Duration,
     ) -> io::Result<usize> {
         let (buffer, wanted) = decoder.buffer();
-        let got = match self {
-            Socket::Blocking(socket) => socket.read(buffer, wanted, timeout)?,
-            #[cfg(any(target_os = "linux", target_os = "android"))]
-            Socket::Polled(socket) => socket.read(buffer, wanted, timeout).await?,
-            #[cfg(feature = "tokio")]
-            Socket::Tokio(socket) => socket.read(buffer, wanted, timeout).await?,
-        };
+        let read = |cx: &mut Context<'_>| self.stream.poll_read(cx, buffer, wanted);
+        let got = self.wait(Side::Read, timeout, read).await?;
         if got == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -89,52 +122,108 @@ impl Socket {
         Ok(got)
     }
 
-    /// Writes the whole batch.
+    /// Writes the whole batch, and flushes the stream.
     ///
     /// # Errors
-    /// `TimedOut` or `WouldBlock` if the other side has accepted no data for `timeout`.
+    /// `TimedOut` if the other side has accepted no data for `timeout`.
     pub(crate) async fn write(&self, batch: &mut WriteBatch, timeout: Duration) -> io::Result<()> {
         while batch.has_remaining() {
-            let written = match self {
-                Socket::Blocking(socket) => socket.write(batch, timeout)?,
-                #[cfg(any(target_os = "linux", target_os = "android"))]
-                Socket::Polled(socket) => socket.write(batch, timeout).await?,
-                #[cfg(feature = "tokio")]
-                Socket::Tokio(socket) => socket.write(batch, timeout).await?,
-            };
+            let written = self.wait(Side::Write, timeout, |cx| self.poll_write(cx, batch)).await?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
             batch.advance(written);
         }
-        Ok(())
+        self.wait(Side::Write, timeout, |cx| self.stream.poll_flush(cx)).await
     }
 
-    /// Closes the connection. Reads and writes that are in progress fail, and so do all later ones.
-    pub(crate) fn close(&self) {
-        match self {
-            Socket::Blocking(socket) => socket.close(),
-            #[cfg(any(target_os = "linux", target_os = "android"))]
-            Socket::Polled(socket) => socket.close(),
-            #[cfg(feature = "tokio")]
-            Socket::Tokio(socket) => socket.closed.set(),
+    fn poll_write(&self, cx: &mut Context<'_>, batch: &WriteBatch) -> Poll<io::Result<usize>> {
+        if batch.chunk().len() == batch.remaining() {
+            return self.stream.poll_write(cx, &[IoSlice::new(batch.chunk())]);
         }
+        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+        let count = batch.chunks_vectored(&mut slices);
+        self.stream.poll_write(cx, &slices[..count])
     }
 
-    pub(crate) fn peer_address(&self) -> io::Result<SocketAddr> {
-        match self {
-            Socket::Blocking(socket) => socket.stream.peer_addr(),
-            #[cfg(any(target_os = "linux", target_os = "android"))]
-            Socket::Polled(socket) => socket.stream.peer_addr(),
-            #[cfg(feature = "tokio")]
-            Socket::Tokio(socket) => socket.stream.peer_addr(),
+    /// Repeats `poll` until it is ready, the socket is closed, or `timeout` has passed.
+    fn wait<T>(
+        &self,
+        side: Side,
+        timeout: Duration,
+        mut poll: impl FnMut(&mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> impl Future<Output = io::Result<T>> {
+        let waiter = &self.sides[side as usize];
+        let mut deadline = None;
+        poll_fn(move |cx| {
+            waiter.closed.check()?;
+            if let done @ Poll::Ready(_) = poll(cx) {
+                return done;
+            }
+            waiter.closed.watch(cx)?;
+            let deadline =
+                *deadline.get_or_insert_with(|| self.runtime.now().saturating_add(timeout));
+            ready!(waiter.poll_timer(cx, deadline, &*self.runtime));
+            // If the process was paused, data may have arrived long ago.
+            self.stream.assume_ready(side);
+            match poll(cx) {
+                Poll::Pending => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
+                done @ Poll::Ready(_) => done,
+            }
+        })
+    }
+
+    /// Makes the reads and writes fail that are in progress, and all later ones. Their tasks then end,
+    /// and drop the stream.
+    pub(crate) fn close(&self) {
+        self.sides.iter().for_each(|waiter| waiter.closed.set());
+    }
+}
+
+impl Waiter {
+    /// Is ready once the clock has reached `deadline`.
+    fn poll_timer(
+        &self,
+        cx: &mut Context<'_>,
+        deadline: Duration,
+        runtime: &dyn Runtime,
+    ) -> Poll<()> {
+        let mut timer = lock(&self.timer);
+        timer.take_if(|(fires_at, _)| *fires_at > deadline);
+        loop {
+            let sleep = || runtime.sleep(deadline.saturating_sub(runtime.now()));
+            let (fires_at, sleep) = timer.get_or_insert_with(|| (deadline, sleep()));
+            ready!(sleep.poll_unpin(cx));
+            let is_due = *fires_at == deadline;
+            *timer = None;
+            if is_due {
+                return Poll::Ready(());
+            }
         }
     }
 }
 
-/// Returns whether a read or write has timed out. The operating system chooses the kind of the error.
+impl Closed {
+    pub(crate) fn set(&self) {
+        self.is_set.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+
+    fn check(&self) -> io::Result<()> {
+        let is_set = self.is_set.load(Ordering::Acquire);
+        if is_set { Err(io::ErrorKind::NotConnected.into()) } else { Ok(()) }
+    }
+
+    /// Fails if the flag is set. Otherwise [`Closed::set`] wakes the task.
+    pub(crate) fn watch(&self, cx: &Context<'_>) -> io::Result<()> {
+        self.waker.register(cx.waker());
+        self.check()
+    }
+}
+
+/// Returns whether a read or write has timed out.
 pub(crate) fn is_timeout(error: &io::Error) -> bool {
-    [io::ErrorKind::WouldBlock, io::ErrorKind::TimedOut].contains(&error.kind())
+    error.kind() == io::ErrorKind::TimedOut
 }
 
 /// Refuses a connection from a port to itself. Such a connection can arise if no process listens on

@@ -37,10 +37,6 @@ macro_rules! on_all_backends {
             $(#[test] fn $name() { super::$name(&super::backend::std()); })*
         }
 
-        mod blocking {
-            $(#[test] fn $name() { super::$name(&super::backend::blocking()); })*
-        }
-
         #[cfg(feature = "tokio")]
         mod tokio {
             $(#[test] fn $name() { super::$name(&super::backend::tokio()); })*
@@ -52,7 +48,6 @@ mod addresses;
 mod clones;
 mod harness;
 mod incarnations;
-#[cfg(target_os = "linux")]
 mod one_thread;
 mod slow_links;
 
@@ -63,6 +58,7 @@ on_all_backends! {
     packet_from_wrong_sender_closes_connection
     node_refuses_other_protocol_version
     node_refuses_other_cluster
+    node_refuses_peer_with_invalid_address
     node_refuses_hello_for_another_node
     node_refuses_peer_with_its_own_id
     node_refuses_second_peer_with_same_id
@@ -105,6 +101,18 @@ fn foreign_protocol_closes_connection(backend: &Backend) {
         assert_eq!(node.counters().failed_handshakes, before + 1);
     }
     node.assert_alive();
+}
+
+fn node_refuses_peer_with_invalid_address(backend: &Backend) {
+    let node = Node::start(backend, ONE, limits());
+    for address in ["h", ":1", "h:65536", &format!("{}:65535", "h".repeat(254))] {
+        let address = Some(address.to_owned());
+        let dialler = Dialler::Peer { node: TWO, incarnation: Incarnation(200), address };
+        let mut raw = Raw::new(&node);
+        raw.greet(&Hello { dialler, ..PEER }, None);
+        assert_closed(raw.stream);
+    }
+    assert_eq!(node.counters().failed_handshakes, 4);
 }
 
 fn too_long_frame_closes_connection(backend: &Backend) {

@@ -10,8 +10,8 @@ use webpki::{EndEntityCert, KeyUsage};
 use super::errors::of_webpki;
 use super::x509::Fields;
 use super::{Roles, unsupported};
+use crate::Principal;
 use crate::transport::net::security::{Cause, Denial};
-use crate::{Access, Principal};
 
 /// The verified certificate of a client: see [`super::Tls::roles`].
 #[derive(Clone, Debug)]
@@ -112,10 +112,8 @@ pub(super) fn client(
 ) -> Result<Principal, Denial> {
     let mut certificate = Certificate::first_of(chain)?;
     let claims = certificate.claims_in(clusters)?;
-    // A starting node asks the others for their status, as a client.
     if let Some(node) = claims.iter().find_map(Claim::node) {
-        let principal = Principal::new(format!("node {node}"), Access::Read);
-        return Ok(Principal { node: Some(node), ..principal });
+        return Ok(Principal::of_node(node));
     }
     certificate.principal =
         claims.iter().find_map(|claim| Some(Principal::new(claim.name, claim.role.parse().ok()?)));

@@ -14,6 +14,7 @@ use super::credentials::Credentials;
 use super::errors::{THEIRS, explain};
 use super::{Tls, certificate};
 use crate::Principal;
+use crate::addresses::host_in;
 use crate::sync::lock;
 use crate::transport::net::batch::{SLICES_MAX, WriteBatch};
 use crate::transport::net::security::{Cause, Cipher, Denial, Security};
@@ -106,8 +107,9 @@ impl TlsConnection {
     }
 }
 
+/// Returns the host in `HOST:PORT`, or in an address for streams such as `https://HOST/raft`.
 pub(super) fn host_of(address: &str) -> Result<ServerName<'static>, Denial> {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    let host = host_in(address);
     ServerName::try_from(host.to_owned()).map_err(|_| {
         Denial::new(Cause::HostName, format!("no certificate can name the host {host:?}"))
     })
@@ -176,4 +178,18 @@ impl Cipher for TlsConnection {
             None => Ok(self.outdated_at.is_some_and(|at| at <= Instant::now())),
         }
     }
+}
+
+#[test]
+fn host_is_found_in_addresses_of_tcp_and_of_streams() {
+    for (address, host) in [
+        ("db:1", "db"),
+        ("[::1]:1", "::1"),
+        ("http://db:80/raft?a=b:c", "db"),
+        ("https://[::1]/raft", "::1"),
+        ("db/raft", "db"),
+    ] {
+        assert_eq!(host_of(address).unwrap().to_str(), host);
+    }
+    assert!(host_of("/run/db.socket").is_err());
 }

@@ -50,6 +50,7 @@ pub(super) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// Counts its commands, and answers each one with its text. Only `alice` may send "private".
+#[derive(Default)]
 pub(super) struct Echo(u64);
 
 impl StateMachine for Echo {

@@ -15,7 +15,6 @@ use super::super::handshake::ANSWER_BYTES;
 use super::super::runs::RunId;
 use super::*;
 use crate::transport::net::socket::Network;
-use crate::transport::net::socket::threads::ThreadNetwork;
 use crate::transport::{
     Connector, Inbox, Reply, Service, SnapshotChunk, TcpOptions, Transport, TransportCounters,
 };
@@ -24,10 +23,8 @@ use crate::{Cluster, Identity};
 /// The kind of sockets under test.
 pub(super) enum Backend {
     Std(Arc<dyn crate::Runtime>),
-    /// The sockets that `Std` has on systems without the event loop.
-    Blocking(Arc<dyn crate::Runtime>),
-    #[cfg(target_os = "linux")]
-    Polled(super::super::socket::NodeNetwork),
+    /// The sockets of `Std`, on an event loop that also runs the test.
+    Shared(crate::runtime::event_loop::EventLoop),
     #[cfg(feature = "tokio")]
     Tokio(Arc<crate::runtime::TokioRuntime>),
 }
@@ -37,10 +34,6 @@ pub(super) mod backend {
 
     pub(in super::super) fn std() -> Backend {
         Backend::Std(Arc::new(ThreadRuntime::new()))
-    }
-
-    pub(in super::super) fn blocking() -> Backend {
-        Backend::Blocking(Arc::new(ThreadRuntime::new()))
     }
 
     #[cfg(feature = "tokio")]
@@ -69,26 +62,19 @@ macro_rules! of_any {
     };
 }
 
-fn on(
-    network: impl Network,
-    options: TcpOptions,
-    runtime: &Arc<dyn crate::Runtime>,
-) -> AnyTransport {
-    let runtime = Arc::clone(runtime);
-    AnyTransport::Std(
-        crate::transport::TcpTransport::create_on(network, options, None, runtime).unwrap(),
-    )
-}
-
 impl Backend {
     fn bind(&self, options: TcpOptions) -> AnyTransport {
         match self {
             Backend::Std(runtime) => AnyTransport::Std(
                 crate::transport::TcpTransport::bind(options, Arc::clone(runtime)).unwrap(),
             ),
-            Backend::Blocking(runtime) => on(ThreadNetwork(Arc::clone(runtime)), options, runtime),
-            #[cfg(target_os = "linux")]
-            Backend::Polled(network) => on(network.clone(), options, &network.runtime()),
+            Backend::Shared(event_loop) => {
+                let network = Network::on_loop(event_loop.clone());
+                let runtime = Arc::new(event_loop.clone());
+                let transport =
+                    crate::transport::TcpTransport::create(network, options, None, runtime);
+                AnyTransport::Std(transport.unwrap())
+            }
             #[cfg(feature = "tokio")]
             Backend::Tokio(runtime) => AnyTransport::Tokio(
                 crate::transport::TokioTransport::bind(options, Arc::clone(runtime)).unwrap(),
@@ -103,11 +89,10 @@ impl Backend {
         limits: TcpLimits,
     ) -> Arc<dyn Connector> {
         match self {
-            Backend::Std(runtime) | Backend::Blocking(runtime) => {
+            Backend::Std(runtime) => {
                 crate::transport::TcpConnector::new(nodes, cluster, limits, Arc::clone(runtime))
             }
-            #[cfg(target_os = "linux")]
-            Backend::Polled(_) => backend::std().connector(nodes, cluster, limits),
+            Backend::Shared(_) => backend::std().connector(nodes, cluster, limits),
             #[cfg(feature = "tokio")]
             Backend::Tokio(runtime) => {
                 crate::transport::TokioConnector::new(nodes, cluster, limits, Arc::clone(runtime))

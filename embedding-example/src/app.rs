@@ -1,0 +1,144 @@
+//! The application: its command line, its routes, its start and its clean shutdown.
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::routing::{get, post};
+use axum::serve::ListenerExt;
+use raft_rsm::storage::RedbStorage;
+use raft_rsm::transport::Streams;
+use raft_rsm::{Cluster, NodeId, Raft, ServeOptions, StopReason, with_causes};
+use raft_service::{Failure, OperatorCommand};
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+
+use crate::counter::Counter;
+
+/// How long a shutdown waits for open connections. It is longer than the time limit of a request.
+const DRAIN_MAX: Duration = Duration::from_secs(11);
+
+/// A replicated counter with one port for its routes and for Raft
+#[derive(clap::Parser)]
+enum Command {
+    /// Run a node until a signal stops it
+    Serve(ServeArgs),
+    #[command(flatten)]
+    Operator(OperatorCommand),
+}
+
+#[derive(clap::Args)]
+struct ServeArgs {
+    /// The id of this node
+    #[arg(long)]
+    id: u64,
+    /// The nodes and their addresses: ID=URL,ID=URL,...
+    #[arg(long, value_parser = cluster)]
+    cluster: Cluster,
+    /// The data directory, which must exist
+    #[arg(long, value_name = "DIR")]
+    data: PathBuf,
+    /// The port of the application
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: String,
+    /// Keep the log in a redb database
+    #[arg(long)]
+    redb: bool,
+}
+
+fn cluster(text: &str) -> Result<Cluster, Box<dyn Error + Send + Sync>> {
+    let mut members = Vec::new();
+    for member in text.split(',') {
+        let (id, url) = member.split_once('=').ok_or("expected ID=URL,ID=URL,...")?;
+        members.push((NodeId(id.parse()?), url));
+    }
+    Ok(Cluster::new(members)?)
+}
+
+/// Runs the command line. `raft_route` must pass its connections to `streams`.
+pub async fn main(streams: Streams, raft_route: Router) -> ExitCode {
+    raft_service::use_streams(streams.clone());
+    let outcome = match raft_service::parse(std::env::args_os()) {
+        Ok(Command::Serve(args)) => {
+            let served = serve(args, streams, raft_route).await;
+            served.map_err(|error| Failure::environment(with_causes(&*error)))
+        }
+        Ok(Command::Operator(command)) => command.run().await,
+        Err(code) => return code,
+    };
+    outcome.map_or_else(Failure::report, |()| ExitCode::SUCCESS)
+}
+
+async fn serve(
+    args: ServeArgs,
+    streams: Streams,
+    raft_route: Router,
+) -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+    let signal = stop_signal()?;
+    let listener = TcpListener::bind(&args.listen).await;
+    let listener =
+        listener.map_err(|error| format!("cannot listen on {}: {error}", args.listen))?;
+    let mut options = ServeOptions::auto(&args.cluster, NodeId(args.id), args.data)
+        .tokio(Handle::current())
+        .streams(streams);
+    if args.redb {
+        options = options.own_storage(RedbStorage::factory());
+    }
+    let raft = options.serve(Counter::default()).await?;
+    println!("ready: node {} listens on {}", args.id, args.listen);
+
+    let routes = Router::new().route("/add/{key}", post(add)).route("/count", get(count));
+    let routes = routes.with_state(raft.clone()).merge(raft_route);
+    // Without this, each small packet of Raft would wait for the acknowledgement of the one before.
+    let listener = listener.tap_io(|socket| drop(socket.set_nodelay(true)));
+    let (stop, stopping) = tokio::sync::oneshot::channel::<()>();
+    let server =
+        axum::serve(listener, routes).with_graceful_shutdown(async { drop(stopping.await) });
+    let server = tokio::spawn(server.into_future());
+    tokio::select! {
+        () = signal => {}
+        _ = raft.stopped() => {}
+    }
+
+    // The requests in progress still need the replica, so it stops last. Its streams stay open meanwhile.
+    drop(stop);
+    let _ = tokio::time::timeout(DRAIN_MAX, server).await;
+    raft.shutdown().await;
+    let reason = raft.stopped().await;
+    if reason == StopReason::Shutdown { Ok(()) } else { Err(reason.into()) }
+}
+
+/// Adds one. A client that gets no answer repeats the request with the same key, at any node.
+async fn add(State(raft): State<Raft<Counter>>, Path(key): Path<String>) -> (StatusCode, String) {
+    respond(raft.forwarding().propose_once(key.as_bytes(), 1).await)
+}
+
+async fn count(State(raft): State<Raft<Counter>>) -> (StatusCode, String) {
+    respond(raft.query(()).await)
+}
+
+fn respond(result: Result<u64, impl Error>) -> (StatusCode, String) {
+    match result {
+        Ok(count) => (StatusCode::OK, format!("{count}\n")),
+        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")),
+    }
+}
+
+/// Returns a future that completes at SIGTERM or Ctrl-C.
+fn stop_signal() -> std::io::Result<impl Future<Output = ()>> {
+    #[cfg(unix)]
+    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+    #[cfg(windows)]
+    let mut terminate = tokio::signal::windows::ctrl_shutdown()?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = tokio::signal::ctrl_c() => {}
+        }
+    })
+}

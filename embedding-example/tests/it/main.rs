@@ -1,0 +1,8 @@
+//! Integration tests.
+#![allow(clippy::expect_used, clippy::unwrap_used, reason = "a test fails by a panic")]
+
+mod guide;
+#[cfg(unix)]
+mod processes;
+mod recipes;
+mod streams;

@@ -1,0 +1,211 @@
+//! Real processes go through the life of a cluster, while clients count.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::thread;
+use std::time::Duration;
+
+use test_support::nginx::Nginx;
+use test_support::{Process, Ran, TIME_LIMIT, eventually, free_address};
+
+const AXUM: &str = env!("CARGO_BIN_EXE_axum-counter");
+
+struct Site {
+    program: &'static str,
+    options: &'static [&'static str],
+    /// The ports of the nodes 1 to 4, and the addresses at which Raft reaches them.
+    ports: Vec<String>,
+    urls: Vec<String>,
+    nodes: BTreeMap<usize, Process>,
+    dir: tempfile::TempDir,
+}
+
+impl Site {
+    fn new(program: &'static str, path: &str, options: &'static [&'static str]) -> Site {
+        let ports: Vec<_> = (0..4).map(|_| free_address()).collect();
+        let urls = ports.iter().map(|port| format!("http://{port}{path}")).collect();
+        let dir = tempfile::tempdir().unwrap();
+        Site { program, options, ports, urls, nodes: BTreeMap::new(), dir }
+    }
+
+    fn list(&self, count: usize) -> String {
+        let members = (1..=count).map(|id| format!("{id}={}", self.urls[id - 1]));
+        members.collect::<Vec<_>>().join(",")
+    }
+
+    fn data(&self, id: usize) -> PathBuf {
+        self.dir.path().join(id.to_string())
+    }
+
+    fn start(&mut self, id: usize) {
+        fs::create_dir_all(self.data(id)).unwrap();
+        let mut command = Command::new(self.program);
+        command.args(["serve", "--id", &id.to_string(), "--cluster", &self.list(id.max(3))]);
+        command.args(["--listen", &self.ports[id - 1]]).args(self.options);
+        let node = Process::start(command.arg("--data").arg(self.data(id)));
+        assert!(node.line(0).starts_with("ready"));
+        self.nodes.insert(id, node);
+    }
+
+    fn wipe(&mut self, id: usize) {
+        self.nodes.remove(&id);
+        fs::remove_dir_all(self.data(id)).unwrap();
+    }
+
+    fn run(&self, args: &str) -> Ran {
+        let mut command = Command::new(self.program);
+        Ran::of(command.args(args.split(' ')).current_dir(self.dir.path()))
+    }
+
+    /// Runs an operator's command. It may fail while the cluster elects a leader.
+    fn operate(&self, count: usize, args: &str) {
+        let args = format!("{args} --cluster {}", self.list(count));
+        eventually(&args, || (self.run(&args).code == Some(0)).then_some(()));
+    }
+
+    fn count_at(&self, id: usize) -> u64 {
+        eventually("the count", || request(&self.ports[id - 1], "GET /count").ok()?.ok())
+    }
+}
+
+/// The outer error means that there is no response. The inner one is the response of a failed request.
+fn request(port: &str, line: &str) -> io::Result<Result<u64, String>> {
+    let mut socket = TcpStream::connect(port)?;
+    socket.set_read_timeout(Some(TIME_LIMIT))?;
+    let head = format!("{line} HTTP/1.1\r\nHost: {port}\r\nConnection: close\r\n\r\n");
+    socket.write_all(head.as_bytes())?;
+    let mut response = String::new();
+    socket.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+    Ok(body.trim().parse().ok().filter(|_| head.contains(" 200 ")).ok_or(response))
+}
+
+/// Clients that repeat each request at the next node, until it is acknowledged.
+#[derive(Default)]
+struct Load {
+    begun: AtomicU64,
+    acknowledged: AtomicU64,
+    must_stop: AtomicBool,
+}
+
+impl Load {
+    /// Runs `work` under load. Returns the number of all acknowledged keys.
+    fn during(&self, ports: &[String], work: impl FnOnce()) -> u64 {
+        struct Stop<'l>(&'l AtomicBool);
+        impl Drop for Stop<'_> {
+            fn drop(&mut self) {
+                self.0.store(true, Relaxed);
+            }
+        }
+        self.must_stop.store(false, Relaxed);
+        thread::scope(|scope| {
+            let _stop = Stop(&self.must_stop);
+            (0..3).for_each(|_| drop(scope.spawn(|| self.run_client(ports))));
+            work();
+        });
+        self.acknowledged.load(Relaxed)
+    }
+
+    fn run_client(&self, ports: &[String]) {
+        let mut ports = ports.iter().cycle();
+        while !self.must_stop.load(Relaxed) {
+            let line = format!("POST /add/{}", self.begun.fetch_add(1, Relaxed));
+            eventually("an acknowledgement", || request(ports.next()?, &line).ok()?.ok());
+            self.acknowledged.fetch_add(1, Relaxed);
+            thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    fn goes_on(&self) {
+        let goal = self.acknowledged.load(Relaxed) + 20;
+        eventually("more commands", || (self.acknowledged.load(Relaxed) >= goal).then_some(()));
+    }
+}
+
+fn survives_its_life(mut site: Site) {
+    (1..=3).for_each(|id| site.start(id));
+    let (load, ports) = (Load::default(), site.ports.clone());
+    let count = load.during(&ports, || {
+        load.goes_on();
+        site.operate(3, "transfer --to 1");
+        site.nodes.remove(&1);
+        load.goes_on();
+        site.start(1);
+
+        site.operate(3, "snapshot");
+        site.wipe(2);
+        load.goes_on();
+        site.start(2);
+        site.nodes[&2].hears(|line| line.find("takes part in the cluster"));
+
+        site.start(4);
+        site.operate(4, "add --id 4");
+        site.operate(4, "leave --id 3");
+        site.wipe(3);
+        // Only the wiped and the added node are left to form a majority.
+        site.nodes.remove(&1);
+        load.goes_on();
+    });
+    assert_eq!([2, 4].map(|id| site.count_at(id)), [count; 2]);
+
+    site.operate(4, "backup --to backup");
+    [1, 2, 4].into_iter().for_each(|id| site.wipe(id));
+    site.run(&format!("restore --from backup --data 1 --members {}", site.list(1))).ok();
+    (1..=3).for_each(|id| site.start(id));
+    site.operate(3, "add --all");
+    assert_eq!(site.count_at(3), count);
+    let count = load.during(&ports, || {
+        site.nodes.remove(&1);
+        load.goes_on();
+    });
+    assert_eq!(site.count_at(2), count);
+}
+
+#[test]
+fn axum_cluster_on_redb_loses_and_doubles_no_command() {
+    survives_its_life(Site::new(AXUM, "/raft", &["--redb"]));
+}
+
+#[test]
+fn axum_cluster_behind_nginx_loses_and_doubles_no_command() {
+    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/embedding.md");
+    let guide = fs::read_to_string(guide).unwrap();
+    let (_, rest) = guide.split_once("```nginx\n").unwrap();
+    let (configuration, _) = rest.split_once("```").unwrap();
+    let mut site = Site::new(AXUM, "/raft", &[]);
+    let start = |port: &String| Nginx::start(&configuration.replace("127.0.0.1:8101", port));
+    let Some(proxies) = site.ports.iter().map(start).collect::<Option<Vec<_>>>() else { return };
+    site.urls = proxies.iter().map(|proxy| format!("http://{}/raft", proxy.address)).collect();
+    survives_its_life(site);
+}
+
+#[cfg(feature = "tonic")]
+#[test]
+fn tonic_cluster_loses_and_doubles_no_command() {
+    survives_its_life(Site::new(env!("CARGO_BIN_EXE_tonic-counter"), "", &[]));
+}
+
+/// A request that waits for a majority is in progress when the signal comes.
+#[test]
+fn shutdown_completes_the_requests_in_progress() {
+    let mut site = Site::new(AXUM, "/raft", &[]);
+    (1..=3).for_each(|id| site.start(id));
+    site.operate(3, "transfer --to 1");
+    let port = site.ports[0].clone();
+    eventually("a first command", || request(&port, "POST /add/first").ok()?.ok());
+    [2, 3].into_iter().for_each(|id| site.nodes[&id].signal("STOP"));
+    let log = || fs::read(site.data(1).join("log/00000000000000000001.log")).unwrap();
+    let in_progress = thread::spawn(move || request(&port, "POST /add/in-progress"));
+    eventually("the entry", || log().windows(11).position(|bytes| bytes == b"in-progress"));
+    site.nodes[&1].signal("TERM");
+    eventually("the closed port", || TcpStream::connect(&site.ports[0]).err());
+    [2, 3].into_iter().for_each(|id| site.nodes[&id].signal("CONT"));
+    assert_eq!(in_progress.join().unwrap().unwrap(), Ok(2));
+    assert_eq!(site.nodes.get_mut(&1).unwrap().wait(), 0);
+    assert_eq!(site.count_at(2), 2);
+}

@@ -1,0 +1,123 @@
+//! The recipes of the guide.
+
+use std::io::{self, Read};
+
+use raft_rsm::{Context, NodeId, ServeOptions, SnapshotView, StateMachine, block_on};
+use serde::de::{DeserializeOwned, Error as _};
+use serde::ser::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use tokio::runtime::Handle;
+
+/// Stores a value as JSON text, for types that need a self-describing format.
+#[derive(Clone, Debug, PartialEq)]
+struct Json<T>(T);
+
+impl<T: Serialize> Serialize for Json<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serde_json::to_string(&self.0).map_err(S::Error::custom)?.serialize(serializer)
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        serde_json::from_str(&text).map(Json).map_err(D::Error::custom)
+    }
+}
+
+/// Stores a message of prost as its bytes.
+#[cfg(feature = "tonic")]
+#[derive(Clone, Debug, PartialEq)]
+struct Proto<T>(T);
+
+#[cfg(feature = "tonic")]
+mod proto {
+    use super::*;
+
+    impl<T: prost::Message> Serialize for Proto<T> {
+        fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            self.0.encode_to_vec().serialize(serializer)
+        }
+    }
+
+    impl<'de, T: prost::Message + Default> Deserialize<'de> for Proto<T> {
+        fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            T::decode(&*Vec::deserialize(deserializer)?).map(Proto).map_err(D::Error::custom)
+        }
+    }
+
+    #[derive(Clone, PartialEq, prost::Message)]
+    struct Put {
+        #[prost(string, tag = "1")]
+        key: String,
+    }
+
+    #[test]
+    fn prost_message_is_a_command() {
+        let command = Proto(Put { key: "a".to_owned() });
+        assert_eq!(round_trip(command.clone()), command);
+    }
+}
+
+/// Responds with the command, after async work.
+struct Echo<C> {
+    runtime: Handle,
+    command: std::marker::PhantomData<fn(C)>,
+}
+
+impl<C> Echo<C> {
+    async fn store(&mut self, command: C) -> C {
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+        command
+    }
+}
+
+impl<C: Serialize + DeserializeOwned + Send + Sync + 'static> StateMachine for Echo<C> {
+    type Command = C;
+    type Response = C;
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: &Context, command: Self::Command) -> Self::Response {
+        let runtime = self.runtime.clone();
+        runtime.block_on(self.store(command))
+    }
+
+    fn query(&self, (): ()) {}
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Returns the response of a node on tokio.
+fn round_trip<C: Serialize + DeserializeOwned + Send + Sync + 'static>(command: C) -> C {
+    let tokio = tokio::runtime::Runtime::new().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = test_support::free_members(1).parse().unwrap();
+    let machine = Echo { runtime: tokio.handle().clone(), command: std::marker::PhantomData };
+    let options = ServeOptions::auto(&cluster, NodeId(1), dir.path()).tokio(tokio.handle().clone());
+    let raft = block_on(options.serve(machine)).unwrap();
+    test_support::eventually("a leader", || raft.leadership());
+    let response = block_on(raft.propose(command)).unwrap();
+    block_on(raft.shutdown());
+    response
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Untagged {
+    Number(u64),
+    Text(String),
+}
+
+#[test]
+fn untagged_enum_is_a_command_with_async_apply() {
+    for command in [Untagged::Number(7), Untagged::Text("7".to_owned())].map(Json) {
+        assert_eq!(round_trip(command.clone()), command);
+    }
+}

@@ -1,0 +1,235 @@
+//! The start that [`crate::ServeOptions`] describes: opens the storage and the connections of a node, and
+//! launches its replica.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{Either, select};
+use futures::lock::Mutex;
+use futures::{FutureExt, TryFutureExt};
+use tracing::Instrument;
+
+use super::sockets::{Prepared, retry_while_held};
+use crate::identity::node_span;
+use crate::replica::raft::Starting;
+use crate::storage::fs::StdFileSystem;
+use crate::storage::own::{OWNER, OwnStorage};
+use crate::storage::{
+    Env, FileStorage, FileStorageOptions, IDENTITY, StorageError, StorageFactory, is_unused,
+};
+use crate::transport::TransportFactory;
+use crate::{
+    Automatic, Begin, Identity, Options, Raft, ServeError, StartError, StateMachine, Storage,
+    with_causes,
+};
+
+/// An automatic start waits at least this long for an answer, even with a short election timeout.
+const PATIENCE_MIN: Duration = Duration::from_secs(1);
+
+/// The shortest pause before a start tries again on a full disk.
+const OPEN_AGAIN: Duration = Duration::from_millis(500);
+
+/// Begins [`crate::Status::waits_for`] while the disk is too full for a start.
+const ROOM: &str = "room on the disk";
+
+pub(super) struct Start {
+    /// `None` means an automatic start.
+    pub(super) begin: Option<Begin>,
+    pub(super) options: Options,
+    pub(super) storage: FileStorageOptions,
+    pub(super) own_storage: Option<Arc<dyn StorageFactory>>,
+    pub(super) connections: Prepared,
+}
+
+enum Opened {
+    Files(Arc<FileStorage>),
+    Own(Arc<OwnStorage>),
+}
+
+impl Opened {
+    fn identity(&self) -> Identity {
+        match self {
+            Opened::Files(storage) => storage.identity(),
+            Opened::Own(storage) => storage.identity(),
+        }
+    }
+}
+
+impl Start {
+    /// Returns when the replica runs or begins to wait.
+    pub(super) async fn run<M: StateMachine>(self, machine: M) -> Result<Raft<M>, ServeError> {
+        let runtime = Arc::clone(&self.connections.runtime);
+        let mut starting = Starting::new(self.options.clone(), &machine, &runtime)?;
+        if self.begin.is_none() {
+            let has_state = machine.saved_bookmark().is_some_and(|saved| !saved.is_empty());
+            self.check_automatic(&starting, has_state)?;
+        }
+        self.check_connector().await?;
+        starting.set_tls(self.connections.sockets.tls.as_ref().map(|tls| tls.status()));
+        let raft = starting.raft.clone();
+        let node = self.storage.node;
+        let start = async move {
+            let started = self.launch(&mut starting, machine).await;
+            started.inspect_err(|error| starting.fail(with_causes(error)))
+        };
+        match select(start.instrument(node_span(node)).boxed(), pin!(raft.begins_to_wait())).await {
+            Either::Left((started, _)) => started?,
+            // The start continues in the background. If it fails, the `Raft` handle reports the error.
+            Either::Right(((), rest)) => {
+                let rest = rest.inspect_err(move |error| {
+                    tracing::error!(%node, error = with_causes(error), "the start has failed");
+                });
+                runtime.spawn("start", rest.map(drop).boxed());
+            }
+        }
+        Ok(raft)
+    }
+
+    /// Finds the errors that an automatic start would otherwise report only after its wait. `has_state`
+    /// tells whether the machine has opened a database with a state.
+    fn check_automatic<M: StateMachine>(
+        &self,
+        starting: &Starting<M>,
+        has_state: bool,
+    ) -> Result<(), StartError> {
+        let sockets = &self.connections.sockets;
+        let has_frames = sockets.own_transport.is_none();
+        starting.check_options(has_frames.then_some(sockets.limits.frame_bytes_max))?;
+        if has_state && is_unused(&self.storage.dir) {
+            let problem = "the database has a state, but the data directory is empty; check the \
+                path and the mount; if the directory is lost, move the database away";
+            return Err(StartError::Database { problem: problem.to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Fails if the user's connector cannot tell which node runs at an address. The start would then
+    /// never find its cluster.
+    async fn check_connector(&self) -> Result<(), ServeError> {
+        let (feature, instead) = match (self.begin, self.storage.cluster) {
+            (None, _) => ("auto", "start the node with a `Begin`"),
+            (Some(Begin::Join), None) => ("join", "set the id of the cluster"),
+            _ => return Ok(()),
+        };
+        let sockets = &self.connections.sockets;
+        let (Some(factory), Some(address)) = (&sockets.own_transport, sockets.own_address()) else {
+            return Ok(());
+        };
+        let found = factory.connector(None).identify(&address, Duration::ZERO).await;
+        if found.is_err_and(|error| error.is_not_implemented()) {
+            let problem = format!("implement `Connector::identify`, or {instead}");
+            return Err(ServeError::Unsupported { feature, problem });
+        }
+        Ok(())
+    }
+
+    async fn launch<M: StateMachine>(
+        self,
+        starting: &mut Starting<M>,
+        machine: M,
+    ) -> Result<(), ServeError> {
+        let Prepared { sockets, runtime, .. } = &self.connections;
+        let raft = starting.raft.clone();
+        let automatic = Automatic {
+            cluster: sockets.cluster.clone(),
+            address: sockets.own_address(),
+            patience: self.options.core.election_timeout.saturating_mul(2).max(PATIENCE_MIN),
+            ports: Arc::new(self.connections.clone()),
+            runtime: Arc::clone(runtime),
+        };
+        let waits_for = |text| raft.set_waits_for(Some(text));
+        let machine = Mutex::new(Some(machine));
+        let opened = async {
+            let storage = self.open_with_room(&machine, &automatic, &waits_for).await?;
+            Ok::<_, ServeError>((self.connections.bind(storage.identity()).await?, storage))
+        };
+        let Some(opened) = starting.refuse_during(opened).await else { return Ok(()) };
+        let ((transport, address), storage) = opened?;
+        let identity = storage.identity();
+        tracing::info!(node = %identity.node, cluster = %identity.cluster, incarnation = %identity.incarnation, "starting");
+        starting.listens_on(address, identity.cluster);
+        let storage: Arc<dyn Storage> = match storage {
+            Opened::Files(storage) => storage,
+            Opened::Own(storage) => starting.use_own_storage(storage),
+        };
+        let others = Some(self.connections.connector(Some(identity.cluster)));
+        let machine = machine.into_inner().ok_or(StorageError::Stopped)?;
+        starting.launch(machine, storage, transport, Arc::clone(runtime), others).await?;
+        let has_waited_for_room =
+            raft.status().waits_for.is_some_and(|text| text.starts_with(ROOM));
+        if self.begin.is_some() || has_waited_for_room {
+            raft.set_waits_for(None);
+        }
+        if self.begin.is_none() {
+            automatic.keep_place(raft, identity);
+        }
+        Ok(())
+    }
+
+    /// Opens or creates the data directory, and waits while the disk has no room for that.
+    async fn open_with_room<M: StateMachine>(
+        &self,
+        machine: &Mutex<Option<M>>,
+        automatic: &Automatic,
+        waits_for: &(dyn Fn(String) + Sync),
+    ) -> Result<Opened, ServeError> {
+        let runtime = &*self.connections.runtime;
+        let mut begin = self.begin;
+        let is_locked =
+            |error: &_| matches!(error, ServeError::Storage(StorageError::InUse { .. }));
+        loop {
+            let began_at = runtime.now();
+            let open = || self.open(begin, machine, automatic, waits_for);
+            match retry_while_held(runtime, is_locked, open).await {
+                Err(ServeError::Storage(error)) if error.is_full() => {
+                    // The remedy after the semicolon is for a start that has failed.
+                    let text = with_causes(&error);
+                    let problem = text.split("; ").next().unwrap_or(&text);
+                    waits_for(format!("{ROOM} ({problem}); free some space"));
+                }
+                opened => return opened,
+            }
+            // A first start may have completed the directory before it found the disk full.
+            if [IDENTITY, OWNER].iter().any(|name| self.storage.dir.join(name).exists()) {
+                begin = begin.map(|_| Begin::Again);
+            }
+            // An attempt reads all data, so a long attempt is followed by a long pause.
+            runtime.sleep(OPEN_AGAIN.max(runtime.now().saturating_sub(began_at))).await;
+        }
+    }
+
+    async fn open<M: StateMachine>(
+        &self,
+        begin: Option<Begin>,
+        machine: &Mutex<Option<M>>,
+        automatic: &Automatic,
+        waits_for: &(dyn Fn(String) + Sync),
+    ) -> Result<Opened, ServeError> {
+        match begin {
+            None => self.connections.wait_for_own_name(waits_for).await,
+            Some(Begin::Again) => {}
+            // If the node created its data directory and then failed to listen, the next attempt would
+            // need another `Begin`.
+            Some(Begin::Anew | Begin::Join) => self.connections.check_port()?,
+        }
+        let runtime = Arc::clone(&self.connections.runtime);
+        let env = Env::new(self.storage.clone(), Arc::new(StdFileSystem), runtime);
+        let machine = &mut *machine.lock().await;
+        if let Some(factory) = self.own_storage.clone() {
+            let opened =
+                super::own_storage::open(begin, env, factory, machine, automatic, waits_for);
+            return opened.await.map(Arc::new).map(Opened::Own);
+        }
+        let Env { options, fs, runtime, .. } = env;
+        if begin.is_none()
+            && let Some(new) = automatic.create(options.clone(), Arc::clone(&fs), waits_for).await?
+        {
+            return Ok(Opened::Files(Arc::new(new)));
+        }
+        let begin = begin.unwrap_or(Begin::Again);
+        let others = self.connections.connector(None);
+        let opened = begin.storage_for(machine, &automatic.cluster, options, &*others, fs, runtime);
+        opened.await.map(Arc::new).map(Opened::Files).map_err(|error| begin.explain(error))
+    }
+}

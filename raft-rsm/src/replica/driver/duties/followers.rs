@@ -1,0 +1,191 @@
+//! Knows when each follower has last answered the leader, and which followers are silent.
+//!
+//! Only answers to heartbeats count, and the beats of hosts. So a write costs nothing here.
+
+use std::time::Duration;
+
+use raft_core::{Incarnation, NodeId, PeerStatus, Term};
+
+use super::NEVER;
+use crate::replica::driver::state::State;
+use crate::status::{FollowerStatus, has_member};
+
+#[derive(Default)]
+pub(crate) struct Followers {
+    /// The term in which this node leads. `None` while it does not lead.
+    leads_in: Option<Term>,
+    /// The other members, sorted by id.
+    watched: Vec<Watched>,
+    /// The list is compared with the clock and the configuration at this time at the earliest.
+    check_at: Duration,
+    /// When the first follower that is not in contact becomes silent.
+    deadline: Duration,
+    /// The value of [`crate::Status::silent`].
+    pub(crate) silent: Vec<NodeId>,
+}
+
+struct Watched {
+    id: NodeId,
+    /// The time of its last answer, or else of the first moment at which it could have answered.
+    heard_at: Duration,
+    has_answered: bool,
+    /// Whether it has answered since its connection has last closed. A sleeping leader has no rounds,
+    /// so it needs a timer for each follower that has not.
+    is_in_contact: bool,
+}
+
+/// A follower is silent after this time without an answer.
+fn silence_max(state: &State) -> Duration {
+    state.election_timeout().saturating_mul(2)
+}
+
+impl Followers {
+    /// Records the response to a heartbeat. That of a node which has lost its disk does not count.
+    pub(crate) fn answered(&mut self, from: NodeId, incarnation: Incarnation, state: &State) {
+        if has_member(state.node.configuration(), from, incarnation) {
+            self.heard(from, state.now);
+        }
+    }
+
+    pub(crate) fn heard(&mut self, from: NodeId, at: Duration) {
+        let Some(watched) = self.watched.iter_mut().find(|it| it.id == from) else { return };
+        if at < watched.heard_at {
+            return;
+        }
+        if !watched.is_in_contact || self.silent.contains(&from) {
+            self.check_at = Duration::ZERO;
+        }
+        *watched = Watched { id: from, heard_at: at, has_answered: true, is_in_contact: true };
+    }
+
+    pub(crate) fn disconnected(&mut self, peer: NodeId) {
+        if let Some(watched) = self.watched.iter_mut().find(|it| it.id == peer) {
+            watched.is_in_contact = false;
+        }
+        self.check_at = Duration::ZERO;
+    }
+
+    pub(super) fn run(&mut self, state: &State) -> Duration {
+        let leads_in = state.leads().then(|| state.node.term());
+        if leads_in != self.leads_in {
+            *self = Followers { leads_in, ..Followers::default() };
+        }
+        if leads_in.is_none() {
+            return NEVER;
+        }
+        if state.now >= self.check_at.min(self.deadline) || state.node.configuration().is_joint() {
+            self.check(state);
+        }
+        self.deadline
+    }
+
+    fn check(&mut self, state: &State) {
+        self.check_at = state.after(state.options.core.heartbeat_interval);
+        self.follow_members(state);
+        self.silent.clear();
+        self.deadline = NEVER;
+        for watched in &self.watched {
+            let silent_at = watched.heard_at.saturating_add(silence_max(state));
+            if silent_at <= state.now {
+                self.silent.push(watched.id);
+            } else if !watched.is_in_contact {
+                self.deadline = self.deadline.min(silent_at);
+            }
+        }
+    }
+
+    fn follow_members(&mut self, state: &State) {
+        self.watched.retain(|watched| state.is_member(watched.id));
+        let members = state.node.configuration();
+        let all = members.voters().iter().chain(members.outgoing()).chain(members.learners());
+        for id in all.map(|member| member.id).filter(|id| *id != state.node.id()) {
+            if let Err(at) = self.watched.binary_search_by_key(&id, |watched| watched.id) {
+                let new =
+                    Watched { id, heard_at: state.now, has_answered: false, is_in_contact: false };
+                self.watched.reserve_exact(1);
+                self.watched.insert(at, new);
+            }
+        }
+    }
+
+    /// Returns the result of [`crate::Raft::followers`].
+    pub(crate) fn report(&mut self, state: &State) -> Vec<FollowerStatus> {
+        self.check_at = Duration::ZERO;
+        self.run(state);
+        let status_of = |peer: PeerStatus| {
+            let watched = self.watched.iter().find(|watched| watched.id == peer.id)?;
+            let since_answer = state.now.saturating_sub(watched.heard_at);
+            Some(FollowerStatus {
+                id: peer.id,
+                matched: peer.matched,
+                since_answer: watched.has_answered.then_some(since_answer),
+                is_silent: self.silent.contains(&peer.id),
+            })
+        };
+        state.node.status().peers.into_iter().filter_map(status_of).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::driver::fixtures::*;
+
+    const TWO: NodeId = NodeId(2);
+    const THREE: NodeId = NodeId(3);
+
+    /// Returns a leader whose two followers have just answered.
+    fn in_contact() -> (State, Followers) {
+        let state = leader();
+        let mut followers = Followers::default();
+        assert_eq!(followers.run(&state), state.after(SECOND), "none has answered yet");
+        followers.answered(TWO, Incarnation(0), &state);
+        followers.answered(THREE, Incarnation(0), &state);
+        assert_eq!(followers.run(&state), NEVER);
+        (state, followers)
+    }
+
+    #[test]
+    fn follower_is_silent_from_two_timeouts_until_it_answers() {
+        let (mut state, mut followers) = in_contact();
+        state.now += SECOND - MS;
+        followers.answered(TWO, Incarnation(0), &state);
+        assert!(followers.report(&state).iter().all(|follower| !follower.is_silent));
+        state.now += MS;
+        let ages: Vec<_> = followers.report(&state).iter().map(|it| it.since_answer).collect();
+        assert_eq!(ages, [Some(MS), Some(SECOND)]);
+        assert_eq!(followers.silent, [THREE]);
+        followers.answered(THREE, Incarnation(0), &state);
+        followers.run(&state);
+        assert_eq!(followers.silent, []);
+    }
+
+    #[test]
+    fn other_incarnation_does_not_end_the_silence() {
+        let (mut state, mut followers) = in_contact();
+        state.now += SECOND;
+        followers.answered(TWO, Incarnation(9), &state);
+        followers.run(&state);
+        assert_eq!(followers.silent, [TWO, THREE]);
+    }
+
+    #[test]
+    fn closed_connection_sets_a_timer_for_a_sleeping_leader() {
+        let (mut state, mut followers) = in_contact();
+        followers.disconnected(THREE);
+        state.now = followers.run(&state);
+        followers.heard(TWO, state.now);
+        assert_eq!(followers.run(&state), NEVER);
+        assert_eq!(followers.silent, [THREE]);
+    }
+
+    #[test]
+    fn node_that_does_not_lead_reports_no_followers() {
+        let (mut state, mut followers) = in_contact();
+        state.now += SECOND;
+        followers.run(&state);
+        state.node = follower().node;
+        assert_eq!(followers.report(&state), []);
+        assert_eq!(followers.silent, []);
+    }
+}

@@ -1,0 +1,139 @@
+//! A backup is an ordinary data directory. This file writes one from a replica that keeps its data in another
+//! form: in the shared log of a host, or in a storage of the user. All its functions block.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use raft_core::{Entries, Entry, HardState, LogIndex, Write, WriteId};
+
+use super::backup::{IN_DATABASE, Source};
+use super::data_dir::{DataDir, LOG, Owner, SNAPSHOTS, create_dirs};
+use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
+use super::log_state::LogState;
+use super::snapshots::{self, ImageWriter};
+use super::wal::Wal;
+use super::{Env, FileStorageOptions, SnapshotReader, StorageError};
+use crate::codec::image::STUB_BYTES;
+
+/// Entries are copied in steps of about this size.
+pub(super) const STEP_BYTES: usize = 4 * 1024 * 1024;
+
+/// The beginning of the name of a folder in which a backup is prepared.
+pub(crate) const EXPORT: &str = "backup-";
+
+/// Returns whether [`export`] creates folders with this name.
+pub(super) fn is_export(name: &str) -> bool {
+    let number = name.strip_prefix(EXPORT);
+    number.is_some_and(|it| it.len() == 16 && it.bytes().all(|digit| digit.is_ascii_hexdigit()))
+}
+
+/// The data of a replica, which may change between any two calls.
+pub(super) trait Original {
+    /// Returns the path that errors name.
+    fn place(&self) -> PathBuf;
+
+    fn log(&self) -> Result<(Owner, LogState), StorageError>;
+
+    /// Reads like [`super::Storage::read`].
+    fn entries(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError>;
+
+    fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
+}
+
+/// Opens a copy of the replica, in a new folder within `parent`. Its files vanish with the result.
+pub(super) fn export(
+    original: &dyn Original,
+    env: &Env,
+    parent: &Path,
+) -> Result<Source, StorageError> {
+    let Env { fs, runtime, .. } = env;
+    for _ in 0..ATTEMPTS_MAX {
+        let dir = parent.join(format!("{EXPORT}{:016x}", runtime.random()));
+        create_dirs(&**fs, &dir)?;
+        let mut opened = write_copy(original, env, &dir)
+            .and_then(|is_whole| is_whole.then(|| Source::open(fs, &dir)).transpose());
+        match &mut opened {
+            // Windows may refuse to remove a folder with open files. After a crash, the next start
+            // removes it.
+            Ok(Some(source)) if cfg!(windows) => source.remove_on_drop(Arc::clone(fs)),
+            Ok(_) | Err(_) => fs.remove_all(&dir).map_err(StorageError::io("remove", &dir))?,
+        }
+        if let Some(source) = opened? {
+            return Ok(source);
+        }
+    }
+    Err(changes_too_fast(&original.place()))
+}
+
+/// Returns `false` if the replica has compacted or replaced entries in the meantime.
+pub(super) fn write_copy(
+    original: &dyn Original,
+    env: &Env,
+    dir: &Path,
+) -> Result<bool, StorageError> {
+    let Env { fs, runtime, .. } = env;
+    // In this order, the snapshot reaches at least to the start of the log.
+    let (owner, state) = original.log()?;
+    // A busy group on a large host compacts its short log faster than the files below are created.
+    let first =
+        original.entries(state.start.last.index.next(), state.terms.last().index, STEP_BYTES)?;
+    let image = original.image()?;
+    if image.as_ref().is_some_and(|image| image.len_bytes() == STUB_BYTES) {
+        return Err(StorageError::refused(&original.place(), IN_DATABASE));
+    }
+    let identity = owner.identity;
+    let mut is_whole = false;
+    DataDir::write_files(&**fs, dir, &owner, |dir| {
+        let mut empty = LogState::first_start(Default::default());
+        empty.reset(&state.start);
+        Wal::create(&**fs, &**runtime, &dir.join(LOG), &identity, &empty)?;
+        let options = FileStorageOptions::new(dir, identity.cluster, identity.node);
+        // The source keeps each file open.
+        let options =
+            FileStorageOptions { segment_bytes: u64::MAX, preallocate_bytes: 0, ..options };
+        let env = Env::new(options, Arc::clone(fs), Arc::clone(runtime));
+        is_whole = copy_entries(original, &state, first, &Wal::open(&env, dir, &owner, None)?)?;
+        image.filter(|_| is_whole).map_or(Ok(()), |image| copy_image(&env, image, dir))
+    })?;
+    Ok(is_whole)
+}
+
+fn copy_entries(
+    original: &dyn Original,
+    state: &LogState,
+    mut read: Option<Vec<Entry>>,
+    wal: &Wal,
+) -> Result<bool, StorageError> {
+    let write = |entries: Entries, hard_state: Option<HardState>| {
+        wal.write(&Write { id: WriteId(0), reset: None, compact: None, entries, hard_state })
+    };
+    let is_unchanged = |entries: &Vec<Entry>| {
+        !entries.is_empty() && entries.iter().all(|entry| state.terms.contains(entry.id))
+    };
+    while wal.last_index() < state.terms.last().index {
+        match read.filter(is_unchanged) {
+            Some(entries) => write(entries.into(), None)?,
+            None => return Ok(false),
+        }
+        read = original.entries(wal.last_index().next(), state.terms.last().index, STEP_BYTES)?;
+    }
+    write(Entries::new(), Some(state.hard_state)).map(|()| true)
+}
+
+fn copy_image(
+    env: &Env,
+    mut image: Box<dyn SnapshotReader>,
+    dir: &Path,
+) -> Result<(), StorageError> {
+    let path = dir.join(SNAPSHOTS).join(snapshots::name(image.meta().last));
+    let file = env.fs.create(&path).map_err(StorageError::io("create", &path))?;
+    let mut copy = ImageWriter::new(file, false);
+    io::copy(&mut image, &mut copy).map_err(StorageError::io("write", &path))?;
+    copy.finish(&path, image.meta())
+}

@@ -1,0 +1,284 @@
+//! Gives a [`Storage`] of the user the features that need a data directory: an automatic start, a
+//! [`crate::Database`] with its repair, and backups.
+//!
+//! ```text
+//! own-storage      the owner, in the format of the file `identity`
+//! own-storage.tmp  there while the storage of a new node is being created
+//! storage/         belongs to the user's storage
+//! state/           the files of a `Database`
+//! backup-NUMBER/   the copy that a client is fetching
+//! ```
+//!
+//! A node must never run with its old incarnation but without its votes or entries. So each step that
+//! replaces the user's data is recorded first, and the next start repeats an interrupted step:
+//!
+//! | step | recorded by | ends when |
+//! |---|---|---|
+//! | create the storage of a new node | `own-storage.tmp` without `own-storage` | the file is renamed |
+//! | import the directory of a `FileStorage` | its file `identity` | that file becomes `own-storage` |
+//! | discard the log after the loss of a database | the term of the repair in `own-storage` | the log has that term |
+//!
+//! `own/dir.rs` has these steps, and `own/import.rs` the import.
+
+mod dir;
+mod import;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+
+use async_trait::async_trait;
+use futures::executor::block_on;
+use raft_core::{
+    Configuration, Entry, EntryId, LogIndex, NodeId, Restored, SnapshotMeta, Term, Write,
+};
+
+pub(crate) use self::dir::Found;
+pub(crate) use self::dir::OWNER;
+use self::dir::OwnDir;
+use super::backup::Source;
+use super::data_dir::{Owner, check_belongs};
+use super::export::{self, Original};
+use super::log_state::LogState;
+use super::{
+    Env, FileStorageOptions, SnapshotReader, SnapshotWriter, StateFolder, Storage, StorageError,
+    file_check, has_stub, snapshots,
+};
+use crate::sync::lock;
+use crate::{ClusterId, Identity, Runtime};
+
+/// Opens and creates a [`Storage`] of your own, for [`crate::ServeOptions::own_storage`]. With the
+/// feature `redb`, `RedbStorage::factory` returns one.
+///
+/// Both methods get `folder`, which lies in the locked data directory and belongs to the storage. Keep
+/// the data there if you can, so that an operator can move or delete all data of a node at once.
+#[async_trait]
+pub trait StorageFactory: Send + Sync + 'static {
+    /// Opens the storage of `node`, and returns it with the identity that [`StorageFactory::create`] got.
+    /// Returns `None` if there is no storage yet.
+    ///
+    /// # Errors
+    /// The data cannot be read. Do not return `None` for damaged data.
+    async fn open(
+        &self,
+        folder: &Path,
+        node: NodeId,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<Option<(Identity, Arc<dyn Storage>)>, StorageError>;
+
+    /// Creates a storage, and makes it durable. Its [`Storage::load`] returns [`Restored::first_start`] of
+    /// `configuration`, with the incarnation in `identity`.
+    ///
+    /// `folder` is empty. If the storage keeps data of this node elsewhere, the call must replace that data.
+    /// It need not be atomic, because the node repeats it after a crash.
+    ///
+    /// # Errors
+    /// The data cannot be written.
+    async fn create(
+        &self,
+        folder: &Path,
+        identity: Identity,
+        configuration: Configuration,
+        runtime: Arc<dyn Runtime>,
+    ) -> Result<Arc<dyn Storage>, StorageError>;
+}
+
+/// A storage of the user, with its locked data directory.
+pub(crate) struct OwnStorage {
+    inner: Arc<dyn Storage>,
+    owner: Mutex<Owner>,
+    /// Whether an earlier check has seen files of a database.
+    has_database: Arc<AtomicBool>,
+    /// This must stay the last field, so that the lock is released after the storage is closed.
+    dir: OwnDir,
+}
+
+/// The snapshot is a stub, and the database does not reach it.
+pub(crate) struct Loss {
+    pub(crate) error: StorageError,
+    /// The last entry of the log.
+    pub(crate) last: EntryId,
+    pub(crate) members: Vec<(NodeId, String)>,
+    /// The first term after all terms in which the node voted or acknowledged entries.
+    unused_term: Term,
+}
+
+impl OwnStorage {
+    fn new(inner: Arc<dyn Storage>, owner: Owner, dir: OwnDir) -> OwnStorage {
+        OwnStorage { inner, owner: Mutex::new(owner), has_database: Arc::default(), dir }
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        lock(&self.owner).identity
+    }
+
+    fn path(&self) -> &Path {
+        &self.dir.env.options.dir
+    }
+
+    /// Fails if the data belongs to another cluster than `expected`.
+    pub(crate) fn check_cluster(&self, expected: Option<ClusterId>) -> Result<(), StorageError> {
+        let options = FileStorageOptions { cluster: expected, ..self.dir.env.options.clone() };
+        check_belongs(self.identity(), &options)
+    }
+
+    pub(crate) fn state_folder(&self) -> StateFolder {
+        let owner = lock(&self.owner);
+        let identities = [&owner.identity].into_iter().chain(&owner.former);
+        let folder = StateFolder::new(Arc::clone(&self.dir.env.fs), self.path());
+        folder.with_clusters(identities.map(|identity| identity.cluster).collect())
+    }
+
+    /// Checks whether a database that ends with the entry `database` can continue from this storage.
+    pub(crate) async fn find_loss(&self, database: LogIndex) -> Result<Option<Loss>, StorageError> {
+        let (restored, lost) = self.load_partial().await?;
+        let (state, snapshot) = LogState::of(restored);
+        let Some(snapshot) = snapshot.filter(|meta| meta.last.index > database) else {
+            return Ok(None);
+        };
+        let inner = Arc::clone(&self.inner);
+        if !self.dir.env.blocking("open storage", move |_| has_stub(&*inner)).await? {
+            return Ok(None);
+        }
+        let last = state.terms.last().max(snapshot.last).max(lost.unwrap_or_default());
+        let members = [&snapshot.configuration, state.configuration()];
+        let members = members.into_iter().flat_map(Configuration::members);
+        Ok(Some(Loss {
+            error: snapshots::lost_database(&self.state_folder().path),
+            last,
+            members: members.map(|member| (member.id, member.address.clone())).collect(),
+            unused_term: state.hard_state.term.max(last.term).next(),
+        }))
+    }
+
+    /// Replaces the storage by an empty one, so that the leader sends its state. Until then, the node
+    /// votes as if it had its old log: see `repair.rs`.
+    pub(crate) async fn discard_log(self, loss: &Loss) -> Result<OwnStorage, StorageError> {
+        let OwnStorage { inner, owner, dir, .. } = self;
+        let mut owner = lock(&owner).clone();
+        owner.lost = Some(loss.last);
+        owner.repair_term = Some(loss.unused_term);
+        dir.write_owner(owner.clone()).await?;
+        drop(inner);
+        dir.resume_repair(owner, loss.unused_term).await
+    }
+
+    /// Opens a copy of the node's data, in the format of a backup. This method blocks.
+    pub(crate) fn export(&self) -> Result<Source, StorageError> {
+        let env = &self.dir.env;
+        let image_bytes = self.image()?.map_or(0, |image| image.len_bytes());
+        let bytes = image_bytes.saturating_add(self.log_bytes());
+        if env.fs.available_bytes(self.path()).is_some_and(|room| room / 2 < bytes) {
+            let problem = format!(
+                "a backup needs room for twice its {bytes} bytes on the disk of the node; free some space"
+            );
+            return Err(StorageError::refused(self.path(), problem));
+        }
+        export::export(self, env, self.path())
+    }
+}
+
+impl Original for OwnStorage {
+    fn place(&self) -> PathBuf {
+        self.path().to_owned()
+    }
+
+    fn log(&self) -> Result<(Owner, LogState), StorageError> {
+        let owner = lock(&self.owner).clone();
+        Ok((owner, LogState::of(block_on(self.inner.load())?).0))
+    }
+
+    fn entries(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        if first > last { Ok(None) } else { block_on(self.inner.read(first, last, bytes_max)) }
+    }
+
+    fn image(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        self.inner.open_snapshot()
+    }
+}
+
+#[async_trait]
+impl Storage for OwnStorage {
+    async fn load(&self) -> Result<Restored, StorageError> {
+        match self.load_partial().await? {
+            (restored, None) => Ok(restored),
+            (_, Some(_)) => Err(StorageError::refused(self.path(), "its repair is not complete")),
+        }
+    }
+
+    async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
+        let (restored, lost) = self.inner.load_partial().await?;
+        let owner = lock(&self.owner);
+        if restored.incarnation != owner.identity.incarnation {
+            let problem = format!(
+                "`Storage::load` returns incarnation {}, but `StorageFactory` has created the storage \
+                 for incarnation {}; store the identity that `create` gets",
+                restored.incarnation, owner.identity.incarnation
+            );
+            return Err(StorageError::refused(self.path(), problem));
+        }
+        Ok((restored, lost.max(owner.lost)))
+    }
+
+    async fn write(&self, write: Write) -> Result<(), StorageError> {
+        let last = write.entries.last().map(|entry| entry.id);
+        let last = last.or(write.reset.as_ref().map(|snapshot| snapshot.last));
+        self.inner.write(write).await?;
+        let repaired = {
+            let owner = lock(&self.owner);
+            let is_repaired = owner.lost.is_some() && owner.lost <= last;
+            is_repaired.then(|| Owner { lost: None, ..owner.clone() })
+        };
+        if let Some(owner) = repaired {
+            self.dir.write_owner(owner.clone()).await?;
+            tracing::info!(node = %owner.identity.node, "the log is repaired");
+            *lock(&self.owner) = owner;
+        }
+        Ok(())
+    }
+
+    async fn read(
+        &self,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        self.inner.read(first, last, bytes_max).await
+    }
+
+    fn log_bytes(&self) -> u64 {
+        self.inner.log_bytes()
+    }
+
+    async fn room_bytes(&self) -> Option<u64> {
+        self.inner.room_bytes().await
+    }
+
+    async fn check(&self) -> Result<(), StorageError> {
+        let folder = self.state_folder();
+        let has_database = Arc::clone(&self.has_database);
+        let check = move |env: &Env| {
+            let path = env.options.dir.join(OWNER);
+            file_check::unchanged(&path, env.fs.len_bytes(&path).map(|_| true))?;
+            folder.check(&has_database)
+        };
+        match self.dir.env.blocking("check storage", check).await {
+            // The runtime has lost the work. That says nothing about the files.
+            Ok(()) | Err(StorageError::Stopped) => self.inner.check().await,
+            Err(error) => Err(error),
+        }
+    }
+
+    fn create_snapshot(&self, meta: SnapshotMeta) -> Result<Box<dyn SnapshotWriter>, StorageError> {
+        self.inner.create_snapshot(meta)
+    }
+
+    fn open_snapshot(&self) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        self.inner.open_snapshot()
+    }
+}

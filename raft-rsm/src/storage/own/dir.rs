@@ -1,0 +1,264 @@
+//! The data directory around a storage of the user, and the steps that create this storage.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use raft_core::{Configuration, Entries, HardState, Incarnation, Term, Write, WriteId};
+
+use super::super::data_dir::{
+    DAMAGED, IDENTITY, LOG, Owner, SNAPSHOTS, STATE, SYNC_MARKER, check_belongs, create_dirs,
+    read_identity, refuse_unknown, rename_durably, take_lock, write_owner,
+};
+use super::super::export::is_export;
+use super::super::file::first_write;
+use super::super::fs::Lock;
+use super::super::state_folder::remove_from;
+use super::super::{Env, Storage, StorageError, empty_dir, incomplete, reserve};
+use super::{OwnStorage, StorageFactory};
+use crate::Identity;
+
+pub(crate) const OWNER: &str = "own-storage";
+/// This file marks the storage as unfinished, so a later change of the owner needs another name.
+const OWNER_TEMPORARY: &str = "own-storage.tmp";
+const OWNER_CHANGED: &str = ".own-storage.new";
+const FOLDER: &str = "storage";
+
+const WITHOUT_DATA: &str = "the node has run here before, but its storage has no data; check the path \
+                            and the mount of the storage; if its data is lost, empty this directory too";
+
+/// The contents of a data directory.
+pub(crate) enum Found {
+    Empty(OwnDir),
+    Data(OwnStorage),
+}
+
+/// A locked data directory.
+pub(crate) struct OwnDir {
+    pub(super) env: Env,
+    factory: Arc<dyn StorageFactory>,
+    _lock: Box<dyn Lock>,
+}
+
+impl Found {
+    /// Locks the data directory, and completes an interrupted step. Only a first start creates the
+    /// directory, and only a later start imports one.
+    pub(crate) async fn open(
+        env: &Env,
+        factory: Arc<dyn StorageFactory>,
+        is_first_start: bool,
+    ) -> Result<Found, StorageError> {
+        let path = &env.options.dir;
+        let list = move |env: &Env| {
+            if is_first_start {
+                create_dirs(&*env.fs, &env.options.dir)?;
+            }
+            names(env)
+        };
+        if env.blocking("open storage", list).await?.iter().any(|name| name == IDENTITY) {
+            if is_first_start {
+                let problem = "it is a data directory already; restart the node with this data \
+                               (`Begin::Again`), or choose an empty directory";
+                return Err(StorageError::refused(path, problem));
+            }
+            super::import::import(env, &*factory).await?;
+        }
+        let Locked { lock, names, owner } = env.blocking("open storage", lock_and_read).await?;
+        let dir = OwnDir { env: env.clone(), factory, _lock: lock };
+        if let Some(owner) = owner.clone() {
+            check_belongs(owner.identity, &env.options)?;
+            if let Some(term) = owner.repair_term {
+                return dir.resume_repair(owner, term).await.map(Found::Data);
+            }
+        } else if names.iter().any(|name| name == OWNER_TEMPORARY) {
+            return Ok(Found::Empty(dir));
+        }
+        let runtime = Arc::clone(&env.runtime);
+        match (dir.factory.open(&folder(env), env.options.node, runtime).await?, owner) {
+            (Some((identity, storage)), owner) => dir.resume(identity, storage, owner).await,
+            (None, Some(_)) => Err(StorageError::refused(path, WITHOUT_DATA)),
+            (None, None) => {
+                let others: Vec<_> = names.into_iter().filter(|name| name != FOLDER).collect();
+                refuse_unknown(path, &others, false)?;
+                // The creation would remove files that the factory has not recognised.
+                let check = |env: &Env| {
+                    let path = folder(env);
+                    let names = env.fs.list(&path).map_err(StorageError::io("list", &path))?;
+                    refuse_unknown(&path, &names, false)
+                };
+                env.blocking("open storage", check).await.map(|()| Found::Empty(dir))
+            }
+        }
+    }
+}
+
+impl OwnDir {
+    /// Continues with the storage of a node that ran before. `owner` is `None` if it has run without
+    /// this directory, through [`crate::Raft::start`].
+    async fn resume(
+        self,
+        identity: Identity,
+        inner: Arc<dyn Storage>,
+        owner: Option<Owner>,
+    ) -> Result<Found, StorageError> {
+        check_belongs(identity, &self.env.options)?;
+        let mut current = owner.clone().unwrap_or_else(|| Owner::of(identity));
+        if current.identity != identity {
+            let problem = format!(
+                "it belongs to incarnation {}, but the storage to incarnation {}; check their paths",
+                current.identity.incarnation, identity.incarnation
+            );
+            return Err(StorageError::refused(&self.env.options.dir, problem));
+        }
+        if current.lost.is_some() {
+            // The node may have crashed right after the write that has completed its repair.
+            let last = inner.load_partial().await?.0.terms.last();
+            current.lost.take_if(|lost| *lost <= last);
+        }
+        if owner.as_ref() != Some(&current) {
+            self.write_owner(current.clone()).await?;
+        }
+        self.env.blocking("open storage", tidy).await?;
+        Ok(Found::Data(OwnStorage::new(inner, current, self)))
+    }
+
+    /// Returns the incarnation of a node that starts automatically: see `empty_dir.rs`.
+    pub(crate) async fn keep_incarnation(&self) -> Result<Incarnation, StorageError> {
+        self.env.blocking("open storage", empty_dir::keep_incarnation).await
+    }
+
+    /// Creates the storage of a new node. [`FileStorage::create_as`](super::super::FileStorage::create_as)
+    /// says why an automatic founder gets a first entry.
+    pub(crate) async fn create(
+        self,
+        identity: Identity,
+        configuration: Configuration,
+        is_automatic: bool,
+    ) -> Result<OwnStorage, StorageError> {
+        let owner = Owner::of(identity);
+        let written = owner.clone();
+        let begin = move |Env { fs, options, .. }: &Env| {
+            write_owner(&**fs, &options.dir, OWNER_TEMPORARY, &written)?;
+            fs.sync_dir(&options.dir).map_err(StorageError::io("sync", &options.dir))
+        };
+        self.env.blocking("create storage", begin).await?;
+        let inner = replace(&self.env, &*self.factory, identity, configuration.clone()).await?;
+        if is_automatic && !configuration.voters().is_empty() {
+            inner.write(first_write(configuration)).await?;
+        }
+        let end = |env: &Env| {
+            rename_durably(&*env.fs, &env.options.dir, OWNER_TEMPORARY, OWNER)?;
+            tidy(env)
+        };
+        self.env.blocking("create storage", end).await?;
+        Ok(OwnStorage::new(inner, owner, self))
+    }
+
+    /// Replaces the storage by an empty one in the term `term`.
+    pub(super) async fn resume_repair(
+        self,
+        owner: Owner,
+        term: Term,
+    ) -> Result<OwnStorage, StorageError> {
+        let without_members = Configuration::default();
+        let inner = replace(&self.env, &*self.factory, owner.identity, without_members).await?;
+        let hard_state = Some(HardState { term, ..HardState::default() });
+        inner.write(Write { hard_state, ..no_change() }).await?;
+        let owner = Owner { repair_term: None, ..owner };
+        self.write_owner(owner.clone()).await?;
+        Ok(OwnStorage::new(inner, owner, self))
+    }
+
+    /// Changes the owner atomically.
+    pub(super) async fn write_owner(&self, owner: Owner) -> Result<(), StorageError> {
+        let write = move |Env { fs, options, .. }: &Env| {
+            write_owner(&**fs, &options.dir, OWNER_CHANGED, &owner)?;
+            rename_durably(&**fs, &options.dir, OWNER_CHANGED, OWNER)
+        };
+        self.env.blocking("write owner", write).await
+    }
+}
+
+pub(super) fn no_change() -> Write {
+    Write { id: WriteId(0), reset: None, compact: None, entries: Entries::new(), hard_state: None }
+}
+
+fn folder(env: &Env) -> PathBuf {
+    env.options.dir.join(FOLDER)
+}
+
+/// Removes the user's data, and creates an empty storage. The caller has recorded this step.
+pub(super) async fn replace(
+    env: &Env,
+    factory: &dyn StorageFactory,
+    identity: Identity,
+    configuration: Configuration,
+) -> Result<Arc<dyn Storage>, StorageError> {
+    let clear = |env: &Env| {
+        // The folder itself stays, because it may be a mount point or a link.
+        let path = folder(env);
+        create_dirs(&*env.fs, &path)?;
+        let names = env.fs.list(&path).map_err(StorageError::io("list", &path))?;
+        let paths = names.iter().filter(|name| *name != "lost+found").map(|name| path.join(name));
+        remove_from(&*env.fs, &path, &paths.collect::<Vec<_>>())
+    };
+    env.blocking("create storage", clear).await?;
+    let runtime = Arc::clone(&env.runtime);
+    let storage = factory.create(&folder(env), identity, configuration, runtime).await?;
+    // A storage may rely on `load` being its first call.
+    storage.load().await?;
+    Ok(storage)
+}
+
+fn names(env: &Env) -> Result<Vec<String>, StorageError> {
+    let path = &env.options.dir;
+    match env.fs.list(path) {
+        Ok(names) if incomplete::is_marked(&names) => Err(incomplete::refusal(path)),
+        Ok(names) => Ok(names),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let problem = "the directory does not exist; check the path, or create it";
+            Err(StorageError::refused(path, problem))
+        }
+        Err(error) => Err(StorageError::io("list", path)(error).at_start()),
+    }
+}
+
+struct Locked {
+    lock: Box<dyn Lock>,
+    names: Vec<String>,
+    owner: Option<Owner>,
+}
+
+fn lock_and_read(env: &Env) -> Result<Locked, StorageError> {
+    let path = &env.options.dir;
+    let lock = take_lock(&*env.fs, path)?;
+    let names = names(env)?;
+    let has_owner = names.iter().any(|name| name == OWNER);
+    if !has_owner {
+        // The files of a `FileStorage` without its identity must not pass for leftovers of an import.
+        let is_ours = |name: &str| [FOLDER, STATE, OWNER_TEMPORARY].contains(&name);
+        let others: Vec<_> = names.iter().filter(|name| !is_ours(name)).cloned().collect();
+        refuse_unknown(path, &others, false)?;
+    }
+    let owner = has_owner.then(|| read_identity(&*env.fs, &path.join(OWNER))).transpose()?;
+    // An earlier process may have been killed before its last rename was durable.
+    env.fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
+    create_dirs(&*env.fs, &folder(env))?;
+    Ok(Locked { lock, names, owner })
+}
+
+/// Removes what an automatic start, an import or a backup has left.
+fn tidy(env: &Env) -> Result<(), StorageError> {
+    let Env { fs, options, .. } = env;
+    for name in names(env)? {
+        let path = options.dir.join(&name);
+        let removed = match name.as_str() {
+            LOG | SNAPSHOTS | DAMAGED => fs.remove_all(&path),
+            SYNC_MARKER | reserve::NAME => fs.remove(&path),
+            _ if is_export(&name) => fs.remove_all(&path),
+            _ => Ok(()),
+        };
+        removed.map_err(StorageError::io("remove", &path))?;
+    }
+    empty_dir::forget(&**fs, &options.dir)
+}

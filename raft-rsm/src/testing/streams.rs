@@ -1,0 +1,84 @@
+//! The conformance suite for [`Streams`]: it checks your function that dials together with your code that
+//! accepts. A check panics with the text of its rule if they break it.
+//! [`streams_conformance!`](crate::streams_conformance) turns each check into a test.
+
+#![allow(clippy::expect_used, reason = "a check fails by a panic")]
+
+mod checks;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::rules::{PATIENCE, rules};
+use crate::Runtime;
+use crate::transport::Streams;
+
+/// Starts the servers whose streams a check tests.
+pub trait StreamsUnderTest {
+    /// Returns the runtime on which the streams are dialled, read and written.
+    fn runtime(&self) -> Arc<dyn Runtime>;
+
+    /// Starts a server of your application at a new address. Returns the `Streams` to which it passes its
+    /// connections, and that address. The server must run until this value is dropped.
+    fn serve(&self) -> (Streams, String);
+
+    /// Returns how long a check waits for each step before it fails. The default is 30 seconds.
+    fn patience(&self) -> Duration {
+        PATIENCE
+    }
+}
+
+/// Turns each check of [`crate::testing::streams`] into a test. The argument is an expression that creates a
+/// [`StreamsUnderTest`]. Each test evaluates it once.
+#[macro_export]
+macro_rules! streams_conformance {
+    ($under_test:expr) => {
+        $crate::streams_conformance!(@tests $under_test;
+            a_dialled_stream_is_accepted_at_its_address
+            flushed_bytes_arrive_in_both_directions
+            many_bytes_arrive_unchanged
+            a_write_waits_while_nothing_is_read
+            a_full_stream_delays_nothing_else
+            a_dropped_stream_ends_at_the_other_side
+            a_refusal_arrives_before_the_end
+            a_cluster_changes_its_members
+        );
+    };
+    (@tests $under_test:expr; $($check:ident)*) => {
+        $(
+            #[test]
+            fn $check() {
+                $crate::testing::streams::$check(&$under_test);
+            }
+        )*
+    };
+}
+
+rules! {
+    under_test: &dyn StreamsUnderTest;
+
+    /// A dialled stream reaches `Streams::accept` at the dialled address, at the latest with its first bytes.
+    checks::a_dialled_stream_is_accepted_at_its_address;
+
+    /// Bytes arrive once the writer has flushed them, however few they are, in both directions.
+    checks::flushed_bytes_arrive_in_both_directions;
+
+    /// Bytes arrive unchanged and in order, in both directions at once.
+    checks::many_bytes_arrive_unchanged;
+
+    /// A write waits while the other side reads nothing, so that the buffers have a limit.
+    checks::a_write_waits_while_nothing_is_read;
+
+    /// A write that waits delays neither the opposite direction nor other streams.
+    checks::a_full_stream_delays_nothing_else;
+
+    /// If one side drops a stream, the other side reads the end or an error.
+    checks::a_dropped_stream_ends_at_the_other_side;
+
+    /// If the accepting side drops a stream, the other side first reads the bytes that were flushed. They
+    /// say why a node has refused the connection.
+    checks::a_refusal_arrives_before_the_end;
+
+    /// A cluster on these streams adds, wipes and removes a node, and forwards a command.
+    checks::a_cluster_changes_its_members;
+}

@@ -1,0 +1,123 @@
+//! The source of a transport's or a connector's streams, and the runtime of their tasks.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::sync::{Arc, Mutex};
+
+use super::{ByteStream, Listener, Streams, mio};
+use crate::Runtime;
+use crate::identity::{check_address, check_any_address};
+#[cfg(feature = "tokio")]
+use crate::runtime::TokioRuntime;
+use crate::runtime::event_loop::EventLoop;
+use crate::sync::lock;
+use crate::transport::TcpOptions;
+use crate::transport::listen::listen;
+
+/// Clones share their event loop.
+#[derive(Clone)]
+pub(crate) enum Network {
+    Mio(Arc<LazyLoop>),
+    #[cfg(feature = "tokio")]
+    Tokio(Arc<TokioRuntime>),
+    Streams(Streams, Arc<dyn Runtime>),
+}
+
+/// An event loop that is created at its first use. It needs descriptors, but the creation of a
+/// connector cannot fail.
+pub(crate) struct LazyLoop {
+    threads: Arc<dyn Runtime>,
+    created: Mutex<Option<EventLoop>>,
+}
+
+/// The place at which a node accepts connections.
+pub(crate) struct Port {
+    pub(crate) listener: Box<dyn Listener>,
+    /// `None` if the application accepts the connections.
+    pub(crate) local_address: Option<SocketAddr>,
+    /// The address that the node reports to the peers that it dials.
+    pub(crate) advertised: Option<String>,
+}
+
+impl LazyLoop {
+    fn event_loop(&self) -> io::Result<EventLoop> {
+        match &mut *lock(&self.created) {
+            Some(created) => Ok(created.clone()),
+            absent => Ok(absent.insert(EventLoop::new(Arc::clone(&self.threads))?).clone()),
+        }
+    }
+}
+
+impl Network {
+    /// Returns TCP on a new event loop, which runs on the blocking work of `threads`.
+    pub(crate) fn on_threads(threads: Arc<dyn Runtime>) -> Network {
+        Network::Mio(Arc::new(LazyLoop { threads, created: Mutex::default() }))
+    }
+
+    /// Returns TCP on an existing event loop.
+    pub(crate) fn on_loop(event_loop: EventLoop) -> Network {
+        let created = Mutex::new(Some(event_loop.clone()));
+        Network::Mio(Arc::new(LazyLoop { threads: Arc::new(event_loop), created }))
+    }
+
+    /// Returns the runtime on which the tasks that use the streams must run.
+    ///
+    /// # Errors
+    /// The process has too many open files for an event loop.
+    pub(crate) fn runtime(&self) -> io::Result<Arc<dyn Runtime>> {
+        Ok(match self {
+            Network::Mio(lazy) => Arc::new(lazy.event_loop()?),
+            #[cfg(feature = "tokio")]
+            Network::Tokio(runtime) => Arc::clone(runtime) as _,
+            Network::Streams(_, runtime) => Arc::clone(runtime),
+        })
+    }
+
+    pub(crate) fn streams(&self) -> Option<&Streams> {
+        if let Network::Streams(streams, _) = self { Some(streams) } else { None }
+    }
+
+    /// Returns whether this network can dial addresses of this form.
+    pub(crate) fn understands(&self, address: &str) -> bool {
+        let check = if self.streams().is_some() { check_any_address } else { check_address };
+        check(address).is_ok()
+    }
+
+    pub(crate) fn listen(&self, options: &TcpOptions) -> io::Result<Port> {
+        match self {
+            Network::Mio(lazy) => bind(options, |port| mio::listen(lazy.event_loop()?, port)),
+            #[cfg(feature = "tokio")]
+            Network::Tokio(runtime) => bind(options, |port| super::tokio::listen(runtime, port)),
+            Network::Streams(streams, _) => Ok(Port {
+                listener: streams.listen()?,
+                local_address: None,
+                advertised: options.advertise.clone(),
+            }),
+        }
+    }
+
+    /// Opens a stream to one IP address. The caller limits the time.
+    pub(crate) async fn connect(&self, address: SocketAddr) -> io::Result<Box<dyn ByteStream>> {
+        match self {
+            Network::Mio(lazy) => mio::connect(lazy.event_loop()?, address).await,
+            #[cfg(feature = "tokio")]
+            Network::Tokio(_) => super::tokio::connect(address).await,
+            Network::Streams(streams, _) => streams.dial(&address.to_string()).await,
+        }
+    }
+}
+
+/// Opens a TCP port, and passes it to `wrap`.
+fn bind(
+    options: &TcpOptions,
+    wrap: impl FnOnce(TcpListener) -> io::Result<Box<dyn Listener>>,
+) -> io::Result<Port> {
+    let (listener, name) = listen(&options.listen, options.identity.node, &options.peers)?;
+    let bound = listener.local_addr()?;
+    let options = TcpOptions { advertise: options.advertise.clone().or(name), ..options.clone() };
+    Ok(Port {
+        advertised: options.advertised(bound)?,
+        listener: wrap(listener)?,
+        local_address: Some(bound),
+    })
+}

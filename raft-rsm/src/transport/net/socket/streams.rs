@@ -1,0 +1,214 @@
+//! Streams that the application dials and accepts.
+//!
+//! The application's code runs in the tasks of the transport. A panic in it would end the task of a
+//! link, and the node would never dial that peer again. So each panic becomes an error of one stream.
+
+use std::fmt;
+use std::io::{self, IoSlice};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
+
+use bytes::BytesMut;
+use futures::channel::mpsc;
+use futures::future::BoxFuture;
+use futures::{AsyncRead, AsyncWrite, FutureExt, StreamExt, TryFutureExt};
+
+use super::{ByteStream, Listener};
+use crate::Principal;
+use crate::sync::lock;
+
+/// The most accepted streams that wait for the node. Further ones are closed.
+const BACKLOG_MAX: usize = 4096;
+
+const DIAL_PANICKED: &str = "the function that dials has panicked; if it uses tokio, pass the runtime \
+                             to the method `tokio` of the options";
+
+/// Lets the library use the connections of your application, instead of a TCP port of its own. The
+/// [guide](crate::guide::embedding) has examples for axum and tonic.
+///
+/// You provide a function that dials, and pass each connection that you have accepted to
+/// [`Streams::accept`]. The library does everything else as on its own port. Give a clone to
+/// [`ServeOptions::streams`](crate::ServeOptions::streams),
+/// [`HostOptions::streams`](crate::host::HostOptions::streams) or
+/// [`ConnectOptions::streams`](crate::ConnectOptions::streams). One value serves one node or host at a
+/// time, and any number of clients.
+///
+/// A stream implements [`AsyncRead`] and [`AsyncWrite`] of the crate `futures`. For a stream of tokio,
+/// call `compat` of the crate `tokio-util`. The suite [`crate::testing::streams`] checks these rules:
+///
+/// - A dialled stream reaches `accept` at the dialled address, at the latest with its first bytes.
+/// - Bytes arrive unchanged and in order, in both directions, once the writer has flushed them.
+/// - A write waits while the other side reads nothing. This delays neither the opposite direction
+///   nor other streams.
+/// - The library closes a stream by dropping it. The other side then reads the end or an error. If
+///   the accepting side has dropped it, the other side first reads the bytes that were flushed.
+///
+/// The limits of [`TcpLimits`](crate::transport::TcpLimits) apply. So the library closes a stream that
+/// stalls or carries other bytes, and dials again.
+#[derive(Clone)]
+pub struct Streams(Arc<Shared>);
+
+type Dial = dyn Fn(String) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> + Send + Sync;
+
+struct Shared {
+    dial: Box<Dial>,
+    /// The queue to the node that has listened last. It is closed once that node has stopped.
+    backlog: Mutex<Option<mpsc::Sender<Box<dyn ByteStream>>>>,
+}
+
+impl Streams {
+    /// Creates streams that `dial` opens. It gets an address of the [`Cluster`](crate::Cluster), which
+    /// may be any text that it understands.
+    ///
+    /// The library calls `dial` in a task of its runtime, for several addresses at once. It drops the
+    /// future after the sum of [`connect_timeout`](crate::transport::TcpLimits::connect_timeout) and
+    /// [`handshake_timeout`](crate::transport::TcpLimits::handshake_timeout). After an error it logs the
+    /// text, and tries again later. If `dial` uses tokio, call the method `tokio` of the options too.
+    pub fn new<F, S>(dial: impl Fn(String) -> F + Send + Sync + 'static) -> Streams
+    where
+        F: Future<Output = io::Result<S>> + Send + 'static,
+        S: AsyncRead + AsyncWrite + Send + 'static,
+    {
+        let dial = move |address| dial(address).map_ok(|stream| guarded(stream, None)).boxed();
+        Streams(Arc::new(Shared { dial: Box::new(dial), backlog: Mutex::default() }))
+    }
+
+    /// Passes an accepted connection to the node, and returns at once. If no node runs on these
+    /// streams, the connection is closed.
+    ///
+    /// **The other side may read and change all data**, unless the node has TLS. If your application
+    /// knows who it is, call [`Streams::accept_as`] instead.
+    pub fn accept(&self, stream: impl AsyncRead + AsyncWrite + Send + 'static) {
+        self.queue(guarded(stream, None));
+    }
+
+    /// Like [`Streams::accept`], for a connection whose other side your application has authenticated.
+    ///
+    /// The node serves only the requests that the role allows, and passes `principal` to
+    /// [`StateMachine::authorization`](crate::StateMachine::authorization). Only
+    /// [`Principal::of_node`] may take part in Raft and forward commands. If the node also has TLS, the
+    /// connection gets only the rights that both `principal` and its certificate give, and has the name in
+    /// its certificate.
+    pub fn accept_as(
+        &self,
+        principal: Principal,
+        stream: impl AsyncRead + AsyncWrite + Send + 'static,
+    ) {
+        self.queue(guarded(stream, Some(principal)));
+    }
+
+    fn queue(&self, stream: Box<dyn ByteStream>) {
+        let mut backlog = lock(&self.0.backlog);
+        let refused = match &mut *backlog {
+            Some(backlog) => backlog.try_send(stream).err().map(mpsc::TrySendError::into_inner),
+            None => Some(stream),
+        };
+        // Dropping a stream runs code of the application.
+        drop(backlog);
+        if refused.is_some() {
+            tracing::debug!("closed an accepted stream, because no node takes it");
+        }
+    }
+
+    /// Returns the streams that are accepted from now on.
+    pub(crate) fn listen(&self) -> io::Result<Box<dyn Listener>> {
+        let mut backlog = lock(&self.0.backlog);
+        if backlog.as_ref().is_some_and(|backlog| !backlog.is_closed()) {
+            let problem = "another node or host runs on the same `Streams`; create one for each";
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, problem));
+        }
+        let (sender, receiver) = mpsc::channel(BACKLOG_MAX);
+        *backlog = Some(sender);
+        Ok(Box::new(Backlog(Mutex::new(receiver))))
+    }
+
+    /// Opens a stream. The caller limits the time.
+    pub(crate) async fn dial(&self, address: &str) -> io::Result<Box<dyn ByteStream>> {
+        let dialled = AssertUnwindSafe(async { (self.0.dial)(address.to_owned()).await });
+        dialled.catch_unwind().await.unwrap_or_else(|_| Err(io::Error::other(DIAL_PANICKED)))
+    }
+}
+
+impl fmt::Debug for Streams {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Streams").finish_non_exhaustive()
+    }
+}
+
+struct Backlog(Mutex<mpsc::Receiver<Box<dyn ByteStream>>>);
+
+impl Listener for Backlog {
+    fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<Box<dyn ByteStream>>> {
+        let next = ready!(lock(&self.0).poll_next_unpin(cx));
+        Poll::Ready(next.ok_or_else(|| io::ErrorKind::NotConnected.into()))
+    }
+}
+
+trait Duplex: AsyncRead + AsyncWrite + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Send> Duplex for S {}
+
+/// A stream of the application. The reading and the writing task take turns.
+struct Guarded {
+    stream: Mutex<Pin<Box<dyn Duplex>>>,
+    principal: Option<Principal>,
+}
+
+fn guarded(stream: impl Duplex + 'static, principal: Option<Principal>) -> Box<dyn ByteStream> {
+    Box::new(Guarded { stream: Mutex::new(Box::pin(stream)), principal })
+}
+
+impl Guarded {
+    fn poll<T>(
+        &self,
+        call: impl FnOnce(Pin<&mut dyn Duplex>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        let mut stream = lock(&self.stream);
+        let polled = catch_unwind(AssertUnwindSafe(|| call(stream.as_mut())));
+        polled.unwrap_or_else(|_| Poll::Ready(Err(io::Error::other("the stream has panicked"))))
+    }
+}
+
+/// Fails if a stream claims to have moved more bytes than it was given room for.
+fn at_most(bytes_max: usize, bytes: usize) -> io::Result<usize> {
+    if bytes > bytes_max {
+        let problem = format!("the stream reports {bytes} bytes for a buffer of {bytes_max}");
+        return Err(io::Error::other(problem));
+    }
+    Ok(bytes)
+}
+
+impl ByteStream for Guarded {
+    fn poll_read(
+        &self,
+        cx: &mut Context<'_>,
+        buffer: &mut BytesMut,
+        wanted: usize,
+    ) -> Poll<io::Result<usize>> {
+        let start = buffer.len();
+        buffer.resize(start + wanted, 0);
+        let read = self.poll(|stream| stream.poll_read(cx, &mut buffer[start..]));
+        let read = read.map(|read| at_most(wanted, read?));
+        let got = if let Poll::Ready(Ok(got)) = read { got } else { 0 };
+        buffer.truncate(start + got);
+        read
+    }
+
+    fn poll_write(&self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        let written = ready!(self.poll(|stream| match slices {
+            [only] => stream.poll_write(cx, only),
+            _ => stream.poll_write_vectored(cx, slices),
+        }))?;
+        Poll::Ready(at_most(slices.iter().map(|slice| slice.len()).sum(), written))
+    }
+
+    fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll(|stream| stream.poll_flush(cx))
+    }
+
+    fn principal(&self) -> Option<&Principal> {
+        self.principal.as_ref()
+    }
+}

@@ -1,0 +1,10 @@
+//! Nodes on the streams, the transport or the storage of an application.
+
+mod followers;
+pub(crate) mod hub;
+#[cfg(feature = "redb")]
+mod own_storage;
+pub(crate) mod pipes;
+mod plug_ins;
+mod site;
+mod streams;

@@ -1,0 +1,73 @@
+//! What an application learns about its cluster.
+
+use futures::StreamExt;
+use raft_rsm::{MembershipChange, NodeId, Raft, Status, block_on};
+use test_support::eventually;
+
+use super::pipes::Pipes;
+use super::site::{Site, Sum, on_pipes};
+use crate::logs::{has_line, record_logs};
+
+/// Returns a site whose node 1 leads again after any election.
+fn led_by_one() -> Site {
+    let plug_in = on_pipes(&Pipes::default());
+    let site = Site::new(3, move |id, options| {
+        plug_in(id, options).options(|options| options.priority = u32::from(id == 1))
+    });
+    eventually("the leadership of node 1", || site.nodes[&1].leadership());
+    site
+}
+
+/// Runs `cause`, and waits for an event with the status that it should bring about.
+fn expect_event(raft: &Raft<Sum>, cause: impl FnOnce(), is_expected: impl Fn(&Status) -> bool) {
+    let mut changes = raft.status_changes();
+    block_on(changes.next()).unwrap();
+    cause();
+    eventually("an event", || {
+        futures::FutureExt::now_or_never(changes.next())?.filter(&is_expected)
+    });
+}
+
+#[test]
+fn leader_reports_a_member_that_falls_silent_and_returns() {
+    let mut site = led_by_one();
+    let leader = site.nodes[&1].clone();
+    let three = NodeId(3);
+    let follower = |id| block_on(leader.followers()).into_iter().find(|it| it.id == id);
+
+    expect_event(&leader, || site.stop(3), |status| status.silent == [three]);
+    site.add_at(1);
+    let (up, down) = eventually("the followers", || {
+        let (up, down) = (follower(NodeId(2))?, follower(three)?);
+        (!up.is_silent && down.is_silent && up.matched > down.matched).then_some((up, down))
+    });
+    assert!(up.since_answer.is_some());
+    assert!(down.since_answer.is_none() || down.since_answer > up.since_answer);
+
+    expect_event(&leader, || site.start(3), |status| status.silent.is_empty());
+    eventually("the log of node 3", || follower(three).filter(|it| it.matched >= up.matched));
+    eventually("a follower", || block_on(site.nodes[&2].followers()).is_empty().then_some(()));
+}
+
+#[test]
+fn removal_of_a_member_gives_an_event_on_a_follower_too() {
+    let mut site = led_by_one();
+    site.stop(3);
+    let remove = || block_on(site.leader().change_membership(MembershipChange::Remove(NodeId(3))));
+    let has_two = |status: &Status| status.configuration.members().len() == 2;
+    expect_event(&site.nodes[&2], || drop(eventually("the removal", || remove().ok())), has_two);
+}
+
+#[test]
+fn log_lines_of_a_node_are_in_its_span() {
+    // No other test has a node with this id.
+    const ID: u64 = 27_182;
+    record_logs();
+    let cluster = raft_rsm::Cluster::new([(NodeId(ID), super::site::address(ID))]).unwrap();
+    let mut site = Site::stopped(cluster, on_pipes(&Pipes::default()));
+    site.start(ID);
+    site.add_at(ID);
+    for message in ["starting", "role=Leader", "takes part in the cluster"] {
+        eventually(message, || has_line(&["node{id=27182}", message]).then_some(()));
+    }
+}

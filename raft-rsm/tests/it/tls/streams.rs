@@ -1,0 +1,53 @@
+//! The library's TLS inside the streams of an application.
+
+use std::fs;
+
+use raft_rsm::{
+    Access, Cluster, ConnectOptions, NodeId, Principal, ServeError, ServeOptions, block_on,
+};
+
+use super::harness::{Echo, Harness, PATIENCE, Sockets, patient_limits};
+use crate::embedding::hub::{Fault, Hub};
+use crate::embedding::pipes::Pipes;
+use crate::hosts::assert_fails;
+
+#[test]
+fn stream_has_the_rights_that_both_its_certificate_and_its_principal_give() {
+    let mut harness = Harness::new(Sockets::Std, 0, 1);
+    let address = |id| format!("pipe://127.0.0.1/{id}");
+    let cluster = Cluster::new([1, 2].map(|id| (NodeId(id), address(id)))).unwrap();
+    let pipes = Pipes::default();
+    for id in [1, 2] {
+        fs::create_dir(harness.data(id)).unwrap();
+        let options = ServeOptions::auto(&cluster, NodeId(id), harness.data(id))
+            .limits(|limits| *limits = patient_limits())
+            .tls(harness.tls(&format!("node/{id}")))
+            .streams(pipes.server(&address(id), None));
+        harness.nodes.insert(id, block_on(options.serve(Echo::default())).unwrap());
+    }
+    let propose = |certificate: Option<&str>, role: Option<Access>| {
+        let options = ConnectOptions::new(&cluster)
+            .limits(|limits| *limits = patient_limits())
+            .deadline(PATIENCE)
+            .tls(certificate.map(|owner| harness.tls(owner)))
+            .streams(pipes.dialler(role.map(|role| Principal::new("a client", role))));
+        block_on(options.connect::<Echo>().propose_once(b"name", &"hello".to_owned()))
+    };
+    assert_eq!(propose(Some("write"), None).unwrap(), "hello");
+    assert_fails(propose(Some("write"), Some(Access::Read)), "role");
+    assert_fails(propose(Some("read"), Some(Access::Operator)), "role");
+    assert_fails(propose(None, Some(Access::Operator)), "TLS");
+}
+
+#[test]
+fn tls_is_refused_with_addresses_without_a_host_or_with_an_own_transport() {
+    let harness = Harness::new(Sockets::Std, 0, 1);
+    let cluster = Cluster::new([(NodeId(1), "/run/db.socket")]).unwrap();
+    let options =
+        ServeOptions::auto(&cluster, NodeId(1), harness.data(1)).tls(harness.tls("node/1"));
+    let on_streams = options.clone().streams(Pipes::default().dialler(None));
+    for options in [on_streams, options.own_transport(Hub::new(Fault::None))] {
+        let error = block_on(options.serve(Echo::default())).unwrap_err();
+        assert!(matches!(error, ServeError::Unsupported { feature: "tls", .. }), "{error}");
+    }
+}
