@@ -20,7 +20,7 @@ pub(crate) mod begin;
 pub(crate) mod connect;
 pub(crate) mod copy;
 pub(crate) mod join;
-mod own_storage;
+pub(crate) mod own_storage;
 pub(crate) mod restart;
 pub(crate) mod serve;
 pub(crate) mod sockets;

@@ -154,6 +154,8 @@ pub use cluster::begin::{Begin, ServeError};
 pub use cluster::connect::connect_with_tls;
 pub use cluster::connect::{ConnectOptions, connect};
 pub use cluster::join::{JoinError, cluster_to_join};
+#[doc(hidden)]
+pub use cluster::own_storage::OwnStart;
 pub use cluster::serve::{ServeOptions, serve};
 pub use codec::state::{restore_into, snapshot_of};
 pub use codec::wire;

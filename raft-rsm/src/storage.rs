@@ -71,6 +71,8 @@ pub use file::{FileStorage, FileStorageOptions};
 pub(crate) use incomplete::INCOMPLETE;
 pub use inspection::{DataFile, Inspection};
 pub use memory::MemoryStorage;
+#[doc(hidden)]
+pub use own::OwnStorage;
 pub use own::StorageFactory;
 #[cfg(feature = "redb")]
 pub use redb::RedbStorage;

@@ -9,6 +9,7 @@
 //! - `rot.rs`: flips bits on the disks of nodes that start again.
 //! - `upgrades.rs`: chooses the version of the program at each start of a node.
 //! - `databases.rs`: decides whether the state of a node is in a database.
+//! - `own_storage.rs`: decides whether a node has a storage of the user, which is `minimal_storage.rs`.
 //! - `priorities.rs`: draws priorities, and checks that the leadership follows them.
 //! - `node_tasks.rs`: tasks of the service in the process of each node.
 //! - `controls.rs`: starts the tasks of a scenario, and waits for a leader.
@@ -25,9 +26,11 @@ mod choice;
 mod controls;
 mod databases;
 mod foreign;
+mod minimal_storage;
 mod node_tasks;
 mod operator;
 mod own_process;
+mod own_storage;
 mod ports;
 mod priorities;
 mod rot;
@@ -123,6 +126,7 @@ struct Shared<M: StateMachine> {
     in_force: AtomicU32,
     bits_rot: AtomicBool,
     databases: OnceLock<Databases>,
+    has_own_storages: AtomicBool,
     /// The virtual time, in seconds, that [`Cluster::requested_snapshots_end`] waits for.
     snapshot_kept_until_seconds: AtomicU64,
     /// `None` unless the nodes start automatically.
@@ -218,6 +222,7 @@ impl<M: StateMachine> Cluster<M> {
             in_force,
             bits_rot,
             databases: OnceLock::new(),
+            has_own_storages: AtomicBool::new(false),
             snapshot_kept_until_seconds: AtomicU64::new(0),
             foundings: Mutex::default(),
             ports: Mutex::default(),
@@ -315,6 +320,9 @@ impl<M: StateMachine> Cluster<M> {
         let mut counts = self.shared.ledger.counts();
         counts
             .extend(self.shared.databases.get().map(|databases| (databases.name().to_owned(), 1)));
+        if self.ids().into_iter().any(|id| self.has_own_storage(id)) {
+            counts.push((own_storage::COUNTED_AS.to_owned(), 1));
+        }
         counts
     }
 

@@ -118,6 +118,45 @@ impl std::fmt::Debug for ProcessRuntime {
     }
 }
 
+/// A runtime without tasks and timers, which does all blocking work at once.
+pub(crate) struct Inline {
+    /// The time since 1970.
+    wall_time: Duration,
+    /// The first random number, and the generator of the later ones.
+    random: Mutex<(Option<u64>, Random)>,
+}
+
+impl Inline {
+    pub(crate) fn new(wall_time: Duration, first_random: u64, seed: u64) -> Arc<Inline> {
+        Arc::new(Inline { wall_time, random: Mutex::new((Some(first_random), Random::new(seed))) })
+    }
+}
+
+impl Runtime for Inline {
+    fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
+
+    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+
+    fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+        async {}.boxed()
+    }
+
+    fn now(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn wall_time(&self) -> SystemTime {
+        UNIX_EPOCH + self.wall_time
+    }
+
+    fn random(&self) -> u64 {
+        let (first, later) = &mut *self.random.lock().unwrap_or_else(PoisonError::into_inner);
+        first.take().unwrap_or_else(|| later.next())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

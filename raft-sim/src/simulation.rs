@@ -275,6 +275,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
         });
         if self.bounds.draws_settings {
             run.cluster.draw_databases();
+            run.cluster.draw_own_storages();
             run.cluster.draw_priorities();
         }
         let fencing = Fencing::draw(plan.seed).filter(|_| self.bounds.draws_settings);

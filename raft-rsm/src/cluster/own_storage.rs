@@ -7,79 +7,123 @@ use super::begin::{cluster_of_others, with_database};
 use super::copy::refuse_copy;
 use super::restart::{await_source, other_nodes};
 use crate::replica::raft::database::last_in;
+use crate::storage::fs::FileSystem;
 use crate::storage::own::{Found, OwnStorage};
-use crate::storage::{Env, StorageError, StorageFactory};
+use crate::storage::{Env, FileStorageOptions, StorageError, StorageFactory};
 use crate::transport::Connector;
-use crate::{Automatic, Begin, Cluster, Identity, Incarnation, ServeError, StateMachine};
+use crate::{Automatic, Begin, Cluster, Identity, Incarnation, Runtime, ServeError, StateMachine};
 
-/// `begin` is `None` for an automatic start. The machine is gone afterwards only if it has panicked.
-pub(super) async fn open<M: StateMachine>(
-    begin: Option<Begin>,
-    env: Env,
-    factory: Arc<dyn StorageFactory>,
-    machine: &mut Option<M>,
-    automatic: &Automatic,
-    waits_for: &(dyn Fn(String) + Sync),
-) -> Result<OwnStorage, ServeError> {
-    let is_first_start = matches!(begin, Some(Begin::Anew | Begin::Join));
-    let found = Found::open(&env, factory, is_first_start).await?;
-    let others = automatic.ports.connector(None);
-    let (node, pinned) = (env.options.node, env.options.cluster);
-    let refuse = |problem| Err(StorageError::refused(&env.options.dir, problem).into());
-    match (found, begin) {
-        (Found::Data(storage), None | Some(Begin::Again)) => {
-            restart(storage, &env, machine, &automatic.cluster, &*others).await
+/// The start of a storage of the user. This type is for the simulator, and no part of the public
+/// interface: programs use [`crate::ServeOptions::own_storage`].
+///
+/// After each method, `machine` is gone only if it has panicked.
+pub struct OwnStart<'a> {
+    /// The data directory and its node.
+    pub options: FileStorageOptions,
+    /// The file system of that directory.
+    pub fs: Arc<dyn FileSystem>,
+    /// The runtime of the node.
+    pub runtime: Arc<dyn Runtime>,
+    /// Opens and creates the storage.
+    pub factory: Arc<dyn StorageFactory>,
+    /// The listed nodes.
+    pub cluster: &'a Cluster,
+    /// Calls these nodes.
+    pub others: &'a dyn Connector,
+}
+
+impl OwnStart<'_> {
+    /// Opens the storage, or waits for the cluster and creates it.
+    ///
+    /// # Errors
+    /// The data cannot be used.
+    pub async fn automatic<M: StateMachine>(
+        &self,
+        automatic: &Automatic,
+        machine: &mut Option<M>,
+        waits_for: &(dyn Fn(String) + Sync),
+    ) -> Result<OwnStorage, ServeError> {
+        let FileStorageOptions { node, cluster: pinned, .. } = self.options;
+        match Found::open(&self.env(), Arc::clone(&self.factory), false).await? {
+            Found::Data(storage) => self.restart(storage, machine).await,
+            Found::Empty(dir) => {
+                let incarnation = dir.keep_incarnation().await?;
+                let chosen = automatic.choose_cluster(node, incarnation, pinned, waits_for);
+                let (cluster, members) = chosen.await?;
+                Ok(dir.create(Identity { cluster, node, incarnation }, members, true).await?)
+            }
         }
-        (Found::Data(_), Some(Begin::Anew | Begin::Join)) => refuse(
-            "the storage has data already, because the node has run before; restart the node with \
-             this data (`Begin::Again`)",
-        ),
-        (Found::Empty(_), Some(Begin::Again)) => refuse(
-            "the storage has no data; for the first start of a node in a new cluster, create it \
-             (`Begin::Anew`); a node that is new in a running cluster, or has lost its data, must \
-             join (`Begin::Join`)",
-        ),
-        (Found::Empty(dir), Some(first)) => {
-            let chosen = first.first_start(&automatic.cluster, &env, &*others);
-            let (cluster, members) = chosen.await?;
-            let incarnation = Incarnation(env.runtime.random());
-            Ok(dir.create(Identity { cluster, node, incarnation }, members, false).await?)
+    }
+
+    /// Opens or creates the storage, as `begin` says.
+    ///
+    /// # Errors
+    /// The data cannot be used, or contradicts `begin`.
+    pub async fn begin<M: StateMachine>(
+        &self,
+        begin: Begin,
+        machine: &mut Option<M>,
+    ) -> Result<OwnStorage, ServeError> {
+        let env = self.env();
+        let found = Found::open(&env, Arc::clone(&self.factory), begin != Begin::Again).await?;
+        let refuse = |problem| Err(StorageError::refused(&self.options.dir, problem).into());
+        match (found, begin) {
+            (Found::Data(storage), Begin::Again) => self.restart(storage, machine).await,
+            (Found::Data(_), Begin::Anew | Begin::Join) => refuse(
+                "the storage has data already, because the node has run before; restart the node \
+                 with this data (`Begin::Again`)",
+            ),
+            (Found::Empty(_), Begin::Again) => refuse(
+                "the storage has no data; for the first start of a node in a new cluster, create it \
+                 (`Begin::Anew`); a node that is new in a running cluster, or has lost its data, \
+                 must join (`Begin::Join`)",
+            ),
+            (Found::Empty(dir), Begin::Anew | Begin::Join) => {
+                let (cluster, members) = begin.first_start(self.cluster, &env, self.others).await?;
+                let incarnation = Incarnation(self.runtime.random());
+                let identity = Identity { cluster, node: self.options.node, incarnation };
+                Ok(dir.create(identity, members, false).await?)
+            }
         }
-        (Found::Empty(dir), None) => {
-            let incarnation = dir.keep_incarnation().await?;
-            let chosen = automatic.choose_cluster(node, incarnation, pinned, waits_for);
-            let (cluster, members) = chosen.await?;
-            Ok(dir.create(Identity { cluster, node, incarnation }, members, true).await?)
+    }
+
+    /// Checks the data of a node that ran before. If its database is lost, begins to rebuild it.
+    async fn restart<M: StateMachine>(
+        &self,
+        mut storage: OwnStorage,
+        machine: &mut Option<M>,
+    ) -> Result<OwnStorage, ServeError> {
+        let OwnStart { cluster, others, .. } = *self;
+        let own = storage.identity();
+        if self.options.cluster.is_none() {
+            let expected = cluster_of_others(own.node, own.cluster, cluster, others).await;
+            storage.check_cluster(expected)?;
         }
+        refuse_copy(own, &storage, cluster, others).await?;
+        let folder = storage.state_folder();
+        let last = move |machine: &mut M, _: &Env| last_in(machine, &folder);
+        if let Some(database) = with_database(machine, &self.env(), last).await?
+            && let Some(loss) = storage.find_loss(database).await?
+        {
+            let source = async {
+                let nodes = other_nodes(own, &loss.members, others)?;
+                await_source(&nodes, (own, loss.last, &loss.error), others, &*self.runtime).await
+            };
+            if let Err(advice) = source.await {
+                return Err(loss.error.with_advice(&advice).into());
+            }
+            storage = storage.discard_log(&loss).await?;
+        }
+        Ok(storage)
+    }
+
+    fn env(&self) -> Env {
+        Env::new(self.options.clone(), Arc::clone(&self.fs), Arc::clone(&self.runtime))
     }
 }
 
-/// Checks the data of a node that ran before. If its database is lost, begins to rebuild it.
-async fn restart<M: StateMachine>(
-    mut storage: OwnStorage,
-    env: &Env,
-    machine: &mut Option<M>,
-    cluster: &Cluster,
-    others: &dyn Connector,
-) -> Result<OwnStorage, ServeError> {
-    let own = storage.identity();
-    if env.options.cluster.is_none() {
-        storage.check_cluster(cluster_of_others(own.node, own.cluster, cluster, others).await)?;
+impl std::fmt::Debug for OwnStart<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OwnStart").field("options", &self.options).finish_non_exhaustive()
     }
-    refuse_copy(own, &storage, cluster, others).await?;
-    let folder = storage.state_folder();
-    let database = with_database(machine, env, move |machine, _| last_in(machine, &folder)).await?;
-    if let Some(database) = database
-        && let Some(loss) = storage.find_loss(database).await?
-    {
-        let source = async {
-            let nodes = other_nodes(own, &loss.members, others)?;
-            await_source(&nodes, (own, loss.last, &loss.error), others, &*env.runtime).await
-        };
-        if let Err(advice) = source.await {
-            return Err(loss.error.with_advice(&advice).into());
-        }
-        storage = storage.discard_log(&loss).await?;
-    }
-    Ok(storage)
 }

@@ -10,13 +10,14 @@ use futures::lock::Mutex;
 use futures::{FutureExt, TryFutureExt};
 use tracing::Instrument;
 
+use super::own_storage::OwnStart;
 use super::sockets::{Prepared, retry_while_held};
 use crate::identity::node_span;
 use crate::replica::raft::Starting;
-use crate::storage::fs::StdFileSystem;
+use crate::storage::fs::{FileSystem, StdFileSystem};
 use crate::storage::own::{OWNER, OwnStorage};
 use crate::storage::{
-    Env, FileStorage, FileStorageOptions, IDENTITY, StorageError, StorageFactory, is_unused,
+    FileStorage, FileStorageOptions, IDENTITY, StorageError, StorageFactory, is_unused,
 };
 use crate::transport::TransportFactory;
 use crate::{
@@ -151,7 +152,10 @@ impl Start {
         starting.listens_on(address, identity.cluster);
         let storage: Arc<dyn Storage> = match storage {
             Opened::Files(storage) => storage,
-            Opened::Own(storage) => starting.use_own_storage(storage),
+            Opened::Own(storage) => {
+                starting.use_own_storage(Arc::clone(&storage));
+                storage
+            }
         };
         let others = Some(self.connections.connector(Some(identity.cluster)));
         let machine = machine.into_inner().ok_or(StorageError::Stopped)?;
@@ -214,14 +218,19 @@ impl Start {
             Some(Begin::Anew | Begin::Join) => self.connections.check_port()?,
         }
         let runtime = Arc::clone(&self.connections.runtime);
-        let env = Env::new(self.storage.clone(), Arc::new(StdFileSystem), runtime);
+        let options = self.storage.clone();
+        let fs: Arc<dyn FileSystem> = Arc::new(StdFileSystem);
         let machine = &mut *machine.lock().await;
         if let Some(factory) = self.own_storage.clone() {
-            let opened =
-                super::own_storage::open(begin, env, factory, machine, automatic, waits_for);
-            return opened.await.map(Arc::new).map(Opened::Own);
+            let others = &*self.connections.connector(None);
+            let cluster = &automatic.cluster;
+            let start = OwnStart { options, fs, runtime, factory, cluster, others };
+            let storage = match begin {
+                None => start.automatic(automatic, machine, waits_for).await?,
+                Some(begin) => start.begin(begin, machine).await?,
+            };
+            return Ok(Opened::Own(Arc::new(storage)));
         }
-        let Env { options, fs, runtime, .. } = env;
         if begin.is_none()
             && let Some(new) = automatic.create(options.clone(), Arc::clone(&fs), waits_for).await?
         {

@@ -83,8 +83,9 @@ pub trait StorageFactory: Send + Sync + 'static {
     ) -> Result<Arc<dyn Storage>, StorageError>;
 }
 
-/// A storage of the user, with its locked data directory.
-pub(crate) struct OwnStorage {
+/// A storage of the user, with its locked data directory. This type is for the simulator, and no part of
+/// the public interface.
+pub struct OwnStorage {
     inner: Arc<dyn Storage>,
     owner: Mutex<Owner>,
     /// Whether an earlier check has seen files of a database.
@@ -108,7 +109,8 @@ impl OwnStorage {
         OwnStorage { inner, owner: Mutex::new(owner), has_database: Arc::default(), dir }
     }
 
-    pub(crate) fn identity(&self) -> Identity {
+    /// Returns the node that owns the storage.
+    pub fn identity(&self) -> Identity {
         lock(&self.owner).identity
     }
 
@@ -175,6 +177,12 @@ impl OwnStorage {
             return Err(StorageError::refused(self.path(), problem));
         }
         export::export(self, env, self.path())
+    }
+}
+
+impl std::fmt::Debug for OwnStorage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("OwnStorage").field("dir", &self.path()).finish_non_exhaustive()
     }
 }
 

@@ -10,11 +10,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use raft_rsm::raft_core::{Incarnation, NodeId};
 use raft_rsm::storage::fs::FileSystem;
-use raft_rsm::storage::{FileStorage, FileStorageOptions};
 use raft_rsm::transport::{BindError, CallError, Connector, IdentifyError};
 use raft_rsm::{
     Automatic, Client, ClientOptions, ClusterId, Identity, Ports, Runtime, StateMachine, Transport,
-    with_causes,
 };
 
 use super::Cluster;
@@ -122,22 +120,13 @@ impl Start {
             runtime: Arc::clone(&self.runtime),
         })
     }
+}
 
-    /// Waits for the cluster and creates the data directory. Returns `None` if the node has data.
-    pub(super) async fn create(
-        &self,
-        automatic: &Automatic,
-        options: FileStorageOptions,
-        fs: Arc<dyn FileSystem>,
-    ) -> Result<Option<FileStorage>, String> {
-        // Create the empty directory, as an operator would.
-        match fs.create_dir(Path::new(DATA)) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(error.to_string());
-            }
-            Ok(()) | Err(_) => fs.sync_dir(Path::new("/")).map_err(|error| error.to_string())?,
-        }
-        automatic.create(options, fs, &drop).await.map_err(|error| with_causes(&error))
+/// Creates the empty directory that an automatic start needs, as an operator would.
+pub(super) fn create_empty_directory(fs: &dyn FileSystem) -> io::Result<()> {
+    match fs.create_dir(Path::new(DATA)) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        Ok(()) | Err(_) => fs.sync_dir(Path::new("/")),
     }
 }
 

@@ -18,6 +18,7 @@ use raft_rsm::{
     StateMachine, Status, Transport,
 };
 
+use super::own_storage::{is_own, own_start};
 use super::ports::{Endpoint, unreachable};
 use super::start::{CLUSTER, DATA};
 use super::{Cluster, first_members};
@@ -112,7 +113,12 @@ impl<M: StateMachine> Cluster<M> {
             let Ok(list) = format!("{id}={COPY}").parse() else { return };
             let files = FileStorageOptions::new(DATA, None, id);
             let original = ToOriginal { cluster: cluster.clone(), id };
-            let opened = Begin::Again.storage(&list, files, &original, disk.mount(), runtime).await;
+            let opened = if is_own(&disk) {
+                let start = own_start(files, disk.mount(), runtime, &list, &original);
+                start.begin(Begin::Again, &mut None::<()>).await.map(drop)
+            } else {
+                Begin::Again.storage(&list, files, &original, disk.mount(), runtime).await.map(drop)
+            };
             // The copy learns the original's address from its configuration, so the node must be a
             // member there.
             let has_address =

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
+use super::own_storage::{OWNER, storage_folder};
 use super::start::DATA;
 use super::{Cluster, Node};
 use crate::disk::{Disk, Flip};
@@ -37,15 +38,16 @@ impl Rot {
         if let Some(flip) = self.flip.take() {
             disk.undo(&flip);
         }
-        let mark = || disk.read_file(&Path::new(DATA).join("synced"));
+        let mark = || disk.read_file(&storage_folder(disk).join("synced"));
         let before = mark();
         disk.end_life(crash);
         self.mark_is_lost |= mark() != before;
     }
 }
 
-fn is_under_repair(disk: &Disk) -> bool {
-    let identity = disk.read_file(&Path::new(DATA).join("identity")).unwrap_or_default();
+pub(super) fn is_under_repair(disk: &Disk) -> bool {
+    let read = |name| disk.read_file(&Path::new(DATA).join(name));
+    let identity = read("identity").or_else(|| read(OWNER)).unwrap_or_default();
     identity.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"lost "))
 }
 
@@ -117,7 +119,7 @@ impl<M: StateMachine> Cluster<M> {
         } else {
             // A node with a database does not read a snapshot that it does not need. The bit could
             // become a second damage later.
-            if flip.path().starts_with(Path::new(DATA).join("snapshots")) {
+            if flip.path().starts_with(storage_folder(&node.disk).join("snapshots")) {
                 node.disk.undo(&flip);
             }
             "bit rot (harmless)"

@@ -1,15 +1,19 @@
 //! [`Start::run`] starts a node in its simulated process: it creates or opens the storage and
 //! starts the replica.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use raft_rsm::raft_core::{Configuration, Incarnation, NodeId};
-use raft_rsm::storage::{FileStorage, FileStorageOptions, StorageError};
+use raft_rsm::storage::fs::FileSystem;
+use raft_rsm::storage::{FileStorage, FileStorageOptions, OwnStorage, StorageError};
 use raft_rsm::transport::Connector;
 use raft_rsm::{Automatic, Begin, ClusterId, Raft, Runtime, StateMachine, Storage, with_causes};
 
+use super::automatic::create_empty_directory;
+use super::own_storage::own_start;
 use super::{Cluster, NodeSetup, Ready};
 use crate::disk::Disk;
 use crate::executor::ProcessId;
@@ -55,17 +59,21 @@ impl Start {
             let ledger = Arc::clone(&shared.ledger);
             Observer::new(id, shared.executor.clone(), listener, look, ledger)
         };
+        let is_own = cluster.starts_with_own_storage(id, self.has_data);
         cluster.rot_before_start(id);
-        let storage = loop {
-            let machine = cluster.machine_to_look(&self.setup.options, &self.disk);
-            let opened = self.storage(machine, &*others, automatic.as_ref()).await;
+        let opened = loop {
+            let mut machine = cluster.machine_to_look(&self.setup.options, &self.disk);
+            let opened = self.storage(is_own, &mut machine, &*others, automatic.as_ref()).await;
             if !cluster.rot_after_start(id, opened.is_ok()) {
-                break opened?;
+                break opened.map_err(|error| with_causes(&*error))?;
             }
         };
-        let identity = storage.identity();
+        let (identity, storage): (_, Arc<dyn Storage>) = match &opened {
+            Opened::Files(storage) => (storage.identity(), Arc::clone(storage) as _),
+            Opened::Own(storage) => (storage.identity(), Arc::clone(storage) as _),
+        };
         cluster.check_one_cluster(identity);
-        let storage = Arc::new(ObservedStorage::new(Arc::new(storage), observer.clone()));
+        let storage = Arc::new(ObservedStorage::new(storage, observer.clone()));
         if !self.has_data && automatic.is_some() {
             storage.report_first_entries().await.map_err(|error| with_causes(&error))?;
         }
@@ -80,52 +88,87 @@ impl Start {
         let observed = observed.draw_inline(is_quick, cluster.random_of(id, "inline"));
         let transport = cluster.transport_of(identity, self.process);
         let (options, runtime) = (self.setup.options, self.runtime);
-        let started =
-            Raft::start_with_connector(options, observed, storage, transport, runtime, others);
-        let replica = started.await.map_err(|error| with_causes(&error))?;
+        let started = match opened {
+            Opened::Files(_) => {
+                Raft::start_with_connector(options, observed, storage, transport, runtime, others)
+                    .await
+            }
+            Opened::Own(own) => {
+                own.start(options, observed, storage, transport, runtime, others).await
+            }
+        };
+        let replica = started.map_err(|error| with_causes(&error))?;
         if let Some(automatic) = automatic {
             automatic.keep_place(replica.clone(), identity);
         }
         Ok(Ready { replica, machine })
     }
 
-    /// Opens the data directory, or creates it at the first start. If a crash interrupted the first
-    /// start, this method creates the directory again, as an operator would do. If the directory
-    /// turns out to be complete, this method opens it.
+    /// Opens the data directory, or creates it at the first start.
     async fn storage<M: StateMachine>(
         &self,
-        mut machine: Option<ObservedMachine<M>>,
+        is_own: bool,
+        machine: &mut Option<ObservedMachine<M>>,
         others: &dyn Connector,
         automatic: Option<&Automatic>,
-    ) -> Result<FileStorage, String> {
+    ) -> Result<Opened, Box<dyn Error + Send + Sync>> {
         let mut options = FileStorageOptions::new(DATA, CLUSTER, self.id);
         options.segment_bytes = self.setup.segment_bytes;
         options.preallocate_bytes = self.setup.preallocate_bytes;
-        let (fs, runtime) = (self.disk.mount(), Arc::clone(&self.runtime));
-        if let Some(automatic) = automatic {
+        let fs = self.disk.mount();
+        let mut created = None;
+        if automatic.is_some() {
             options.cluster = None;
-            if let Some(created) = self.create(automatic, options.clone(), Arc::clone(&fs)).await? {
-                return Ok(created);
-            }
+            create_empty_directory(&*fs)?;
         } else if !self.has_data {
-            let runtime: Arc<dyn Runtime> = match self.incarnation {
-                Some(incarnation) => Arc::new(Draws { runtime: Arc::clone(&runtime), incarnation }),
-                None => Arc::clone(&runtime),
-            };
-            let configuration = self.configuration.clone();
-            let fs = Arc::clone(&fs);
-            let created = FileStorage::create(options.clone(), configuration, fs, runtime).await;
-            if !matches!(created, Err(StorageError::Refused { .. })) {
-                return created.map_err(|error| with_causes(&error));
-            }
+            created = self.create(options.clone(), Arc::clone(&fs)).await?;
         }
         // A restart needs no addresses, because it reaches the other nodes through the connector.
-        let addresses =
-            "1=unused:1".parse::<raft_rsm::Cluster>().map_err(|error| error.to_string())?;
-        let opened =
-            Begin::Again.storage_for(&mut machine, &addresses, options, others, fs, runtime);
-        opened.await.map_err(|error| with_causes(&error))
+        let addresses = "1=unused:1".parse::<raft_rsm::Cluster>()?;
+        let runtime = Arc::clone(&self.runtime);
+        if is_own {
+            // The start below imports these files.
+            drop(created);
+            let start = own_start(options, fs, runtime, &addresses, others);
+            let storage = match automatic {
+                Some(automatic) => start.automatic(automatic, machine, &drop).await?,
+                None => start.begin(Begin::Again, machine).await?,
+            };
+            return Ok(Opened::Own(Arc::new(storage)));
+        }
+        if let Some(automatic) = automatic {
+            created = automatic.create(options.clone(), Arc::clone(&fs), &drop).await?;
+        }
+        if let Some(created) = created {
+            return Ok(Opened::Files(Arc::new(created)));
+        }
+        let opened = Begin::Again.storage_for(machine, &addresses, options, others, fs, runtime);
+        Ok(Opened::Files(Arc::new(opened.await?)))
     }
+
+    /// Creates the data directory. If a crash interrupted the first start, this method creates it again,
+    /// as an operator would do. Returns `None` if the directory turns out to be complete.
+    async fn create(
+        &self,
+        options: FileStorageOptions,
+        fs: Arc<dyn FileSystem>,
+    ) -> Result<Option<FileStorage>, StorageError> {
+        let runtime = Arc::clone(&self.runtime);
+        let runtime: Arc<dyn Runtime> = match self.incarnation {
+            Some(incarnation) => Arc::new(Draws { runtime, incarnation }),
+            None => runtime,
+        };
+        let configuration = self.configuration.clone();
+        match FileStorage::create(options, configuration, fs, runtime).await {
+            Err(StorageError::Refused { .. }) => Ok(None),
+            created => created.map(Some),
+        }
+    }
+}
+
+enum Opened {
+    Files(Arc<FileStorage>),
+    Own(Arc<OwnStorage>),
 }
 
 /// A runtime that returns `incarnation` as every random number. A new storage draws its incarnation

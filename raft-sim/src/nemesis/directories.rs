@@ -43,6 +43,8 @@ impl<M: StateMachine> Nemesis<M> {
     async fn expect_stop(&self, id: NodeId, kind: &'static str, end: Duration) {
         let cluster = &self.cluster;
         self.emit(Event::Fault { kind, what: format!("node {id}") });
+        // Only its own optional check could tell a storage of the user that its files were replaced.
+        let can_notice = !(cluster.has_own_storage(id) && cluster.disk(id).files_are_replaced());
         let (life, mut ran_for) = (cluster.life(id), Duration::ZERO);
         while cluster.life(id) == life && cluster.now() < end {
             if !self.active().paused.contains(&id)
@@ -50,7 +52,9 @@ impl<M: StateMachine> Nemesis<M> {
             {
                 if ran_for > NOTICE_WITHIN {
                     let what = format!("node {id} has run for {ran_for:?} with a {kind}");
-                    cluster.report_unnoticed(what);
+                    if can_notice {
+                        cluster.report_unnoticed(what);
+                    }
                     break;
                 }
                 ran_for += POLL_INTERVAL;

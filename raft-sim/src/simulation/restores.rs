@@ -214,6 +214,7 @@ impl<M: StateMachine> Restores<M> {
         fencing.iter().for_each(|fencing| fencing.begin(&run.cluster));
         let events = backup.restore(&run.cluster, node, wall_time, &mut self.random)?;
         run.cluster.draw_databases();
+        run.cluster.draw_own_storages();
         events.into_iter().for_each(|event| run.recorder.event(Duration::ZERO, event));
         self.start_backups(&run, &plan);
         let nemesis = run.nemesis(&plan);

@@ -74,9 +74,9 @@ impl<M: StateMachine> Starting<M> {
         self.raft.handle.listens.get_or_init(|| (address, cluster));
     }
 
-    /// Returns the storage for [`Starting::launch`], which then also uses its data directory.
-    pub(crate) fn use_own_storage(&mut self, storage: Arc<OwnStorage>) -> Arc<dyn Storage> {
-        Arc::clone(self.own_storage.insert(storage)) as _
+    /// Lets [`Starting::launch`] use the data directory of `storage`, for a database and for backups.
+    pub(crate) fn use_own_storage(&mut self, storage: Arc<OwnStorage>) {
+        self.own_storage = Some(storage);
     }
 
     /// Runs `work`, and meanwhile refuses all requests to the handle. Returns `None` after a call of
@@ -197,6 +197,27 @@ pub(crate) fn check_options(
 
 fn empty_node(options: raft_core::Options) -> Result<Node, StartError> {
     Ok(Node::new(options, Restored::first_start(Configuration::default()))?)
+}
+
+impl OwnStorage {
+    /// Like [`Raft::start_with_connector`], for a `storage` that wraps this one.
+    ///
+    /// # Errors
+    /// The same as those of [`Raft::start`].
+    pub async fn start<M: StateMachine>(
+        self: Arc<Self>,
+        options: Options,
+        machine: M,
+        storage: Arc<dyn Storage>,
+        transport: Arc<dyn Transport>,
+        runtime: Arc<dyn Runtime>,
+        connector: Arc<dyn Connector>,
+    ) -> Result<Raft<M>, StartError> {
+        let mut starting = Starting::new(options, &machine, &runtime)?;
+        starting.use_own_storage(self);
+        starting.launch(machine, storage, transport, runtime, Some(connector)).await?;
+        Ok(starting.raft)
+    }
 }
 
 impl<M: StateMachine> Raft<M> {

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, Either, select};
+use futures::future::{Either, select};
 use raft_rsm::raft_core::{EntryId, HardState, LogIndex, NodeId, WriteId};
 use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::storage::{Inspection, Recovery, StorageError};
-use raft_rsm::{Client, ClientOptions, ClusterId, Runtime, StateMachine, Status, with_causes};
+use raft_rsm::{Client, ClientOptions, StateMachine, Status, with_causes};
 
 use super::Found;
 use crate::cluster::{CLUSTER, Cluster};
@@ -19,6 +19,7 @@ use crate::disk::Disk;
 use crate::event::{Crash, Event};
 use crate::observed::{FOLDER_FILE, ObservedStorage, last_in_file};
 use crate::random::Random;
+use crate::runtime::Inline;
 
 /// The path of the data directory on each node's disk. A backup has the same path on a disk of its
 /// own.
@@ -212,7 +213,7 @@ impl Backup {
     ) -> Result<Recovery, Box<dyn std::error::Error>> {
         let fs = disk.mount();
         copy(&self.files, Arc::clone(&fs))?;
-        let runtime = Inline::new(wall_time, seed);
+        let runtime = tool_runtime(wall_time, seed);
         let opened = if let Some((path, at)) = &self.damage {
             let file = fs.open(path)?;
             file.write_at(&[!self.files[path][*at]], *at as u64).and_then(|()| file.sync())?;
@@ -234,7 +235,7 @@ impl Backup {
         let recover = self.open_on(disk, wall_time, seed)?.begin_cluster_as(node, &members);
         recover.now_or_never().ok_or("the recovery waits")??;
         for (number, time) in (0..).zip(self.recovery_times(wall_time)).skip(1) {
-            let opened = Recovery::open(DATA, disk.mount(), Inline::new(time, seed ^ number));
+            let opened = Recovery::open(DATA, disk.mount(), tool_runtime(time, seed ^ number));
             let again = async { opened.await?.begin_cluster(&members).await };
             again.now_or_never().ok_or("the recovery waits")??;
         }
@@ -293,43 +294,8 @@ fn disk_with(files: &Files) -> Result<Arc<dyn FileSystem>, StorageError> {
     Ok(source)
 }
 
-/// The runtime of the operator's tool, which does all work at once.
-struct Inline {
-    /// The time since 1970.
-    wall_time: Duration,
-    /// The first random number, and the generator of the later ones.
-    random: Mutex<(Option<ClusterId>, Random)>,
-}
-
-impl Inline {
-    fn new(wall_time: Duration, seed: u64) -> Arc<Inline> {
-        Arc::new(Inline { wall_time, random: Mutex::new((Some(CLUSTER), Random::new(seed))) })
-    }
-}
-
-impl Runtime for Inline {
-    fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
-
-    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
-        work();
-    }
-
-    fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
-        async {}.boxed()
-    }
-
-    fn now(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn wall_time(&self) -> SystemTime {
-        UNIX_EPOCH + self.wall_time
-    }
-
-    /// The first number becomes the cluster id, so it must be the id that the simulated nodes
-    /// expect.
-    fn random(&self) -> u64 {
-        let (cluster, random) = &mut *self.random.lock().unwrap_or_else(PoisonError::into_inner);
-        cluster.take().map_or_else(|| random.next(), |cluster| cluster.0)
-    }
+/// Returns the runtime of the operator's tool. Its first random number becomes the cluster id, so that
+/// must be the id that the simulated nodes expect.
+fn tool_runtime(wall_time: Duration, seed: u64) -> Arc<Inline> {
+    Inline::new(wall_time, CLUSTER.0, seed)
 }

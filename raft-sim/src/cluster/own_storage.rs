@@ -1,0 +1,83 @@
+//! Decides at each start of a node whether it has a storage of its own, as with
+//! `ServeOptions::own_storage`. `minimal_storage.rs` has that storage.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raft_rsm::storage::FileStorageOptions;
+use raft_rsm::storage::fs::FileSystem;
+use raft_rsm::transport::Connector;
+use raft_rsm::{NodeId, OwnStart, Runtime, StateMachine};
+
+use super::Cluster;
+use super::minimal_storage::Factory;
+use super::rot::is_under_repair;
+use super::start::DATA;
+use crate::disk::Disk;
+
+/// The share of the runs in which nodes may have their own storage.
+const SHARE: f64 = 0.25;
+
+/// The file that names the owner of such a storage.
+pub(super) const OWNER: &str = "own-storage";
+
+/// The name under which a report counts such a run.
+pub(super) const COUNTED_AS: &str = "runs with storages of the user";
+
+#[derive(Copy, Clone)]
+enum Since {
+    Never,
+    FirstStart,
+    /// The node moves its files into the storage. If a crash interrupts this, it may return to the files.
+    SomeRestart,
+}
+
+pub(super) fn is_own(disk: &Disk) -> bool {
+    disk.read_file(&Path::new(DATA).join(OWNER)).is_some()
+}
+
+/// Returns the folder that has the log and the snapshots.
+pub(super) fn storage_folder(disk: &Disk) -> PathBuf {
+    if is_own(disk) { Path::new(DATA).join("storage") } else { DATA.into() }
+}
+
+pub(super) fn own_start<'a>(
+    options: FileStorageOptions,
+    fs: Arc<dyn FileSystem>,
+    runtime: Arc<dyn Runtime>,
+    cluster: &'a raft_rsm::Cluster,
+    others: &'a dyn Connector,
+) -> OwnStart<'a> {
+    let factory = Arc::new(Factory { options: options.clone(), fs: Arc::clone(&fs) });
+    OwnStart { options, fs, runtime, factory, cluster, others }
+}
+
+impl<M: StateMachine> Cluster<M> {
+    pub(crate) fn draw_own_storages(&self) {
+        let is_drawn = self.shared.random.fork("own storages").chance(SHARE);
+        self.shared.has_own_storages.store(is_drawn, Ordering::Relaxed);
+    }
+
+    /// Returns whether the data of the node is in its own storage.
+    pub(crate) fn has_own_storage(&self, id: NodeId) -> bool {
+        is_own(&self.disk(id))
+    }
+
+    pub(super) fn starts_with_own_storage(&self, id: NodeId, has_data: bool) -> bool {
+        if self.has_own_storage(id) {
+            return true;
+        }
+        // The library refuses to move a log that is under repair.
+        if !self.shared.has_own_storages.load(Ordering::Relaxed) || is_under_repair(&self.disk(id))
+        {
+            return false;
+        }
+        let choices = [Since::Never, Since::FirstStart, Since::FirstStart, Since::SomeRestart];
+        match self.shared.random.fork(&format!("own storage {id}")).choose(&choices) {
+            Since::Never => false,
+            Since::FirstStart => true,
+            Since::SomeRestart => has_data && self.random_of(id, "import").chance(0.5),
+        }
+    }
+}
