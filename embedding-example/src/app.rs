@@ -12,15 +12,12 @@ use axum::routing::{get, post};
 use axum::serve::ListenerExt;
 use raft_rsm::storage::RedbStorage;
 use raft_rsm::transport::Streams;
-use raft_rsm::{Cluster, NodeId, Raft, ServeOptions, StopReason, with_causes};
+use raft_rsm::{Cluster, NodeId, Raft, ServeOptions, StateMachine, StopReason, with_causes};
 use raft_service::{Failure, OperatorCommand};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
 use crate::counter::Counter;
-
-/// How long a shutdown waits for open connections. It is longer than the time limit of a request.
-const DRAIN_MAX: Duration = Duration::from_secs(11);
 
 /// A replicated counter with one port for its routes and for Raft
 #[derive(clap::Parser)]
@@ -80,21 +77,29 @@ async fn serve(
 ) -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let signal = stop_signal()?;
-    let listener = TcpListener::bind(&args.listen).await;
-    let listener =
-        listener.map_err(|error| format!("cannot listen on {}: {error}", args.listen))?;
-    let mut options = ServeOptions::auto(&args.cluster, NodeId(args.id), args.data)
-        .tokio(Handle::current())
-        .streams(streams);
+    let mut options = ServeOptions::auto(&args.cluster, NodeId(args.id), args.data);
     if args.redb {
         options = options.own_storage(RedbStorage::factory());
     }
-    let raft = options.serve(Counter::default()).await?;
+    let raft = options.tokio(Handle::current()).streams(streams).serve(Counter::default()).await?;
+    let listener = TcpListener::bind(&args.listen).await;
+    let listener =
+        listener.map_err(|error| format!("cannot listen on {}: {error}", args.listen))?;
     println!("ready: node {} listens on {}", args.id, args.listen);
 
     let routes = Router::new().route("/add/{key}", post(add)).route("/count", get(count));
     let routes = routes.with_state(raft.clone()).merge(raft_route);
-    // Without this, each small packet of Raft would wait for the acknowledgement of the one before.
+    let reason = run(raft, listener, routes, signal).await;
+    if reason == StopReason::Shutdown { Ok(()) } else { Err(reason.into()) }
+}
+
+/// Serves `routes` until `signal` completes or the node stops. Returns why the node has stopped.
+async fn run(
+    raft: Raft<impl StateMachine>,
+    listener: TcpListener,
+    routes: Router,
+    signal: impl Future<Output = ()>,
+) -> StopReason {
     let listener = listener.tap_io(|socket| drop(socket.set_nodelay(true)));
     let (stop, stopping) = tokio::sync::oneshot::channel::<()>();
     let server =
@@ -104,13 +109,13 @@ async fn serve(
         () = signal => {}
         _ = raft.stopped() => {}
     }
-
-    // The requests in progress still need the replica, so it stops last. Its streams stay open meanwhile.
+    // This fails if the node does not lead, or has no successor.
+    let _ = raft.transfer_leadership(None).await;
     drop(stop);
-    let _ = tokio::time::timeout(DRAIN_MAX, server).await;
+    // A request takes at most ten seconds.
+    let _ = tokio::time::timeout(Duration::from_secs(11), server).await;
     raft.shutdown().await;
-    let reason = raft.stopped().await;
-    if reason == StopReason::Shutdown { Ok(()) } else { Err(reason.into()) }
+    raft.stopped().await
 }
 
 /// Adds one. A client that gets no answer repeats the request with the same key, at any node.

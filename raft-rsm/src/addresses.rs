@@ -8,9 +8,11 @@ use crate::identity::{Cluster, check_address, check_any_address};
 use crate::quoted::Quoted;
 
 /// Returns the host in `HOST:PORT` or in a URL, without the brackets of an IPv6 address.
-pub(crate) fn host_in(address: &str) -> &str {
+#[must_use]
+pub fn host_in(address: &str) -> &str {
     let rest = address.split_once("://").map_or(address, |(_scheme, rest)| rest);
-    let authority = rest.split('/').next().unwrap_or(rest);
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or(rest);
+    let authority = authority.rsplit_once('@').map_or(authority, |(_user, rest)| rest);
     let with_port = authority.rsplit_once(':').filter(|_| !authority.ends_with(']'));
     with_port.map_or(authority, |(host, _)| host).trim_matches(['[', ']'])
 }
@@ -202,4 +204,12 @@ mod tests {
             assert!(error.contains(problem) && error.contains("expected HOST:PORT"), "{error}");
         }
     }
+}
+
+#[test]
+fn host_is_found_in_addresses_and_urls() {
+    for address in ["db:80", "http://db", "https://db?x=1:2", "http://user:word@db:80/raft#a"] {
+        assert_eq!(host_in(address), "db");
+    }
+    assert_eq!(["[::1]:1", "http://[::1]/raft"].map(host_in), ["::1"; 2]);
 }

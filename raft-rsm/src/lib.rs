@@ -145,6 +145,8 @@ pub mod transport;
 mod versions;
 
 pub use access::{Access, Principal};
+#[doc(hidden)]
+pub use addresses::host_in;
 pub use addresses::{Addresses, ParseAddressesError};
 pub use client::{Answered, BackupError, Client, ClientError, ClientOptions, Session};
 #[doc(hidden)]

@@ -53,8 +53,8 @@ pub use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse
 use crate::identity::GroupId;
 use crate::{Access, ClusterId, Identity, Principal, TlsStatus};
 
-/// Carries packets between nodes, and passes client requests to a [`Service`]. Each rule in the
-/// documentation of this trait has a test in [`crate::testing::transport`].
+/// Carries packets between nodes, and passes client requests to a [`Service`]. The suite
+/// [`crate::testing::transport`] checks the rules in the documentation of this trait.
 ///
 /// Packets may be lost, duplicated and reordered, but never changed: a damaged packet is not
 /// delivered.
@@ -279,12 +279,13 @@ impl std::fmt::Debug for Reply {
 pub trait Connector: Send + Sync + 'static {
     /// Sends one request to one node and waits for the answer, for at most `deadline`. Any number
     /// of calls may be in flight at once. Dropping the future discards the answer, but does not
-    /// cancel the request. The node must get the request at most once.
+    /// cancel the request. The node must get the request at most once. A request or an answer may have
+    /// 1 MiB, and more if the options allow longer commands.
     ///
     /// # Errors
-    /// [`CallError::NotSent`] if the node is unknown, or once the connector has noticed that it does not run. Once the node may have got the request,
-    /// the error is [`CallError::MaybeSent`]. The call does not wait for its deadline if the node drops its
-    /// [`Reply`] or shuts down.
+    /// [`CallError::NotSent`] if the node is unknown, or once the connector has noticed that it does not
+    /// run. Once the node may have got the request, the error is [`CallError::MaybeSent`]. The call does
+    /// not wait for its deadline if the node drops its [`Reply`] or shuts down.
     async fn call(
         &self,
         to: NodeId,

@@ -15,12 +15,6 @@ pub fn host_of(address: &str) -> &str {
     parts.map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-/// Like [`host_of`], for the address of a node. With streams, that may be a URL.
-pub(crate) fn host_of_node(address: &str) -> &str {
-    let rest = address.split_once("://").map_or(address, |(_scheme, rest)| rest);
-    host_of(rest.split('/').next().unwrap_or(rest))
-}
-
 /// Returns whether an address is a wildcard address, such as `0.0.0.0:7101`. A node can listen on
 /// such an address, but other nodes cannot connect to it.
 pub fn is_wildcard_address(address: &str) -> bool {
@@ -155,5 +149,4 @@ fn list_for_streams_takes_any_address() {
     for (text, problem) in [("", "empty"), ("1=a,b", "all addresses"), ("1=a,1=b", "twice")] {
         assert!(parse_any_list(text).unwrap_err().contains(problem), "{text}");
     }
-    assert_eq!(["http://a:80/raft", "[::1]:1"].map(host_of_node), ["a", "::1"]);
 }

@@ -190,6 +190,28 @@ fn tonic_cluster_loses_and_doubles_no_command() {
     survives_its_life(Site::new(env!("CARGO_BIN_EXE_tonic-counter"), "", &[]));
 }
 
+/// Unlike in [`Load`], no request is repeated.
+fn leader_stops_without_a_failed_request(mut site: Site) {
+    (1..=3).for_each(|id| site.start(id));
+    site.operate(3, "transfer --to 1");
+    site.nodes[&1].signal("TERM");
+    eventually("the closed port", || TcpStream::connect(&site.ports[0]).err());
+    assert_eq!(request(&site.ports[1], "POST /add/first").unwrap(), Ok(1));
+    assert_eq!(site.nodes.get_mut(&1).unwrap().wait(), 0);
+}
+
+#[test]
+fn axum_leader_stops_without_a_failed_request() {
+    leader_stops_without_a_failed_request(Site::new(AXUM, "/raft", &[]));
+}
+
+#[cfg(feature = "tonic")]
+#[test]
+fn tonic_leader_stops_without_a_failed_request() {
+    let program = env!("CARGO_BIN_EXE_tonic-counter");
+    leader_stops_without_a_failed_request(Site::new(program, "", &[]));
+}
+
 /// A request that waits for a majority is in progress when the signal comes.
 #[test]
 fn shutdown_completes_the_requests_in_progress() {

@@ -39,9 +39,10 @@ impl StreamsUnderTest for Servers {
     }
 }
 
-fn hosts_move_a_group(servers: &Servers) {
+fn hosts_move_and_restore_a_group(servers: &Servers) {
     const CLUSTER: ClusterId = ClusterId(7);
     const GROUP: GroupId = GroupId(1);
+    const RESTORED: GroupId = GroupId(2);
     let ids = [1, 2, 3].map(NodeId);
     let served = ids.map(|id| (id, servers.serve()));
     let list = Cluster::new(served.iter().map(|(id, (_, address))| (*id, address))).unwrap();
@@ -60,6 +61,12 @@ fn hosts_move_a_group(servers: &Servers) {
     block_on(client.place(GROUP, &ids[1..])).unwrap();
     block_on(hosts[0].0.shutdown());
     assert_eq!(block_on(client.group::<Counter>(GROUP).propose_once(b"second", &2)), Ok(7));
+
+    let folder = tempfile::tempdir().unwrap();
+    let backup = folder.path().join("backup");
+    block_on(client.group::<Counter>(GROUP).back_up(ids[1], &backup, |_, _| ())).unwrap();
+    block_on(hosts[1].0.restore::<Counter>(RESTORED, &backup)).unwrap();
+    assert_eq!(block_on(client.group::<Counter>(RESTORED).query(&())), Ok(7));
     hosts[1..].iter().for_each(|(host, _)| block_on(host.shutdown()));
 }
 
@@ -73,8 +80,8 @@ macro_rules! suite {
             raft_rsm::streams_conformance!(Servers::new(streams, $path));
 
             #[test]
-            fn hosts_move_a_group() {
-                super::hosts_move_a_group(&Servers::new(streams, $path));
+            fn hosts_move_and_restore_a_group() {
+                super::hosts_move_and_restore_a_group(&Servers::new(streams, $path));
             }
         }
     };

@@ -13,6 +13,9 @@ use crate::storage::{Env, FileStorageOptions, StorageError, StorageFactory};
 use crate::transport::Connector;
 use crate::{Automatic, Begin, Cluster, Identity, Incarnation, Runtime, ServeError, StateMachine};
 
+const NO_SOURCE: &str = "no voter that answers can replace it; start the other nodes, and then this \
+                         one; if there are none, or they elect no leader, restore a backup";
+
 /// The start of a storage of the user. This type is for the simulator, and no part of the public
 /// interface: programs use [`crate::ServeOptions::own_storage`].
 ///
@@ -109,8 +112,9 @@ impl OwnStart<'_> {
                 let nodes = other_nodes(own, &loss.members, others)?;
                 await_source(&nodes, (own, loss.last, &loss.error), others, &*self.runtime).await
             };
-            if let Err(advice) = source.await {
-                return Err(loss.error.with_advice(&advice).into());
+            // The advice in the error would be to run `recover`, which cannot read this storage.
+            if source.await.is_err() {
+                return Err(loss.error.with_advice(NO_SOURCE).into());
             }
             storage = storage.discard_log(&loss).await?;
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use raft_core::NodeId;
 
+use crate::identity::check_any_address;
 #[cfg(feature = "tokio")]
 use crate::runtime::TokioRuntime;
 use crate::runtime::event_loop::EventLoop;
@@ -151,7 +152,8 @@ impl Sockets {
             return refuse("listen", problem);
         }
         for (id, address) in self.cluster.addresses().filter(|_| self.has_port()) {
-            if let Err(problem) = check_address(address) {
+            let no_url = if address.contains('/') { Err("it is a URL or a path") } else { Ok(()) };
+            if let Err(problem) = no_url.and_then(|()| check_address(address)) {
                 let address = Quoted(address);
                 let problem = format!(
                     "node {id} is at {address}, but {problem}; list it as HOST:PORT, or use streams"
@@ -159,9 +161,15 @@ impl Sockets {
                 return refuse("TCP", &problem);
             }
         }
+        if let Some(address) = self.advertise.as_deref().filter(|_| !self.has_port())
+            && let Err(problem) = check_any_address(address)
+        {
+            return refuse("advertise", &format!("{}: {problem}", Quoted(address)));
+        }
         if let Some(tls) = self.tls.as_ref().filter(|_| self.streams.is_some()) {
-            let mut addresses = self.cluster.addresses();
-            if let Err(denial) = addresses.try_for_each(|(_, address)| tls.check_address(address)) {
+            let listed = self.cluster.addresses().map(|(_, address)| address);
+            let mut addresses = listed.chain(self.advertise.as_deref());
+            if let Err(denial) = addresses.try_for_each(|address| tls.check_address(address)) {
                 return refuse("tls", &format!("{}; use HOST:PORT or a URL", denial.reason));
             }
         }

@@ -375,7 +375,7 @@ impl Groups {
         let (_place, storage) = (self.take_place()?, self.without_files(group).await?);
         let refused = |error: &dyn std::error::Error| GroupError::Refused(with_causes(error));
         let members =
-            format!("{host}={}", self.parts.address).parse().map_err(|it| refused(&it))?;
+            crate::Cluster::new([(host, &self.parts.address)]).map_err(|it| refused(&it))?;
         let (fs, lane, dir) =
             (&self.parts.fs, self.parts.lane(group), self.parts.log.dir_of(group));
         let source = self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());

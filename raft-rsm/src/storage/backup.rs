@@ -309,7 +309,8 @@ fn name_within(dir: &Path, path: &Path) -> String {
 
 /// Returns whether these file names belong to a node or to a complete backup.
 fn holds_data(names: &[String]) -> bool {
-    names.iter().any(|name| name == IDENTITY) && !incomplete::is_marked(names)
+    let is_owner = |name: &String| name == IDENTITY || name == super::own::OWNER;
+    names.iter().any(is_owner) && !incomplete::is_marked(names)
 }
 
 /// Returns whether `name` can be a file of the log, a snapshot or the database. The name may come from

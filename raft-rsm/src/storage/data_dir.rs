@@ -338,9 +338,20 @@ pub fn is_unused(path: &Path) -> bool {
     names.is_ok_and(|names| names.iter().all(|name| is_clutter(name)))
 }
 
+/// Lists a directory, without an empty folder for a storage of the user. That folder may be a mount point,
+/// which an operator cannot remove for a restore.
+pub(super) fn names_in(fs: &dyn FileSystem, path: &Path) -> Result<Vec<String>, StorageError> {
+    let mut names = fs.list(path).map_err(StorageError::io("list", path))?;
+    let is_empty = |name: &str| {
+        fs.list(&path.join(name)).is_ok_and(|names| names.iter().all(|name| is_clutter(name)))
+    };
+    names.retain(|name| !(name == own::FOLDER && is_empty(name)));
+    Ok(names)
+}
+
 /// Fails if the directory holds other files than those of an interrupted creation and [`CLUTTER`].
 pub(super) fn refuse_foreign(fs: &dyn FileSystem, path: &Path) -> Result<(), StorageError> {
-    let names = fs.list(path).map_err(StorageError::io("list", path))?;
+    let names = names_in(fs, path)?;
     let has = |wanted| names.iter().any(|name| name == wanted);
     if incomplete::is_marked(&names) {
         return Err(incomplete::refusal(path));

@@ -58,7 +58,7 @@ pub(super) fn unmark(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError
 }
 
 fn refuse_other_data(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
-    let mut names = fs.list(dir).map_err(StorageError::io("list", dir))?;
+    let mut names = data_dir::names_in(fs, dir)?;
     if !is_marked(&names) {
         return data_dir::refuse_foreign(fs, dir);
     }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! own-storage      the owner, in the format of the file `identity`
-//! own-storage.tmp  there while the storage of a new node is being created
+//! own-storage.tmp  there while the storage is being created or imported
 //! storage/         belongs to the user's storage
 //! state/           the files of a `Database`
 //! backup-NUMBER/   the copy that a client is fetching
@@ -33,6 +33,7 @@ use raft_core::{
     Configuration, Entry, EntryId, LogIndex, NodeId, Restored, SnapshotMeta, Term, Write,
 };
 
+pub(super) use self::dir::FOLDER;
 pub(crate) use self::dir::Found;
 pub(crate) use self::dir::OWNER;
 use self::dir::OwnDir;
@@ -51,7 +52,11 @@ use crate::{ClusterId, Identity, Runtime};
 /// feature `redb`, `RedbStorage::factory` returns one.
 ///
 /// Both methods get `folder`, which lies in the locked data directory and belongs to the storage. Keep
-/// the data there if you can, so that an operator can move or delete all data of a node at once.
+/// the data there if you can, so that an operator can move or delete all data of a node at once. If the data
+/// is elsewhere, the node refuses to start when only one of both is gone.
+///
+/// To continue with a storage that has run through [`crate::Raft::start`], put its files into `folder`. If it has no
+/// files, put any file there.
 #[async_trait]
 pub trait StorageFactory: Send + Sync + 'static {
     /// Opens the storage of `node`, and returns it with the identity that [`StorageFactory::create`] got.

@@ -1,5 +1,5 @@
 //! The conformance suite for [`Storage`]. It has a check for each rule in the documentation of the
-//! trait. A check panics with the text of its rule if the storage breaks it.
+//! trait, except those of two optional features: the repair of a damaged log, and the free space. A check panics with the text of its rule if the storage breaks it.
 //! [`storage_conformance!`](crate::storage_conformance) turns each check into a test.
 
 #![allow(clippy::expect_used, reason = "a check fails by a panic")]
@@ -30,6 +30,12 @@ pub trait StorageUnderTest {
     /// Data that was not durable should be lost, as far as the test can simulate this. The check
     /// has dropped the earlier storage before this call.
     fn crash(&mut self) -> Arc<dyn Storage>;
+
+    /// Removes the data of the open storage, as a careless operator would, and returns true. Implement this
+    /// method if the storage implements [`Storage::check`]. By default, it does nothing and returns false.
+    fn remove_data(&mut self) -> bool {
+        false
+    }
 }
 
 /// Turns each check of [`crate::testing::storage`] into a test. The argument is an expression that
@@ -63,6 +69,7 @@ macro_rules! storage_conformance {
             a_first_start_has_an_empty_log_and_the_first_configuration
             the_incarnation_never_changes
             an_intact_storage_reports_no_damage
+            removed_data_is_reported
             what_was_written_is_there_after_a_crash
             entries_replace_those_at_their_index_and_all_after
             a_compaction_drops_what_is_before_and_keeps_what_is_after
@@ -106,6 +113,9 @@ rules! {
 
     /// `Storage::check` and `Storage::load_partial`: report nothing while the data is intact.
     log::an_intact_storage_reports_no_damage;
+
+    /// `Storage::check`: returns an error once the stored data is no longer where a restart would look for it.
+    log::removed_data_is_reported;
 
     /// `Storage::load`: a new node has an empty log, no vote, and the configuration that it was created with.
     log::a_first_start_has_an_empty_log_and_the_first_configuration;
@@ -201,8 +211,11 @@ struct Harness<'t> {
 impl Harness<'_> {
     fn new(under_test: &mut dyn StorageUnderTest) -> Harness<'_> {
         let configuration = Configuration::new([1, 2, 3].map(NodeId), []);
+        let storage = under_test.create(configuration.clone());
+        // A storage may rely on `load` being its first call.
+        load(&*storage);
         Harness {
-            storage: Some(under_test.create(configuration.clone())),
+            storage: Some(storage),
             under_test,
             hard_state: HardState::default(),
             start: SnapshotMeta { last: EntryId::ZERO, configuration },
@@ -217,6 +230,13 @@ impl Harness<'_> {
 
     /// Passes a valid write to the storage, and applies it to the expected contents.
     fn write(&mut self, change: Write) {
+        // As in a node, the snapshot is durable before the log begins after it.
+        if let Some(start) = change.compact.as_ref().or(change.reset.as_ref())
+            && self.snapshot.as_ref().is_none_or(|newest| newest.last.index < start.last.index)
+        {
+            snapshots::take(self.storage(), start, b"a state");
+            self.snapshot = Some(start.clone());
+        }
         if let Some(snapshot) = &change.reset {
             self.start = snapshot.clone();
             self.entries.clear();
@@ -236,6 +256,7 @@ impl Harness<'_> {
     fn crash(&mut self) {
         self.storage = None;
         self.storage = Some(self.under_test.crash());
+        load(self.storage());
     }
 
     /// Checks that the storage holds exactly the expected contents, and that all entries can be read.

@@ -1,6 +1,10 @@
 //! The conformance suite for [`Transport`] and [`Connector`]. It has a check for each rule in the
 //! documentation of these traits. A check panics with the text of its rule if the transport breaks it.
 //! [`transport_conformance!`](crate::transport_conformance) turns each check into a test.
+//!
+//! A [`Network`] has one cluster, and one process for each node. So the suite cannot check the rules for
+//! [`Connector::stay_with`], or for several incarnations of a peer that run at once. It does not demand that
+//! connections to unlisted nodes close, because a transport that finds nodes by their id may keep them.
 
 #![allow(clippy::expect_used, reason = "a check fails by a panic")]
 
@@ -57,6 +61,8 @@ macro_rules! transport_conformance {
             sending_never_waits_however_full_the_queue_is
             a_node_that_restarts_is_reached_again
             peers_that_are_named_are_reached
+            a_new_address_is_dialled
+            naming_peers_never_waits
             a_new_member_answers_a_peer_that_it_does_not_know
             naming_the_same_peers_again_disturbs_nothing
             a_peer_is_the_incarnation_that_is_named
@@ -72,7 +78,10 @@ macro_rules! transport_conformance {
             a_node_that_restarts_is_called_again
             a_request_arrives_although_its_caller_has_gone_away
             a_client_knows_the_nodes
+            a_list_of_addresses_replaces_the_one_before
+            a_pinned_client_calls_no_other_cluster
             a_node_is_identified_by_its_address
+            identifying_a_stopped_node_fails_in_time
             after_a_shutdown_nothing_is_delivered
             a_cluster_changes_its_members
         );
@@ -117,6 +126,12 @@ rules! {
     /// `Transport::set_peers`: all peers in the list are reached, even if the previous list did not contain
     /// them. An empty address keeps the last known one.
     delivery::peers_that_are_named_are_reached;
+
+    /// `Transport::set_peers`: the transport dials a new address of a peer.
+    delivery::a_new_address_is_dialled;
+
+    /// `Transport::set_peers`: never waits, even if a peer in the list does not run.
+    delivery::naming_peers_never_waits;
 
     /// `Transport::set_peers`: a node can answer a peer that has reached it, even if its list lacks this peer.
     /// A new member starts with an empty list, and must answer the leader.
@@ -169,8 +184,17 @@ rules! {
     /// `learn`.
     calls::a_client_knows_the_nodes;
 
+    /// `Connector::learn`: the list replaces that of the previous call.
+    calls::a_list_of_addresses_replaces_the_one_before;
+
+    /// `Connector::stay_in`: a connector whose `cluster_id` names a cluster calls no nodes of other clusters.
+    calls::a_pinned_client_calls_no_other_cluster;
+
     /// `Connector::identify`: returns the identity of the node at an address, if the connector implements it.
     calls::a_node_is_identified_by_its_address;
+
+    /// `Connector::identify`: fails if no node answers, and waits no longer than its deadline.
+    calls::identifying_a_stopped_node_fails_in_time;
 
     /// `Transport::shutdown`: nothing is delivered or sent after it has returned. A second call is allowed.
     delivery::after_a_shutdown_nothing_is_delivered;

@@ -535,6 +535,11 @@ fn leader_on_a_host_reports_a_stopped_host() {
     };
     wait_for_silent(&site, &[]);
     site.stop(3);
+    // Unlike `followers`, the status does not make the leader look at its clock.
+    eventually("the event", || {
+        let mut replicas = site.hosts.values().filter_map(|host| host.group::<Sum>(ONE).ok());
+        replicas.find(|raft| raft.status().silent == ids(&[3]))
+    });
     wait_for_silent(&site, &[3]);
     site.start(3, |it| it);
     wait_for_silent(&site, &[]);

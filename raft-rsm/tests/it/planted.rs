@@ -1,5 +1,7 @@
 //! One planted fault for each rule of the conformance suites. Each suite also runs without a fault.
 
+#![allow(clippy::wildcard_enum_match_arm, reason = "each place knows only its own faults")]
+
 mod storage;
 mod streams;
 mod transport;

@@ -41,6 +41,11 @@ impl StorageUnderTest for Disk {
         let (fs, runtime) = (Arc::new(StdFileSystem), Arc::new(InlineRuntime::default()));
         Arc::new(block_on(FileStorage::open(self.options.clone(), fs, runtime)).unwrap())
     }
+
+    fn remove_data(&mut self) -> bool {
+        // Windows may refuse to remove open files.
+        std::fs::remove_dir_all(&self.options.dir).is_ok()
+    }
 }
 
 #[test]

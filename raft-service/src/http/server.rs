@@ -23,7 +23,7 @@ use raft_rsm::host::Host;
 use raft_rsm::transport::{self, BindError, ConnectionBudget, Tls};
 use raft_rsm::{
     Client, Cluster, ClusterId, Consistency, NodeId, QueryError, Raft, StateMachine, Status,
-    StatusChanges, TlsStatus,
+    StatusChanges, TlsStatus, host_in,
 };
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
@@ -45,7 +45,7 @@ use super::memory_budget::Budget;
 use super::metrics::AddMetrics;
 use super::origins::{Origin, Origins};
 use super::routes::{self, Bound, Extras, Routes};
-use crate::addresses::{host_of, host_of_node, is_wildcard_address};
+use crate::addresses::{host_of, is_wildcard_address};
 
 /// How long a starting node waits for its previous process to release the port. The kernel needs
 /// some milliseconds to end a killed process, and longer if the process has much memory.
@@ -105,7 +105,7 @@ impl Options {
 
     fn origins(&self) -> Origins {
         let addresses = self.own_addresses.iter().chain(&self.advertise).chain([&self.listen]);
-        let hosts = addresses.map(|address| host_of_node(address).to_owned());
+        let hosts = addresses.map(|address| host_in(address).to_owned());
         Origins {
             allowed: self.origins.clone(),
             hosts: hosts.chain(self.hosts.clone()).collect(),

@@ -3,9 +3,7 @@
 use std::net::{ToSocketAddrs, UdpSocket};
 use std::path::{Path, PathBuf};
 
-use raft_rsm::{Cluster, NodeId};
-
-use crate::addresses::host_of_node;
+use raft_rsm::{Cluster, NodeId, host_in};
 
 /// Stands for the id of the node in paths and addresses.
 pub(super) const PLACEHOLDER: &str = "{id}";
@@ -28,9 +26,8 @@ pub(super) fn of_hosts(hosts: &[String], cluster: &Cluster) -> Option<NodeId> {
 /// operator may have a name such as `laptop-1`, and each namespace may have a pod `kv-0`.
 pub(crate) fn local_member(hosts: &[String], cluster: &Cluster) -> Option<NodeId> {
     let is_local = |id: &NodeId| {
-        let found = cluster
-            .address(*id)
-            .and_then(|address| (host_of_node(address), 0).to_socket_addrs().ok());
+        let found =
+            cluster.address(*id).and_then(|address| (host_in(address), 0).to_socket_addrs().ok());
         found.into_iter().flatten().any(|address| UdpSocket::bind((address.ip(), 0)).is_ok())
     };
     let member = |host| listed(host, cluster).or_else(|| by_ordinal(host, cluster));
@@ -40,7 +37,7 @@ pub(crate) fn local_member(hosts: &[String], cluster: &Cluster) -> Option<NodeId
 /// Returns the only node whose host is `host`. Either name may lack the end of its domain.
 fn listed(host: &str, cluster: &Cluster) -> Option<NodeId> {
     let is_same = |address: &str| {
-        let mut labels = host_of_node(address).split('.').zip(host.split('.'));
+        let mut labels = host_in(address).split('.').zip(host.split('.'));
         labels.all(|(listed, own)| listed.eq_ignore_ascii_case(own))
     };
     let mut found = cluster.addresses().filter(|(_, address)| is_same(address));
@@ -51,7 +48,7 @@ fn listed(host: &str, cluster: &Cluster) -> Option<NodeId> {
 fn by_ordinal(host: &str, cluster: &Cluster) -> Option<NodeId> {
     let (stem, ordinal) = split_ordinal(host)?;
     let id = NodeId(ordinal.checked_add(1)?);
-    let listed = cluster.address(id).and_then(|address| split_ordinal(host_of_node(address)));
+    let listed = cluster.address(id).and_then(|address| split_ordinal(host_in(address)));
     listed.is_none_or(|listed| listed.0 != stem || listed.1 == ordinal).then_some(id)
 }
 

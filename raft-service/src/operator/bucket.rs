@@ -230,3 +230,28 @@ impl Progress {
 fn failed(url: &str) -> impl FnOnce(Box<dyn Error + Send + Sync>) -> Failure {
     move |error| Failure::environment(format!("{url}: {error}"))
 }
+
+#[cfg(test)]
+#[tokio::test]
+async fn database_keeps_its_subfolders_and_empty_files() {
+    let temporary = tempfile::tempdir().unwrap();
+    let [from, store, to] = ["from", "store", "to"].map(|name| temporary.path().join(name));
+    let files = [
+        ("identity", "the owner"),
+        ("log/1.log", "entries"),
+        ("snapshots/1.snapshot", "a state"),
+        ("state/LOCK", ""),
+        ("state/tables/0/identity", "rows"),
+    ];
+    for (name, text) in files {
+        std::fs::create_dir_all(from.join(name).parent().unwrap()).unwrap();
+        std::fs::write(from.join(name), text).unwrap();
+    }
+    let url = url::Url::from_file_path(store).unwrap();
+    let bucket = Bucket::open(url.as_str()).unwrap();
+    bucket.upload_files(&from).await.unwrap();
+    bucket.download_files(&to).await.unwrap();
+    for (name, text) in files {
+        assert_eq!(std::fs::read_to_string(to.join(name)).unwrap(), text);
+    }
+}

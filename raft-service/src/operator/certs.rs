@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use raft_rsm::{Access, Cluster};
+use raft_rsm::{Access, Cluster, host_in};
 use serde_json::{Value, json};
 
 use self::authority::Authority;
-use crate::addresses::{host, host_of_node, is_wildcard_address, members, name};
+use crate::addresses::{host, is_wildcard_address, members, name};
 use crate::command_line::named;
 use crate::failure::Failure;
 use crate::output::{print_line, table};
@@ -96,7 +96,7 @@ fn update(args: &CertsArgs) -> Result<Vec<[String; 3]>, String> {
     }
     if let Some(cluster) = cluster {
         for (id, address) in cluster.addresses() {
-            let own = host(host_of_node(address)).ok().filter(|_| !is_wildcard_address(address));
+            let own = host(host_in(address)).ok().filter(|_| !is_wildcard_address(address));
             let own = own.ok_or_else(|| format!("no certificate can name {address}; use the address at which others reach node {id}"))?;
             let hosts = args.host.iter().cloned().chain([own]).collect();
             authority.enrol(out, &format!("node{id}"), &format!("node/{id}"), hosts)?;

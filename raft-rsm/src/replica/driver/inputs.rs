@@ -219,6 +219,10 @@ impl Driver {
         if matches!(envelope.message, Message::HeartbeatResponse { .. }) && state.is_member(from) {
             duties.disk_space.heard(from, state.now);
             duties.followers.answered(from, incarnation, state);
+            // If a host without a session fails, nothing wakes this leader, so it needs a timer.
+            if self.on_host.as_ref().is_some_and(|on_host| !on_host.has_session_with(from)) {
+                duties.followers.disconnected(from);
+            }
             duties.transfers.alive_until(from, state.after(state.election_timeout()));
         }
         let is_of_follower = matches!(

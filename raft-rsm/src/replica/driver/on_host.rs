@@ -169,6 +169,10 @@ impl OnHost {
         });
     }
 
+    pub(super) fn has_session_with(&self, host: NodeId) -> bool {
+        self.link.host.contacts.session(host).is_open
+    }
+
     pub(super) fn answered(&mut self, follower: NodeId, now: Duration) {
         self.sleeper.answered(follower, now);
     }

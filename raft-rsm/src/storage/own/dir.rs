@@ -8,7 +8,7 @@ use raft_core::{Configuration, Entries, HardState, Incarnation, Term, Write, Wri
 
 use super::super::data_dir::{
     DAMAGED, IDENTITY, LOG, Owner, SNAPSHOTS, STATE, SYNC_MARKER, check_belongs, create_dirs,
-    read_identity, refuse_unknown, rename_durably, take_lock, write_owner,
+    is_clutter, read_identity, refuse_unknown, rename_durably, take_lock, write_owner,
 };
 use super::super::export::is_export;
 use super::super::file::first_write;
@@ -22,10 +22,17 @@ pub(crate) const OWNER: &str = "own-storage";
 /// This file marks the storage as unfinished, so a later change of the owner needs another name.
 const OWNER_TEMPORARY: &str = "own-storage.tmp";
 const OWNER_CHANGED: &str = ".own-storage.new";
-const FOLDER: &str = "storage";
+pub(in super::super) const FOLDER: &str = "storage";
 
 const WITHOUT_DATA: &str = "the node has run here before, but its storage has no data; check the path \
                             and the mount of the storage; if its data is lost, empty this directory too";
+
+const WITHOUT_OWNER: &str = "the storage has data of this node, but this directory has lost its file \
+                             `own-storage`; check the path and the mount; to let the node join as a new \
+                             one, empty this directory, and delete the data of the storage too";
+
+const IN_USE: &str = "it holds the library's own files, but the storage has data too; if the files are \
+                      the right ones, as after a restore, delete the data of the storage";
 
 /// The contents of a data directory.
 pub(crate) enum Found {
@@ -75,18 +82,22 @@ impl Found {
         }
         let runtime = Arc::clone(&env.runtime);
         match (dir.factory.open(&folder(env), env.options.node, runtime).await?, owner) {
-            (Some((identity, storage)), owner) => dir.resume(identity, storage, owner).await,
+            (Some((identity, storage)), owner) => {
+                // Only the owner's file tells that a log was discarded. So a storage without it must have
+                // been moved here, and must not have had a database here.
+                let has_state = names.iter().any(|name| name == STATE);
+                if owner.is_none() && (has_state || files_in_folder(env).await?.is_empty()) {
+                    return Err(StorageError::refused(path, WITHOUT_OWNER));
+                }
+                dir.resume(identity, storage, owner).await
+            }
             (None, Some(_)) => Err(StorageError::refused(path, WITHOUT_DATA)),
             (None, None) => {
                 let others: Vec<_> = names.into_iter().filter(|name| name != FOLDER).collect();
                 refuse_unknown(path, &others, false)?;
                 // The creation would remove files that the factory has not recognised.
-                let check = |env: &Env| {
-                    let path = folder(env);
-                    let names = env.fs.list(&path).map_err(StorageError::io("list", &path))?;
-                    refuse_unknown(&path, &names, false)
-                };
-                env.blocking("open storage", check).await.map(|()| Found::Empty(dir))
+                refuse_unknown(&folder(env), &files_in_folder(env).await?, false)?;
+                Ok(Found::Empty(dir))
             }
         }
     }
@@ -136,12 +147,7 @@ impl OwnDir {
         is_automatic: bool,
     ) -> Result<OwnStorage, StorageError> {
         let owner = Owner::of(identity);
-        let written = owner.clone();
-        let begin = move |Env { fs, options, .. }: &Env| {
-            write_owner(&**fs, &options.dir, OWNER_TEMPORARY, &written)?;
-            fs.sync_dir(&options.dir).map_err(StorageError::io("sync", &options.dir))
-        };
-        self.env.blocking("create storage", begin).await?;
+        mark_unfinished(&self.env, owner.clone()).await?;
         let inner = replace(&self.env, &*self.factory, identity, configuration.clone()).await?;
         if is_automatic && !configuration.voters().is_empty() {
             inner.write(first_write(configuration)).await?;
@@ -185,6 +191,44 @@ pub(super) fn no_change() -> Write {
 
 fn folder(env: &Env) -> PathBuf {
     env.options.dir.join(FOLDER)
+}
+
+/// Lists the user's folder, and creates it if it is missing.
+async fn files_in_folder(env: &Env) -> Result<Vec<String>, StorageError> {
+    let list = |env: &Env| {
+        let path = folder(env);
+        create_dirs(&*env.fs, &path)?;
+        let names = env.fs.list(&path).map_err(StorageError::io("list", &path))?;
+        Ok(names.into_iter().filter(|name| !is_clutter(name)).collect())
+    };
+    env.blocking("open storage", list).await
+}
+
+/// Records that a later start may replace whatever the storage holds.
+async fn mark_unfinished(env: &Env, owner: Owner) -> Result<(), StorageError> {
+    let mark = move |Env { fs, options, .. }: &Env| {
+        write_owner(&**fs, &options.dir, OWNER_TEMPORARY, &owner)?;
+        fs.sync_dir(&options.dir).map_err(StorageError::io("sync", &options.dir))
+    };
+    env.blocking("create storage", mark).await
+}
+
+/// Allows an import to replace the storage. Fails if it has other data than that of an interrupted import.
+pub(super) async fn begin_import(
+    env: &Env,
+    factory: &dyn StorageFactory,
+    identity: Identity,
+) -> Result<(), StorageError> {
+    if env.blocking("open storage", names).await?.iter().any(|name| name == OWNER_TEMPORARY) {
+        return Ok(());
+    }
+    let runtime = Arc::clone(&env.runtime);
+    if !files_in_folder(env).await?.is_empty()
+        || factory.open(&folder(env), identity.node, runtime).await?.is_some()
+    {
+        return Err(StorageError::refused(&env.options.dir, IN_USE));
+    }
+    mark_unfinished(env, Owner::of(identity)).await
 }
 
 /// Removes the user's data, and creates an empty storage. The caller has recorded this step.
@@ -254,7 +298,7 @@ fn tidy(env: &Env) -> Result<(), StorageError> {
         let path = options.dir.join(&name);
         let removed = match name.as_str() {
             LOG | SNAPSHOTS | DAMAGED => fs.remove_all(&path),
-            SYNC_MARKER | reserve::NAME => fs.remove(&path),
+            SYNC_MARKER | reserve::NAME | OWNER_TEMPORARY => fs.remove(&path),
             _ if is_export(&name) => fs.remove_all(&path),
             _ => Ok(()),
         };

@@ -9,7 +9,7 @@ use raft_core::{EntryId, Restored, Write};
 use super::super::data_dir::{IDENTITY, rename_durably};
 use super::super::export::STEP_BYTES;
 use super::super::{Env, FileStorage, Storage, StorageError};
-use super::dir::{no_change, replace};
+use super::dir::{begin_import, no_change, replace};
 use super::{OWNER, StorageFactory};
 
 /// The files stay the node's data until the last step, which renames their identity.
@@ -20,6 +20,7 @@ pub(super) async fn import(env: &Env, factory: &dyn StorageFactory) -> Result<()
         let problem = "its repair is not complete; run the node without `own_storage` until it is";
         return Err(StorageError::refused(&env.options.dir, problem));
     };
+    begin_import(env, factory, files.identity()).await?;
     tracing::warn!(path = %env.options.dir.display(), "moving the log and the snapshot into the node's own storage");
     let own = replace(env, factory, files.identity(), start.configuration.clone()).await?;
 

@@ -9,8 +9,9 @@ use raft_core::{Entry, EntryId, LogIndex, Payload, Term, Write};
 
 use super::{
     Harness, StorageUnderTest, append, compact, entries, hard_state, load, meta, nothing, read,
-    read_all, reset, write,
+    read_all, reset, snapshots, write,
 };
+use crate::Storage;
 use crate::runtime::random::hash;
 use crate::storage::StorageError;
 use crate::sync::OnDrop;
@@ -41,6 +42,14 @@ pub(super) fn an_intact_storage_reports_no_damage(under_test: &mut dyn StorageUn
         test.crash();
         let partial = block_on(test.storage().load_partial()).expect("`load_partial` has failed");
         assert_eq!(partial, (load(test.storage()), None));
+    }
+}
+
+pub(super) fn removed_data_is_reported(under_test: &mut dyn StorageUnderTest) {
+    let mut test = Harness::new(under_test);
+    test.write(append(entries(1, 1, 3)));
+    if test.under_test.remove_data() {
+        assert!(block_on(test.storage().check()).is_err(), "`check` reports nothing");
     }
 }
 
@@ -248,6 +257,7 @@ pub(super) fn a_read_runs_beside_writes(under_test: &mut dyn StorageUnderTest) {
             scope.spawn(|| {
                 while !done.load(Ordering::Acquire) {
                     reads.fetch_add(1, Ordering::AcqRel);
+                    read_overwritten(storage);
                     let first = load(storage).start.last.index.0 + 1;
                     let Some(found) = read(storage, first, u64::MAX, 2000) else {
                         continue;
@@ -283,10 +293,23 @@ pub(super) fn a_read_runs_beside_writes(under_test: &mut dyn StorageUnderTest) {
                 let restored = load(storage);
                 let index = last - 40;
                 let term = restored.terms.term(LogIndex(index)).expect("in the log").0;
+                snapshots::take(storage, &meta(term, index), b"a state");
                 write(storage, compact(term, index));
             }
         }
     });
+}
+
+/// Reads the entries that the next write replaces. They are in the log before and after that write.
+fn read_overwritten(storage: &dyn Storage) {
+    let last = load(storage).terms.last().index.0;
+    let Some(found) = read(storage, last - 9, last, usize::MAX) else {
+        // Several writes and a compaction may have passed since the first call.
+        let start = load(storage).start.last.index.0;
+        return assert!(start >= last - 9, "entry {} is missing during a write", last - 9);
+    };
+    let is_of_one_write = found.iter().all(|entry| entry.id.term == found[0].id.term);
+    assert!(is_of_one_write, "the entries up to {last} are partly old and partly new");
 }
 
 pub(super) fn the_size_of_the_log_grows_with_entries_and_shrinks_with_a_compaction(

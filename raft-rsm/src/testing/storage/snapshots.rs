@@ -23,7 +23,7 @@ fn begin(storage: &dyn Storage, meta: &SnapshotMeta, image: &[u8]) -> Box<dyn Sn
     writer
 }
 
-fn take(storage: &dyn Storage, meta: &SnapshotMeta, image: &[u8]) {
+pub(super) fn take(storage: &dyn Storage, meta: &SnapshotMeta, image: &[u8]) {
     begin(storage, meta, image).finish().expect("a snapshot can be finished");
 }
 

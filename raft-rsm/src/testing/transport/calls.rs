@@ -10,6 +10,7 @@ use raft_core::NodeId;
 
 use super::harness::{Answering, Harness};
 use super::{Network, ONE, THREE, TWO};
+use crate::ClusterId;
 use crate::transport::CallError;
 
 /// The deadline of calls that cannot succeed. A connector may try until then.
@@ -124,7 +125,8 @@ pub(super) fn a_request_arrives_although_its_caller_has_gone_away(network: &dyn 
     let harness = Harness::new(network);
     assert!(harness.call(ONE, "to be connected").is_ok());
     // This polls the call once, and drops it.
-    harness.begin(ONE, "left alone", harness.long_deadline()).now_or_never();
+    let call = harness.begin(ONE, "left alone", harness.long_deadline());
+    harness.result("the first poll", &harness.spawn(async move { call.now_or_never() }));
     let has_arrived = || harness.requests(ONE).contains(&Bytes::from("left alone"));
     harness.wait_until("the request does not arrive", has_arrived);
     assert!(harness.call(ONE, "next").is_ok());
@@ -139,6 +141,37 @@ pub(super) fn a_client_knows_the_nodes(network: &dyn Network) {
     assert_eq!(connector.nodes(), [ONE, TWO, THREE]);
     assert_eq!(harness.call(ONE, "hello"), Ok(Bytes::from("1: hello")));
     assert_eq!(harness.call(TWO, "hello"), Ok(Bytes::from("2: hello")));
+}
+
+pub(super) fn a_list_of_addresses_replaces_the_one_before(network: &dyn Network) {
+    let harness = Harness::new(network);
+    let mut list: Vec<_> = network.peers().into_iter().map(|it| (it.id, it.address)).collect();
+    list.push((NodeId(9), list[0].1.clone()));
+    harness.connector.learn(&list);
+    list.pop();
+    harness.connector.learn(&list);
+    assert_eq!(harness.connector.nodes(), [ONE, TWO, THREE]);
+}
+
+pub(super) fn a_pinned_client_calls_no_other_cluster(network: &dyn Network) {
+    const OTHER: ClusterId = ClusterId(0x07e4_c105_7e40_0001);
+    let harness = Harness::new(network);
+    harness.connector.stay_in(OTHER);
+    let result = harness.call_within(ONE, "hello", network.patience() / 10);
+    if harness.connector.cluster_id() == Some(OTHER) {
+        assert!(result.is_err() && harness.requests(ONE).is_empty(), "the request has arrived");
+    }
+}
+
+pub(super) fn identifying_a_stopped_node_fails_in_time(network: &dyn Network) {
+    let harness = Harness::new(network);
+    let peer = network.peers().into_iter().find(|peer| peer.id == ONE);
+    let address = peer.expect("`Network::peers` lacks node 1").address;
+    harness.shut_down(ONE);
+    let connector = Arc::clone(&harness.connector);
+    let identify = harness.spawn(async move { connector.identify(&address, SHORT).await });
+    let found = harness.result("`identify`", &identify);
+    assert!(found.is_err(), "{found:?}");
 }
 
 pub(super) fn a_node_is_identified_by_its_address(network: &dyn Network) {

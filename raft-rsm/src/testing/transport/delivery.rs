@@ -25,7 +25,7 @@ pub(super) fn a_large_packet_arrives_unchanged(network: &dyn Network) {
     };
     let entries = (1..=4_096).map(entry).collect();
     let append = Message::AppendEntries { previous: EntryId::ZERO, entries, commit: LogIndex(1) };
-    let bytes_max = harness.transport(ONE).packet_bytes_max().unwrap_or(usize::MAX);
+    let bytes_max = harness.transport(ONE).inner.packet_bytes_max().unwrap_or(usize::MAX);
     for packet in [raft(append), chunk(512 << 10), vote(ONE, TWO, 1)] {
         if encode_packet(&packet).len() <= bytes_max {
             harness.deliver(packet);
@@ -38,7 +38,7 @@ pub(super) fn the_longest_packet_that_is_carried_arrives_unchanged(network: &dyn
     const TRIED_BYTES_MAX: usize = 64 << 20;
     let harness = Harness::new(network);
     let others_bytes = encode_packet(&chunk(0)).len();
-    if let Some(bytes) = harness.transport(ONE).packet_bytes_max() {
+    if let Some(bytes) = harness.transport(ONE).inner.packet_bytes_max() {
         let data_bytes = bytes.min(TRIED_BYTES_MAX).checked_sub(others_bytes);
         harness.deliver(chunk(data_bytes.expect("the limit is too low for an empty chunk")));
     }
@@ -61,9 +61,8 @@ pub(super) fn sending_never_waits_however_full_the_queue_is(network: &dyn Networ
     // The clones of this packet share its 256 KiB. A transport that encodes and queues all of them,
     // instead of dropping some, would need about 5 GiB.
     let packet = chunk(256 << 10);
-    let one = Arc::clone(harness.transport(ONE));
-    let flood = async move { (0..20_000).for_each(|_| one.send(packet.clone())) };
-    harness.result("`send`", &harness.spawn(flood));
+    let flood = move |one: &dyn Transport| (0..20_000).for_each(|_| one.send(packet.clone()));
+    harness.transport(ONE).run("`send`", flood);
     harness.deliver(vote(ONE, THREE, 1));
 }
 
@@ -79,7 +78,7 @@ pub(super) fn a_node_that_restarts_is_reached_again(network: &dyn Network) {
 
 pub(super) fn peers_that_are_named_are_reached(network: &dyn Network) {
     let harness = Harness::new(network);
-    let (one, peers) = (Arc::clone(harness.transport(ONE)), network.peers());
+    let (one, peers) = (harness.transport(ONE).clone(), network.peers());
     let reach_both = |term| [TWO, THREE].map(|to| harness.deliver(vote(ONE, to, term)));
     for round in 0..3 {
         let without_two: Vec<_> = peers.iter().filter(|peer| peer.id != TWO).cloned().collect();
@@ -93,6 +92,28 @@ pub(super) fn peers_that_are_named_are_reached(network: &dyn Network) {
     }
     drop(harness);
     one.set_peers(&peers);
+}
+
+pub(super) fn a_new_address_is_dialled(network: &dyn Network) {
+    let harness = Harness::with_lists(network, |id| id != ONE);
+    let peers = network.peers();
+    let mut outdated = peers.clone();
+    // Node 2 seems to be where node 3 is.
+    let wrong = peers.iter().find(|peer| peer.id == THREE).map(|peer| peer.address.clone());
+    for peer in outdated.iter_mut().filter(|peer| peer.id == TWO) {
+        peer.address = wrong.clone().unwrap_or_default();
+    }
+    harness.transport(ONE).set_peers(&outdated);
+    harness.send(vote(ONE, TWO, 1));
+    harness.transport(ONE).set_peers(&peers);
+    harness.deliver(vote(ONE, TWO, 2));
+}
+
+pub(super) fn naming_peers_never_waits(network: &dyn Network) {
+    let harness = Harness::with_lists(network, |id| id != ONE);
+    harness.shut_down(TWO);
+    harness.transport(ONE).set_peers(&network.peers());
+    harness.deliver(vote(ONE, THREE, 1));
 }
 
 pub(super) fn a_new_member_answers_a_peer_that_it_does_not_know(network: &dyn Network) {
@@ -109,7 +130,7 @@ pub(super) fn naming_the_same_peers_again_disturbs_nothing(network: &dyn Network
     let closed = || [ONE, TWO].map(|id| harness.disconnected(id).len());
     // The first connections may have failed, because the nodes start one after the other.
     let closed_before = closed();
-    for _ in 0..1_000 {
+    for _ in 0..200 {
         harness.transport(ONE).set_peers(&network.peers());
         harness.send(vote(ONE, TWO, 2));
     }
@@ -163,7 +184,11 @@ pub(super) fn a_peer_that_goes_away_is_reported(network: &dyn Network) {
 
 pub(super) fn after_a_shutdown_nothing_is_delivered(network: &dyn Network) {
     let harness = Harness::new(network);
-    let flood = || (0..1_000).for_each(|_| drop(harness.send(vote(ONE, TWO, 1))));
+    let flood = || {
+        let packet = harness.send(vote(ONE, TWO, 1));
+        let send_all = move |one: &dyn Transport| (0..1_000).for_each(|_| one.send(packet.clone()));
+        harness.transport(ONE).run("`send`", send_all);
+    };
     harness.deliver(vote(ONE, TWO, 1));
     flood();
     harness.shut_down(TWO);

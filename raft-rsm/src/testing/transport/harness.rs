@@ -20,15 +20,65 @@ pub(super) struct Harness {
     nodes: BTreeMap<NodeId, Node>,
     peers: Vec<Member>,
     pub(super) connector: Arc<dyn Connector>,
-    runtime: Arc<dyn Runtime>,
-    patience: Duration,
+    tasks: Tasks,
     /// Each packet that was sent, once. Any of them may arrive late, or several times.
     sent: Mutex<Vec<Packet>>,
 }
 
 struct Node {
-    transport: Arc<dyn Transport>,
+    transport: OnRuntime,
     notes: Arc<Notes>,
+}
+
+/// Calls a transport as a node does: in a task of the runtime, whose timers and sockets it may need.
+#[derive(Clone)]
+pub(super) struct OnRuntime {
+    pub(super) inner: Arc<dyn Transport>,
+    tasks: Tasks,
+}
+
+#[derive(Clone)]
+struct Tasks {
+    runtime: Arc<dyn Runtime>,
+    patience: Duration,
+}
+
+impl Tasks {
+    fn of(network: &dyn Network) -> Tasks {
+        Tasks { runtime: network.runtime(), patience: network.patience() }
+    }
+
+    fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> mpsc::Receiver<T> {
+        let (sender, result) = mpsc::channel();
+        self.runtime.spawn("check", work.map(move |done| drop(sender.send(done))).boxed());
+        result
+    }
+
+    fn result<T>(&self, what: &str, task: &mpsc::Receiver<T>) -> T {
+        task.recv_timeout(self.patience).unwrap_or_else(|error| match error {
+            RecvTimeoutError::Timeout => panic!("{what} takes more than {:?}", self.patience),
+            RecvTimeoutError::Disconnected => panic!("{what} has panicked"),
+        })
+    }
+}
+
+impl OnRuntime {
+    pub(super) fn run(&self, what: &str, call: impl FnOnce(&dyn Transport) + Send + 'static) {
+        let transport = Arc::clone(&self.inner);
+        self.tasks.result(what, &self.tasks.spawn(async move { call(&*transport) }));
+    }
+
+    pub(super) fn set_peers(&self, peers: &[Member]) {
+        let peers = peers.to_vec();
+        self.run("`set_peers`", move |transport| transport.set_peers(&peers));
+    }
+
+    fn send(&self, packet: Packet) {
+        self.run("`send`", move |transport| transport.send(packet));
+    }
 }
 
 /// Records everything that the transport of one node delivers, and answers its requests.
@@ -66,7 +116,7 @@ impl Harness {
     /// Only the nodes for which `has_list` is true get the list of their peers.
     pub(super) fn with_lists(network: &dyn Network, has_list: fn(NodeId) -> bool) -> Harness {
         let transports = [ONE, TWO, THREE].map(|id| (id, network.transport(id)));
-        let nodes = transports.map(|(id, transport)| (id, Node::start(id, transport)));
+        let nodes = transports.map(|(id, transport)| (id, Node::start(network, id, transport)));
         let peers = network.peers();
         for (_, node) in nodes.iter().filter(|(id, _)| has_list(*id)) {
             node.transport.set_peers(&peers);
@@ -75,8 +125,7 @@ impl Harness {
             nodes: nodes.into(),
             peers,
             connector: network.connector(),
-            runtime: network.runtime(),
-            patience: network.patience(),
+            tasks: Tasks::of(network),
             sent: Mutex::default(),
         }
     }
@@ -85,44 +134,40 @@ impl Harness {
         self.shut_down(id);
         // The old transport may hold its address until it is dropped.
         self.nodes.remove(&id);
-        self.nodes.insert(id, Node::start(id, network.transport(id)));
+        self.nodes.insert(id, Node::start(network, id, network.transport(id)));
         self.peers = network.peers();
         self.nodes.values().for_each(|node| node.transport.set_peers(&self.peers));
     }
 
     pub(super) fn shut_down(&self, id: NodeId) {
-        let transport = Arc::clone(self.transport(id));
+        let transport = Arc::clone(&self.transport(id).inner);
         self.result("`shutdown`", &self.spawn(async move { transport.shutdown().await }));
     }
 
-    pub(super) fn transport(&self, id: NodeId) -> &Arc<dyn Transport> {
+    pub(super) fn transport(&self, id: NodeId) -> &OnRuntime {
         &self.nodes[&id].transport
     }
 
-    /// Runs `work` on the network's runtime, whose timers and sockets it may need.
+    /// Runs `work` on the network's runtime.
     pub(super) fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> mpsc::Receiver<T> {
-        let (sender, result) = mpsc::channel();
-        self.runtime.spawn("check", work.map(move |done| drop(sender.send(done))).boxed());
-        result
+        self.tasks.spawn(work)
     }
 
     pub(super) fn result<T>(&self, what: &str, task: &mpsc::Receiver<T>) -> T {
-        task.recv_timeout(self.patience).unwrap_or_else(|error| match error {
-            RecvTimeoutError::Timeout => panic!("{what} takes more than {:?}", self.patience),
-            RecvTimeoutError::Disconnected => panic!("{what} has panicked"),
-        })
+        self.tasks.result(what, task)
     }
 
     pub(super) fn wait_until(&self, otherwise: &str, is_so: impl FnMut() -> bool) {
-        assert!(holds_within(self.patience, is_so), "{otherwise} within {:?}", self.patience);
+        let patience = self.tasks.patience;
+        assert!(holds_within(patience, is_so), "{otherwise} within {patience:?}");
     }
 
     /// Returns a deadline that passes only after the check has given up.
     pub(super) fn long_deadline(&self) -> Duration {
-        self.patience.saturating_mul(2)
+        self.tasks.patience.saturating_mul(2)
     }
 
     pub(super) fn begin(
@@ -221,9 +266,11 @@ impl Drop for Harness {
 }
 
 impl Node {
-    fn start(id: NodeId, transport: Arc<dyn Transport>) -> Node {
+    fn start(network: &dyn Network, id: NodeId, inner: Arc<dyn Transport>) -> Node {
+        let transport = OnRuntime { inner, tasks: Tasks::of(network) };
         let notes = Arc::new(Notes { id: id.0, state: Mutex::default() });
-        transport.start(Arc::clone(&notes) as Arc<dyn Inbox>, Arc::clone(&notes) as _);
+        let receiver = Arc::clone(&notes);
+        transport.run("`start`", |transport| transport.start(Arc::clone(&receiver) as _, receiver));
         Node { transport, notes }
     }
 }

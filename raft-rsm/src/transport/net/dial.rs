@@ -172,7 +172,12 @@ async fn greet(
         let is_closed =
             matches!(&error, ReadError::Io(error) if error.kind() != io::ErrorKind::TimedOut);
         if is_closed && connection.is_tls() && !connection.has_answered() {
-            return DialError(Failure::NoTls, format!("{address} {NO_TLS}"));
+            // The application accepts streams even while its node does not run, so this is no refusal.
+            let why = match context.network.streams() {
+                Some(_) => "closed the stream; no node runs there yet, or the node has no TLS",
+                None => NO_TLS,
+            };
+            return DialError(Failure::NoTls, format!("{address} {why}"));
         }
         DialError::of_handshake(address, error)
     };

@@ -1,5 +1,7 @@
 //! A transport in memory that keeps all documented rules, unless a fault is planted.
 
+#![allow(clippy::wildcard_enum_match_arm, reason = "each place knows only its own faults")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,6 +38,8 @@ pub(crate) enum Fault {
     SendWaitsForThePeer,
     NeverDialsAgain,
     ForgetsAddresses,
+    KeepsTheFirstAddress,
+    ListWaitsForThePeer,
     NeverDialsBack,
     ReconnectsAtEachList,
     IgnoresIncarnations,
@@ -51,6 +55,9 @@ pub(crate) enum Fault {
     UnsentRequestIsMaybeSent,
     CancelsDroppedCall,
     UnsortedNodes,
+    ForgetsNoNode,
+    IgnoresItsCluster,
+    IdentifyWaitsForTheNode,
     WrongIdentity,
     ForwardsAsClient,
 }
@@ -63,15 +70,19 @@ pub(crate) struct Hub {
     nodes: Arc<Mutex<BTreeMap<NodeId, Arc<Node>>>>,
 }
 
+type Receivers = (Arc<dyn Inbox>, Arc<dyn Service>);
+/// Completes when a node stops.
+type Gone = Shared<oneshot::Receiver<()>>;
+
 struct Node {
     identity: Identity,
-    receivers: Mutex<Option<(Arc<dyn Inbox>, Arc<dyn Service>)>>,
+    receivers: Mutex<Option<Receivers>>,
     peers: Mutex<Vec<Member>>,
     /// The nodes that have sent it a packet.
     senders: Mutex<BTreeSet<NodeId>>,
     /// Dropping the sender completes `gone`.
     runs: Mutex<Option<oneshot::Sender<()>>>,
-    gone: Shared<oneshot::Receiver<()>>,
+    gone: Gone,
 }
 
 impl Node {
@@ -117,7 +128,8 @@ impl TransportFactory for Hub {
     fn connector(&self, cluster: Option<ClusterId>) -> Arc<dyn Connector> {
         let caller = Caller {
             hub: self.clone(),
-            cluster,
+            cluster: Mutex::new(cluster),
+            learned: Mutex::default(),
             turn: futures::lock::Mutex::new(()),
             first: OnceLock::new(),
         };
@@ -165,8 +177,10 @@ impl Port {
         let has_dialled =
             fault != Fault::NeverDialsBack && own.senders.lock().unwrap().contains(&id);
         let has_stopped = self.has_stopped.load(Ordering::Relaxed);
+        let is_there =
+            |listed: Member| listed.address.is_empty() || listed.address == address(id.0);
         own.identity.cluster == peer.identity.cluster
-            && (own.listed(id).is_some() || has_dialled)
+            && (own.listed(id).is_some_and(is_there) || has_dialled)
             && (fault == Fault::IgnoresIncarnations || own.accepts(peer) && peer.accepts(own))
             && (fault == Fault::SendsAfterShutdown || !has_stopped)
     }
@@ -181,6 +195,14 @@ impl Transport for Port {
 
     fn set_peers(&self, peers: &[Member]) {
         let fault = self.hub.fault;
+        if fault == Fault::KeepsTheFirstAddress && !self.node.peers.lock().unwrap().is_empty() {
+            return;
+        }
+        if fault == Fault::ListWaitsForThePeer
+            && peers.iter().any(|it| self.hub.node(it.id).is_none())
+        {
+            std::thread::sleep(FOREVER);
+        }
         let is_kept = |peer: &&Member| fault != Fault::ForgetsAddresses || !peer.address.is_empty();
         *self.node.peers.lock().unwrap() = peers.iter().filter(is_kept).cloned().collect();
         for other in self.hub.all() {
@@ -230,7 +252,8 @@ impl Transport for Port {
 
 struct Caller {
     hub: Hub,
-    cluster: Option<ClusterId>,
+    cluster: Mutex<Option<ClusterId>>,
+    learned: Mutex<BTreeSet<NodeId>>,
     turn: futures::lock::Mutex<()>,
     /// The first node that it has called.
     first: OnceLock<Arc<Node>>,
@@ -242,14 +265,15 @@ impl Caller {
         &self,
         to: NodeId,
         mut request: Bytes,
-    ) -> Option<(oneshot::Receiver<Option<Bytes>>, Shared<oneshot::Receiver<()>>)> {
+    ) -> Option<(oneshot::Receiver<Option<Bytes>>, Gone)> {
         let fault = self.hub.fault;
         let mut node =
             self.hub.node(if fault == Fault::CallsTheWrongNode { NodeId(1) } else { to })?;
         if fault == Fault::NeverDialsAgain {
             node = Arc::clone(self.first.get_or_init(|| node));
         }
-        let is_wanted = self.cluster.is_none_or(|id| id == node.identity.cluster);
+        let is_wanted = fault == Fault::IgnoresItsCluster
+            || self.cluster_id().is_none_or(|id| id == node.identity.cluster);
         let service = node.service().filter(|_| is_wanted)?;
         match fault {
             Fault::RepeatsRequests => service.call(request.clone(), Reply::new(drop)),
@@ -301,11 +325,25 @@ impl Connector for Caller {
 
     fn nodes(&self) -> Vec<NodeId> {
         let ids = if self.hub.fault == Fault::UnsortedNodes { [2, 1, 3] } else { [1, 2, 3] };
-        ids.map(NodeId).into()
+        let mut nodes = Vec::from(ids.map(NodeId));
+        nodes.extend(self.learned.lock().unwrap().iter().filter(|id| id.0 > 3));
+        nodes
+    }
+
+    fn learn(&self, nodes: &[(NodeId, String)]) {
+        let mut learned = self.learned.lock().unwrap();
+        if self.hub.fault != Fault::ForgetsNoNode {
+            learned.clear();
+        }
+        learned.extend(nodes.iter().map(|(id, _)| *id));
+    }
+
+    fn stay_in(&self, cluster: ClusterId) {
+        self.cluster.lock().unwrap().get_or_insert(cluster);
     }
 
     fn cluster_id(&self) -> Option<ClusterId> {
-        self.cluster
+        *self.cluster.lock().unwrap()
     }
 
     async fn identify(&self, at: &str, _: Duration) -> Result<Identity, IdentifyError> {
@@ -313,6 +351,9 @@ impl Connector for Caller {
             self.hub.fault == Fault::WrongIdentity || address(found.node.0) == at
         };
         let found = self.hub.all().iter().map(|node| node.identity).find(is_there);
+        if found.is_none() && self.hub.fault == Fault::IdentifyWaitsForTheNode {
+            pending::<()>().await;
+        }
         found.ok_or(IdentifyError { address: at.to_owned(), reason: "it does not run".to_owned() })
     }
 }

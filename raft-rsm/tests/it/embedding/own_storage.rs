@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use async_trait::async_trait;
 use raft_rsm::raft_core::Configuration;
 use raft_rsm::runtime::ThreadRuntime;
-use raft_rsm::storage::{RedbStorage, StorageError, StorageFactory};
+use raft_rsm::storage::{Inspection, RedbStorage, StorageError, StorageFactory};
 use raft_rsm::{Begin, Identity, NodeId, Runtime, ServeOptions, Storage, block_on};
 
 use super::pipes::Pipes;
@@ -93,6 +93,40 @@ fn start_removes_no_files_of_the_user() {
     fs::write(site.path("1/backup-1.tar"), "a backup").unwrap();
     site.start(1);
     assert!(site.path("1/backup-1.tar").exists());
+}
+
+#[test]
+fn import_removes_no_files_of_the_user() {
+    let pipes = Pipes::default();
+    let mut site = Site::new(1, on_pipes(&pipes));
+    site.stop(1);
+    fs::create_dir(site.path("1/storage")).unwrap();
+    fs::write(site.path("1/storage/photo"), "a photo").unwrap();
+    site.plug_in = Box::new(on_redb(&pipes));
+    assert_fails(site.try_start(1), "the storage has data too");
+    assert!(site.path("1/storage/photo").exists());
+}
+
+/// The file may have recorded that the log is incomplete.
+#[test]
+fn node_with_a_database_refuses_to_start_without_its_owner() {
+    let mut site = Site::new(1, on_redb(&Pipes::default()));
+    site.compact();
+    site.stop(1);
+    fs::remove_file(site.path("1/own-storage")).unwrap();
+    assert_fails(site.try_start(1), "has lost its file");
+}
+
+#[test]
+fn restore_accepts_an_empty_folder_of_the_storage_but_no_data() {
+    let pipes = Pipes::default();
+    let mut site = Site::new(1, on_redb(&pipes));
+    let backup = site.path("backup");
+    block_on(client_on(&pipes).back_up(NodeId(1), &backup, |_, _| ())).unwrap();
+    site.stop(1);
+    assert_fails(Inspection::back_up(&backup, &site.path(1)), "holds the data of a node");
+    fs::create_dir_all(site.path("new/storage")).unwrap();
+    Inspection::back_up(&backup, &site.path("new")).unwrap();
 }
 
 #[cfg(unix)]

@@ -8,8 +8,8 @@ use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{FileStorageOptions, Inspection, Recovery};
 use raft_rsm::transport::{Connector, TransportFactory};
 use raft_rsm::{
-    Begin, Client, ClientOptions, ConnectOptions, NodeId, Options, Raft, ServeError, ServeOptions,
-    block_on,
+    Begin, Client, ClientOptions, Cluster, ConnectOptions, NodeId, Options, Raft, ServeError,
+    ServeOptions, block_on,
 };
 
 use super::hub::{Fault, Hub};
@@ -63,7 +63,7 @@ pub(super) fn keeps_its_features(mut site: Site, client: &Client<Sum>) {
 }
 
 pub(super) fn client_on(pipes: &Pipes) -> Client<Sum> {
-    ConnectOptions::new(&members(3)).streams(pipes.dialler(None)).connect()
+    ConnectOptions::new(members(3)).streams(pipes.dialler(None)).connect()
 }
 
 #[test]
@@ -130,8 +130,13 @@ fn settings_that_cannot_work_are_refused_by_name() {
     fn with_streams(options: ServeOptions) -> ServeOptions {
         options.streams(Pipes::default().dialler(None))
     }
-    let cases: [(&str, Change); 4] = [
+    let cases: [(&str, Change); 6] = [
         ("TCP", |options| options),
+        ("TCP", |_| {
+            let urls = Cluster::new([(NodeId(1), "http://127.0.0.1:1")]).unwrap();
+            ServeOptions::auto(&urls, NodeId(1), "unused")
+        }),
+        ("advertise", |options| with_streams(options).advertise("node 1\n")),
         ("listen", |options| with_streams(options).listen("127.0.0.1:0")),
         ("streams", |options| with_streams(options).own_transport(Hub::new(Fault::None))),
         ("auto", |options| options.own_transport(Hub::new(Fault::LacksIdentify))),

@@ -12,6 +12,7 @@ use raft_rsm::raft_core::{
 use raft_rsm::storage::{MemoryStorage, SnapshotReader, SnapshotWriter, StorageError};
 use raft_rsm::testing::storage::StorageUnderTest;
 use raft_rsm::{Storage, block_on};
+use test_support::eventually;
 
 use super::planted;
 
@@ -20,6 +21,7 @@ enum Fault {
     None,
     NewIncarnationAtEachLoad,
     ReportsDamage,
+    MissesRemovedData,
     StartsInTermOne,
     NeverSyncs,
     NeverOverwrites,
@@ -33,7 +35,7 @@ enum Fault {
     IgnoresByteLimit,
     EmptyInsteadOfNone,
     CutsLongCommands,
-    ReadsHalfAWrite,
+    TruncatesBeforeItAppends,
     ReportsNoBytes,
     MissingSnapshotIsAnError,
     DiscardsSnapshots,
@@ -75,6 +77,10 @@ impl StorageUnderTest for Disk {
         };
         self.open(memory)
     }
+
+    fn remove_data(&mut self) -> bool {
+        self.fault == Fault::MissesRemovedData
+    }
 }
 
 #[derive(Clone)]
@@ -87,8 +93,24 @@ struct Faulty {
 #[derive(Default)]
 struct Counts {
     loads: AtomicU64,
+    /// The entries from this index on are missing, unless it is 0.
+    truncated_from: AtomicU64,
+    missed_reads: AtomicU64,
     open_writers: AtomicU64,
     snapshots: AtomicU64,
+}
+
+impl Faulty {
+    /// Hides the entries that the first overwrite replaces, until a reader has missed them.
+    fn truncate_until_read(&self, write: &Write, last: LogIndex) {
+        let Counts { truncated_from, missed_reads, .. } = &*self.counts;
+        let first = write.entries.first().map(|entry| entry.id.index).filter(|it| *it <= last);
+        if let Some(first) = first.filter(|_| missed_reads.load(Relaxed) == 0) {
+            truncated_from.store(first.0, Relaxed);
+            eventually("a read", || (missed_reads.load(Relaxed) > 0).then_some(()));
+            truncated_from.store(0, Relaxed);
+        }
+    }
 }
 
 #[async_trait]
@@ -113,11 +135,14 @@ impl Storage for Faulty {
                     write.entries.iter().filter(|it| it.id.index > last.index).cloned().collect();
             }
             Fault::NeverCompacts => write.compact = None,
+            // A compaction would excuse the missing entries.
+            Fault::TruncatesBeforeItAppends if write.compact.is_some() => write.compact = None,
             Fault::KeepsTheLastEntry => drop(write.compact.take_if(|meta| meta.last == last)),
             Fault::IgnoresReset => write.reset = None,
             Fault::IgnoresEntriesAfterCompaction if write.compact.is_some() => {
                 write.entries = Entries::new();
             }
+            Fault::TruncatesBeforeItAppends => self.truncate_until_read(&write, last.index),
             Fault::ForgetsHardState => drop(write.hard_state.get_or_insert(HardState::default())),
             _ => {}
         }
@@ -131,13 +156,16 @@ impl Storage for Faulty {
         last: LogIndex,
         bytes_max: usize,
     ) -> Result<Option<Vec<Entry>>, StorageError> {
+        if (1..=first.0).contains(&self.counts.truncated_from.load(Relaxed)) {
+            self.counts.missed_reads.fetch_add(1, Relaxed);
+            return Ok(None);
+        }
         let bytes_max = if self.fault == Fault::IgnoresByteLimit { usize::MAX } else { bytes_max };
         let Some(mut entries) = self.memory.read(first, last, bytes_max).await? else {
             return Ok((self.fault == Fault::EmptyInsteadOfNone).then(Vec::new));
         };
         match (self.fault, &mut entries[..]) {
             (Fault::SkipsAnEntry, [_, _, _, ..]) => drop(entries.remove(1)),
-            (Fault::ReadsHalfAWrite, [entry, _, ..]) => entry.id.term = entry.id.term.next(),
             (Fault::CutsLongCommands, entries) => {
                 for entry in entries {
                     if let Payload::Command(command) = &mut entry.payload {
@@ -268,6 +296,7 @@ planted! {
     storage, with;
     the_incarnation_never_changes: NewIncarnationAtEachLoad, "the same incarnation";
     an_intact_storage_reports_no_damage: ReportsDamage, "intact";
+    removed_data_is_reported: MissesRemovedData, "no longer where";
     a_first_start_has_an_empty_log_and_the_first_configuration: StartsInTermOne, "a new node";
     what_was_written_is_there_after_a_crash: NeverSyncs, "durable";
     entries_replace_those_at_their_index_and_all_after: NeverOverwrites, "Write::entries";
@@ -281,7 +310,7 @@ planted! {
     a_read_stops_before_the_bytes_exceed_the_limit_but_not_before_the_first_entry: IgnoresByteLimit, "the limit";
     what_the_log_does_not_hold_is_read_as_none: EmptyInsteadOfNone, "`None`";
     entries_come_back_byte_for_byte_whatever_their_length: CutsLongCommands, "long entries";
-    a_read_runs_beside_writes: ReadsHalfAWrite, "before or after";
+    a_read_runs_beside_writes: TruncatesBeforeItAppends, "before or after";
     the_size_of_the_log_grows_with_entries_and_shrinks_with_a_compaction: ReportsNoBytes, "log_bytes";
     a_first_start_has_no_snapshot: MissingSnapshotIsAnError, "no snapshot";
     a_finished_snapshot_is_there_after_a_crash: DiscardsSnapshots, "durable";

@@ -66,6 +66,8 @@ planted! {
     sending_never_waits_however_full_the_queue_is: SendWaitsForThePeer, "returns at once";
     a_node_that_restarts_is_reached_again: NeverDialsAgain, "restarts";
     peers_that_are_named_are_reached: ForgetsAddresses, "An empty address";
+    a_new_address_is_dialled: KeepsTheFirstAddress, "a new address";
+    naming_peers_never_waits: ListWaitsForThePeer, "never waits";
     a_new_member_answers_a_peer_that_it_does_not_know: NeverDialsBack, "can answer a peer";
     naming_the_same_peers_again_disturbs_nothing: ReconnectsAtEachList, "closes no connection";
     a_peer_is_the_incarnation_that_is_named: IgnoresIncarnations, "another incarnation";
@@ -81,6 +83,9 @@ planted! {
     a_node_that_restarts_is_called_again: NeverDialsAgain, "has restarted";
     a_request_arrives_although_its_caller_has_gone_away: CancelsDroppedCall, "dropping the future";
     a_client_knows_the_nodes: UnsortedNodes, "sorted";
+    a_list_of_addresses_replaces_the_one_before: ForgetsNoNode, "Connector::learn";
+    a_pinned_client_calls_no_other_cluster: IgnoresItsCluster, "Connector::stay_in";
+    identifying_a_stopped_node_fails_in_time: IdentifyWaitsForTheNode, "its deadline";
     a_node_is_identified_by_its_address: WrongIdentity, "Connector::identify";
     after_a_shutdown_nothing_is_delivered: SendsAfterShutdown, "Transport::shutdown";
     a_cluster_changes_its_members: ForwardsAsClient, "call_from_node";

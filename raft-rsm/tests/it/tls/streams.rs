@@ -51,3 +51,17 @@ fn tls_is_refused_with_addresses_without_a_host_or_with_an_own_transport() {
         assert!(matches!(error, ServeError::Unsupported { feature: "tls", .. }), "{error}");
     }
 }
+
+#[test]
+fn server_without_a_node_is_not_taken_for_a_node_without_tls() {
+    let harness = Harness::new(Sockets::Std, 0, 1);
+    let address = "pipe://127.0.0.1/1";
+    let pipes = Pipes::default();
+    let _server = pipes.server(address, None);
+    let options = ConnectOptions::new(Cluster::new([(NodeId(1), address)]).unwrap())
+        .deadline(std::time::Duration::from_secs(1))
+        .tls(harness.tls("read"))
+        .streams(pipes.dialler(None));
+    let error = block_on(options.connect::<Echo>().status(NodeId(1))).unwrap_err();
+    assert!(!error.is_tls_refusal(), "{error}");
+}

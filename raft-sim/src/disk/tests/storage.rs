@@ -22,9 +22,8 @@ use crate::random::Random;
 struct Inline;
 
 impl Runtime for Inline {
-    fn spawn(&self, name: &str, _: BoxFuture<'static, ()>) {
-        unreachable!("storage spawns {name}");
-    }
+    /// The only task syncs the marker in the background, which no test here needs.
+    fn spawn(&self, _: &str, _: BoxFuture<'static, ()>) {}
 
     fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
         work();

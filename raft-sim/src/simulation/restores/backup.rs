@@ -65,7 +65,11 @@ impl Backup {
         let mut files = files_of(&cluster.disk(node));
         let (copy, target) = match back_up(&files) {
             Ok(made) => made,
-            Err(refusal) if refuses_intact_database(&refusal, &files) => {
+            // A node goes on saving to the original of a replaced database, so the copy is outdated.
+            Err(refusal)
+                if refuses_intact_database(&refusal, &files)
+                    && !cluster.disk(node).files_are_replaced() =>
+            {
                 return Err(lost(format!("node {node}: {refusal}")));
             }
             Err(refusal) => return Ok(Err(refusal.to_string())),
