@@ -109,8 +109,8 @@ async fn run(
         () = signal => {}
         _ = raft.stopped() => {}
     }
-    // This fails if the node does not lead, or has no successor.
-    let _ = raft.transfer_leadership(None).await;
+    // This fails if the node does not lead. Without a majority, it would wait for ten seconds.
+    let _ = tokio::time::timeout(Duration::from_secs(2), raft.transfer_leadership(None)).await;
     drop(stop);
     // A request takes at most ten seconds.
     let _ = tokio::time::timeout(Duration::from_secs(11), server).await;
