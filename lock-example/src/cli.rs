@@ -116,7 +116,7 @@ struct HoldArgs {
     #[command(flatten)]
     lock: LockArgs,
     /// The fenced file
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = raft_service::parts::file_path())]
     file: PathBuf,
 }
 

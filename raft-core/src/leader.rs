@@ -44,6 +44,8 @@ pub(crate) struct Leader {
     pub(crate) lease: LeaseHeld,
     pub(crate) change: Option<Box<Change>>,
     pub(crate) transfer: Option<Transfer>,
+    /// See [`Node::prefer_successor`].
+    pub(crate) preferred_successor: Option<NodeId>,
 }
 
 impl Leader {
@@ -117,6 +119,7 @@ impl Node {
             lease: LeaseHeld::default(),
             change: None,
             transfer: None,
+            preferred_successor: None,
         });
         self.leader = Some(id);
     }

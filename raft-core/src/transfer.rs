@@ -61,6 +61,16 @@ impl Node {
         Ok(to)
     }
 
+    /// Names the voter that takes over if this leader loses its vote in a change of membership. The leader then
+    /// waits until that voter has its whole log, unless the voter stops responding. With `None`, the default in
+    /// each term, the voter with the longest log takes over at once.
+    pub fn prefer_successor(&mut self, id: Option<NodeId>) {
+        let Some(leader) = self.leader_state() else { return };
+        if core::mem::replace(&mut leader.preferred_successor, id) != id {
+            self.has_news = true;
+        }
+    }
+
     /// Returns the node that this leader is transferring leadership to.
     #[must_use]
     pub fn transferring(&self) -> Option<NodeId> {
@@ -127,7 +137,7 @@ impl Node {
 
     /// Steps down if this leader is no longer a voter (§6). It first waits until two entries are
     /// committed: the configuration in which it has no vote, and an entry of its own term. Then it
-    /// tells the voter with the longest log to campaign.
+    /// tells its successor to campaign.
     #[cold]
     pub(crate) fn retire(&mut self, effects: &mut Effects) {
         let RoleState::Leader(leader) = &self.role else { return };
@@ -135,7 +145,13 @@ impl Node {
         if !is_done {
             return;
         }
-        if let Some(successor) = self.best_successor(leader, None) {
+        let preferred =
+            leader.preferred_successor.and_then(|id| self.best_successor(leader, Some(id)));
+        let progress = preferred.and_then(|id| leader.progress(id));
+        if progress.is_some_and(|peer| peer.matched < self.log.last().index) {
+            return;
+        }
+        if let Some(successor) = preferred.or_else(|| self.best_successor(leader, None)) {
             self.tell_to_campaign(successor, effects);
         }
         self.stop_leading();

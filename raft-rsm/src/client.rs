@@ -186,7 +186,10 @@ pub enum ClientError {
     ///
     /// If the versions of the client protocol differ, the node has not applied the command. In all
     /// other cases, it has usually applied the command.
-    #[error("the answer cannot be read{OTHER_SERVICE}: {reason}")]
+    #[error(
+        "the answer cannot be read{}: {reason}",
+        if reason.contains(call::CANNOT_SEND) { "" } else { OTHER_SERVICE }
+    )]
     Unreadable {
         /// Why the answer cannot be read.
         reason: String,

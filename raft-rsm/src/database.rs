@@ -70,6 +70,16 @@ pub trait Database<Query, Answer> {
         Ok(())
     }
 
+    /// Returns whether queries tell a failure of the database from a bug. Default: `false`. The node calls this
+    /// method once, after [`Database::open`].
+    ///
+    /// With `false`, each panic in a query stops the node, because the database may be damaged. With `true`,
+    /// only a panic whose payload is an [`io::Error`] does so: see [`std::panic::panic_any`]. Other panics then
+    /// end only their query, as in a machine without a database.
+    fn marks_failures(&self) -> bool {
+        false
+    }
+
     /// Returns a function that answers queries on other threads, while the machine applies commands.
     /// The node calls this method once, after [`Database::open`]. By default, queries and commands
     /// take turns.
@@ -85,6 +95,7 @@ pub trait Database<Query, Answer> {
 /// A function that answers a query from a read view (a read transaction) of a [`Database`]. The view
 /// must show the latest commit or save at the time of the call. Up to eight calls run at once.
 ///
-/// The arguments are those of [`crate::StateMachine::query_with_time`]. A panic stops the node.
+/// The arguments are those of [`crate::StateMachine::query_with_time`]. [`Database::marks_failures`] tells the
+/// effect of a panic.
 #[doc(alias = "read view")]
 pub type Reader<Query, Answer> = Arc<dyn Fn(Query, Duration) -> Answer + Send + Sync>;

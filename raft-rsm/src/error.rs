@@ -47,7 +47,8 @@ pub enum ProposeError {
         problem: String,
     },
     /// *Definitely not*, and a retry fails again: the state machine does not admit the command
-    /// ([`crate::StateMachine::admission`]).
+    /// ([`crate::StateMachine::admission`]). Or one of its checks has panicked, or the decoded command is nested
+    /// too deeply or needs too much memory.
     #[error("{problem}")]
     NotAdmitted {
         /// The reason.
@@ -90,6 +91,14 @@ pub enum ProposeError {
     /// ([`crate::Status::disk_full`]). The cluster accepts commands again as soon as there is room.
     #[error("{DISK_FULL}")]
     DiskFull,
+    /// *Definitely applied*, but the leader cannot send the response of a [forwarded](crate::Forwarding) command:
+    /// it cannot be serialized, or it exceeds a limit. A repetition fails again.
+    #[error("the command was applied, but {problem}")]
+    #[non_exhaustive]
+    NoResponse {
+        /// The reason.
+        problem: String,
+    },
 }
 
 /// The text of [`ProposeError::DiskFull`]. Clients recognize the error by this text, so it must not
@@ -131,7 +140,9 @@ impl ProposeError {
     #[must_use]
     pub fn may_take_effect(&self) -> bool {
         match self {
-            ProposeError::Maybe(_) | ProposeError::ResponseForgotten => true,
+            ProposeError::Maybe(_)
+            | ProposeError::ResponseForgotten
+            | ProposeError::NoResponse { .. } => true,
             ProposeError::SessionExpired
             | ProposeError::SessionsFull
             | ProposeError::SessionBusy
@@ -170,6 +181,13 @@ pub enum QueryError {
     /// The node has stopped.
     #[error("the node has stopped")]
     Stopped,
+    /// The state machine has panicked at this query. Another node would do the same.
+    #[error("{problem}")]
+    #[non_exhaustive]
+    Failed {
+        /// The message of the panic.
+        problem: String,
+    },
 }
 
 /// The reason why [`crate::Leadership::confirm`] has failed. The call has no effect.

@@ -4,12 +4,14 @@
 #![allow(clippy::unwrap_used, reason = "a check fails by a panic")]
 
 mod files;
+mod limits;
 mod node;
 mod shared_log;
 
 use bytes::Bytes;
 
 pub use self::files::{log, snapshot};
+pub use self::limits::limits;
 pub use self::node::node;
 pub use self::shared_log::shared_log;
 use crate::codec::payload::Payload;
@@ -79,6 +81,11 @@ mod tests {
     #[test]
     fn wire_seeds_find_no_fault() {
         replay("wire", super::wire);
+    }
+
+    #[test]
+    fn limits_seeds_find_no_fault() {
+        replay("limits", super::limits);
     }
 
     #[test]

@@ -132,6 +132,7 @@ pub mod host;
 mod identity;
 mod membership;
 mod options;
+mod panics;
 mod quoted;
 mod replica;
 pub mod runtime;
@@ -159,6 +160,8 @@ pub use cluster::join::{JoinError, cluster_to_join};
 #[doc(hidden)]
 pub use cluster::own_storage::OwnStart;
 pub use cluster::serve::{ServeOptions, serve};
+#[doc(hidden)]
+pub use codec::budget::{Budget, Exceeded};
 pub use codec::state::{restore_into, snapshot_of};
 pub use codec::wire;
 pub use consistency::Consistency;

@@ -142,6 +142,9 @@ pub struct Options {
     /// can return to an earlier program, and a node that offers less stops. To keep the way back
     /// open after an upgrade, start the new program with the old version here on at least one node.
     /// 0 keeps the way open to programs that know no versions.
+    ///
+    /// Any other value than the default also holds back new versions of the library
+    /// ([`crate::Status::library_version`]), which an earlier program may lack too.
     pub version_max: u32,
     /// How long a session stays open after its last command, in log time
     /// ([`crate::Context::time`]). Default: 1 hour. A session that has never had a command expires
@@ -251,6 +254,10 @@ impl Options {
             verify_start: false,
             priority: 0,
         }
+    }
+
+    pub(crate) fn holds_library_back(&self) -> bool {
+        self.version_max != u32::MAX
     }
 
     pub(crate) fn session_limits(&self) -> TableLimits {

@@ -108,6 +108,14 @@ pub struct Status {
     /// The node's [`crate::Options::priority`].
     #[serde(default, with = "crate::Since::<3>")]
     pub priority: u32,
+    /// The version of this library's own formats and rules that is in force at [`Status::applied`]. It is 0 until
+    /// all members offer a later one. From then on, no member can return to a program that lacks it.
+    #[serde(default, with = "crate::Since::<4>")]
+    pub library_version: u32,
+    /// The version of the library that this node offers. It is 0 for releases up to 0.1.2, and for a node that
+    /// has a [`crate::Options::version_max`].
+    #[serde(default, with = "crate::Since::<4>")]
+    pub library_version_known: u32,
     /// If this node leads: the members that have not answered it for two election timeouts, sorted by id.
     /// [`crate::Raft::followers`] tells more. The list is empty if another node has sent this status.
     #[serde(skip)]

@@ -141,6 +141,12 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
+    /// Returns a peer of another cluster that has dialled this node as one of its members, since the last call.
+    #[doc(hidden)]
+    fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
+        None
+    }
+
     /// Returns the value of [`crate::Metrics::transport`].
     fn connection_counters(&self) -> Option<TransportCounters> {
         None
@@ -226,6 +232,13 @@ pub trait Service: Send + Sync + 'static {
     /// reason for the log of the transport.
     fn call_as(&self, client: &Principal, request: Bytes, reply: Reply) -> Result<(), String> {
         client.require(Access::Operator).map(|()| self.call(request, reply))
+    }
+
+    /// Returns a short answer that reports `problem`, for a request whose answer the transport cannot carry.
+    /// Without one, the client would repeat its request.
+    #[doc(hidden)]
+    fn instead_of_long_answer(&self, _problem: String) -> Option<Bytes> {
+        None
     }
 
     /// Returns what the node waits for, if it has no data yet. The transport then refuses all
@@ -398,6 +411,8 @@ impl IdentifyError {
 
 /// The reason of a [`CallError::NotSent`] begins with this text if the node has too many connections.
 pub(crate) const BUSY: &str = "it is busy: ";
+/// The reason begins with this text if no connection can carry the request.
+pub(crate) const TOO_LONG: &str = "the request is too long";
 /// The reason begins with this text if the node requires TLS, or if one side refuses a certificate.
 pub(crate) const DENIED: &str = "no secure connection: ";
 

@@ -22,6 +22,13 @@ pub(crate) const FIRST: u32 = 1;
 /// programs without support for versions can be members.
 pub(crate) const UNKNOWN: u32 = 0;
 
+/// The latest version of this library's own entries, images and rules. Like a version of the state machine,
+/// it comes into force once all members have it. `docs/compatibility.md` lists the versions.
+pub(crate) const LIBRARY: u32 = 1;
+
+/// From this version of the library on, an entry may have the fingerprint of its command.
+pub(crate) const LIBRARY_WITH_FINGERPRINTS: u32 = 1;
+
 #[derive(Copy, Clone)]
 struct Form {
     /// The version in which values are written.

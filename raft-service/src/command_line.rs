@@ -14,10 +14,11 @@ mod sources;
 mod tests;
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::LazyLock;
 
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, Command, Parser, value_parser};
 use clap_complete::Shell;
@@ -60,6 +61,7 @@ pub(crate) fn matches(command: Command, args: Vec<OsString>) -> Result<ArgMatche
         finish();
         code
     })?;
+    refuse_dash(&command, &matches).map_err(|error| usage(&error))?;
     let request = matches.subcommand().filter(|(name, _)| completes && *name == COMPLETIONS);
     let Some(shell) = request.and_then(|(_, request)| request.get_one::<Shell>("shell")) else {
         return Ok(matches);
@@ -67,6 +69,34 @@ pub(crate) fn matches(command: Command, args: Vec<OsString>) -> Result<ArgMatche
     let mut script = Vec::new();
     clap_complete::generate(*shell, &mut command, program(), &mut script);
     Err(print(&script).map_or_else(Failure::report, |()| ExitCode::SUCCESS))
+}
+
+/// Refuses `-` for a directory. The user expects a standard stream, but would get a folder with this name.
+fn refuse_dash(command: &Command, matches: &ArgMatches) -> Result<(), clap::Error> {
+    for arg in command.get_arguments() {
+        let is_directory =
+            arg.get_value_names().into_iter().flatten().any(|it| it.starts_with("DIR"));
+        let mut values = matches.try_get_raw(arg.get_id().as_str()).into_iter().flatten().flatten();
+        if is_directory && values.any(|value| value == "-") {
+            let problem = format!(
+                "--{} takes a directory, so `-` cannot mean a standard stream; for a pipe, use tar with a \
+                 directory; for a directory with this name, write ./-",
+                arg.get_long().unwrap_or(arg.get_id().as_str())
+            );
+            return Err(clap::Error::raw(ErrorKind::ValueValidation, problem));
+        }
+    }
+    let Some((name, inner)) = matches.subcommand() else { return Ok(()) };
+    command.find_subcommand(name).map_or(Ok(()), |command| refuse_dash(command, inner))
+}
+
+/// Returns a parser for the path of a file that cannot be a standard stream.
+#[must_use]
+pub fn file_path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| match path == Path::new("-") {
+        true => Err("this option needs a file, and no standard stream; for a file with this name, write ./-"),
+        false => Ok(path),
+    })
 }
 
 /// The names of the chosen subcommands, and the values that their options get from other sources.

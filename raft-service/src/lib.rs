@@ -146,9 +146,12 @@ mod client;
 mod cluster_id;
 mod command_line;
 mod failure;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 #[cfg(any(doc, doctest))]
 pub mod guide;
 pub mod http;
+mod json;
 mod machine_commands;
 mod node;
 #[cfg(feature = "cloud")]
@@ -172,6 +175,7 @@ pub use {clap, raft_rsm};
 pub use self::client::ClientArgs;
 pub use self::command_line::parse;
 pub use self::failure::Failure;
+pub use self::json::refuse_unknown_fields;
 pub use self::node::Node;
 pub use self::node::args::NodeArgs;
 pub use self::operator::OperatorCommand;
@@ -181,7 +185,7 @@ pub use self::streams::use_streams;
 #[doc(hidden)]
 pub mod parts {
     pub use crate::client::argument_or_stdin;
-    pub use crate::command_line::variables;
+    pub use crate::command_line::{file_path, variables};
     pub use crate::node::process::{Process, Task};
     pub use crate::node::settings::{SNAPSHOT_LOG_BYTES, Settings};
     pub use crate::operator::with_ids;

@@ -64,6 +64,8 @@ pub fn status_json(address: &str, status: &Status) -> Value {
         "refused": Value::from_iter(refused(status)),
         "version": status.version,
         "version_known": status.version_known,
+        "library_version": status.library_version,
+        "library_version_known": status.library_version_known,
         "version_waits_for": status.version_waits_for.iter().map(|id| id.0).collect::<Vec<_>>(),
     })
 }

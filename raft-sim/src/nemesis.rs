@@ -2,6 +2,7 @@
 //!
 //! - `active.rs`: the faults that are in effect.
 //! - `answers.rs`: the texts of the errors that the operator receives.
+//! - `departures.rs`: the leader departs as planned, after the other faults.
 //! - `directories.rs`: deletes or replaces the data directory of a running node.
 //! - `foreign.rs`, `clones.rs`: processes that do not belong to the cluster.
 //! - `founding.rs`: crashes nodes and wipes disks while the nodes create their cluster
@@ -16,6 +17,7 @@
 mod active;
 mod answers;
 mod clones;
+mod departures;
 mod directories;
 mod foreign;
 mod founding;
@@ -36,6 +38,7 @@ use raft_rsm::StateMachine;
 use raft_rsm::raft_core::NodeId;
 
 use self::active::Active;
+pub(crate) use self::departures::Departure;
 use self::operator::{Operator, POLL_INTERVAL};
 use crate::cluster::Cluster;
 use crate::disk::Speed;

@@ -2,6 +2,7 @@
 //! whose writes name the version that they replace.
 
 mod forwarded;
+mod panicking;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -58,7 +59,7 @@ pub enum Written {
 impl StateMachine for Registers {
     type Command = Write;
     type Response = Written;
-    /// The register to read.
+    /// The register to read. A query of register 255 panics, unless it was written.
     type Query = u8;
     /// The version and value of the register, if it was ever written.
     type Answer = Option<(u64, Vec<u8>)>;
@@ -85,7 +86,11 @@ impl StateMachine for Registers {
     }
 
     fn query(&self, register: u8) -> Option<(u64, Vec<u8>)> {
-        self.registers.get(&register).map(|register| (register.version, register.value.clone()))
+        let found = self.registers.get(&register);
+        if found.is_none() && register == panicking::REGISTER {
+            panicking::panic();
+        }
+        found.map(|register| (register.version, register.value.clone()))
     }
 
     /// A query of an odd register is always ready, as by default. A query of an even one waits for a write.
@@ -140,6 +145,7 @@ impl Workload for ReadsAndWrites {
     /// Reads a register, then in 80 % of the operations writes it with the version that was read.
     async fn operation(&self, session: &mut Session<ReadsAndWrites>) {
         let register = u8::try_from(session.random().index(self.registers.into())).unwrap_or(0);
+        panicking::try_query(session).await;
         let read = read(session, register).await;
         let Ended::Answered(Reply::Value(found)) = read else { return };
         if session.random().chance(0.2) {

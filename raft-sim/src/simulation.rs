@@ -37,7 +37,7 @@ use crate::faults::Faults;
 use crate::history::History;
 use crate::model::Model;
 use crate::model::machine::create;
-use crate::nemesis::Nemesis;
+use crate::nemesis::{Departure, Nemesis};
 use crate::network::Network;
 use crate::plan::{Bounds, Plan, PlanError, has_read_bursts};
 use crate::random::Random;
@@ -305,6 +305,7 @@ impl<M: StateMachine, W: Workload<Machine = M>> Simulation<Factory<M>, W> {
             Arc::clone(&workload),
             Arc::clone(&shared),
             subscribers.clone(),
+            Departure::draw(plan.seed, &self.bounds.faults).filter(|_| self.bounds.draws_settings),
         );
         let late = plan.duration.saturating_add(OVERTIME_MAX);
         run.drive(story, late, || match shared.busy().first_key_value() {

@@ -114,6 +114,7 @@ fn service() -> Service {
 }
 
 fn main() -> ExitCode {
+    raft_service::refuse_unknown_fields();
     service().run()
 }
 

@@ -1,6 +1,7 @@
 //! Keeps the statements of a user from breaking the replication.
 
 use std::hash::{BuildHasher, RandomState};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
@@ -91,10 +92,11 @@ impl Guard {
         self.log_time_millis.store(millis, Ordering::Relaxed);
         self.is_command.store(is_command, Ordering::Relaxed);
         self.is_user.store(true, Ordering::Relaxed);
-        let result = work();
+        let result = catch_unwind(AssertUnwindSafe(work));
         self.is_user.store(false, Ordering::Relaxed);
         self.is_command.store(false, Ordering::Relaxed);
         let refusal = lock(&self.refusal).take();
+        let result = result.unwrap_or_else(|panic| resume_unwind(panic));
         result.map_err(|error| match refusal.filter(|_| error.primary_code() == ffi::SQLITE_AUTH) {
             Some(reason) => SqlError { message: reason.to_owned(), ..error },
             None => error,

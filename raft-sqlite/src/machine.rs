@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::marker::PhantomData;
+use std::panic::resume_unwind;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -219,6 +220,10 @@ impl<M: SqlMachine> Database<M::Query, Result<M::Answer, SqlError>> for Sqlite<M
         }
     }
 
+    fn marks_failures(&self) -> bool {
+        true
+    }
+
     fn reader(&self) -> Option<Reader<M::Query, Result<M::Answer, SqlError>>> {
         let folder = Arc::clone(self.folder()?);
         Some(Arc::new(move |query, time| {
@@ -279,7 +284,12 @@ fn unless_local<T>(
 fn or_stop<T>(folder: Option<&Arc<Folder>>, result: Result<T, SqlError>) -> T {
     match (result.map_err(SqlError::into_io), folder) {
         (Ok(value), _) => value,
-        (Err(error), Some(folder)) => panic!("SQLite: {}", folder.remember(error)),
-        (Err(error), None) => panic!("SQLite: {error}"),
+        (Err(error), Some(folder)) => stop(&folder.remember(error)),
+        (Err(error), None) => stop(&error),
     }
+}
+
+/// The type of the payload tells the node that this panic is no bug in a query. The node reports the text.
+fn stop(error: &io::Error) -> ! {
+    resume_unwind(Box::new(io::Error::new(error.kind(), format!("SQLite: {error}"))))
 }

@@ -4,6 +4,7 @@
 //! whole transaction if the disk is full, and for `OR ROLLBACK`. The nodes commit at different entries, so
 //! the writer then repeats the earlier commands of the transaction.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -150,10 +151,12 @@ impl Writer {
         self.connection.pragma_update(None, "query_only", true)?;
         // The savepoint also ends those that the query leaves open.
         self.run("SAVEPOINT _raft_query")?;
-        let answer = self.guard.run(time, is_compared, || work(&self.connection));
+        // The node runs on after a panic in a query, so the connection must accept commands again.
+        let run = || self.guard.run(time, is_compared, || work(&self.connection));
+        let answer = catch_unwind(AssertUnwindSafe(run));
         self.run("RELEASE _raft_query")?;
         self.connection.pragma_update(None, "query_only", false)?;
-        answer
+        answer.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
     /// Commits, and adds `frame` to the bookmark. With `replaces`, it becomes the whole bookmark. If the

@@ -55,7 +55,7 @@ pub(super) struct BenchArgs {
     #[arg(long)]
     sessions: bool,
     /// Record every call and answer in this file as JSON lines: see kv-example/docs/history.md
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = raft_service::parts::file_path())]
     history: Option<PathBuf>,
     /// Keep the keys in the store
     #[arg(long)]

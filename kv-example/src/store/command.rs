@@ -129,6 +129,7 @@ impl Versioned {
 
 /// A command that changes the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Command {
     /// Creates or replaces a value. The key is not tied to a lease afterwards.
     Put {
@@ -180,6 +181,7 @@ pub enum Command {
 
 /// Several writes that are made together if all conditions hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Transaction {
     /// The conditions. They are checked before the first write.
     pub conditions: Vec<Condition>,
@@ -189,6 +191,7 @@ pub struct Transaction {
 
 /// A condition on the version of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Condition {
     /// The key.
     pub key: String,
@@ -199,6 +202,7 @@ pub struct Condition {
 
 /// A write in a transaction. It does not depend on the version of its key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Write {
     /// Creates or replaces a value.
     Put {
@@ -310,6 +314,7 @@ pub enum Response {
 
 /// A query that reads the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub enum Query {
     /// Reads the value of a key.
     Get {

@@ -152,6 +152,12 @@ pub(super) fn of_tls(text: &mut Exporter, tls: Option<&TlsStatus>) {
 }
 
 fn of_work(text: &mut Exporter, metrics: &Metrics) {
+    text.single(
+        "raft_failed_requests_total",
+        "counter",
+        "Requests at which the code of the service has failed.",
+        metrics.failed_requests,
+    );
     text.single("raft_proposals_total", "counter", "Proposals that arrived.", metrics.proposals);
     text.single("raft_queries_total", "counter", "Queries that arrived.", metrics.queries);
     let help = "Time from the arrival of a proposal until it is applied.";

@@ -11,12 +11,15 @@ use super::ClientError;
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
 use crate::error::{DISK_FULL, ProposeError, SnapshotError};
 use crate::transport::request::call_any_release;
-use crate::transport::{BUSY, CallError, Connector, DENIED};
+use crate::transport::{BUSY, CallError, Connector, DENIED, TOO_LONG};
 use crate::versions::FIRST;
 use crate::{Quoted, StateMachine};
 
 /// The reason of a [`ClientError::Refused`] contains this text if the node cannot decode a command or query.
 pub(super) const CANNOT_READ: &str = "cannot read this request";
+
+/// The reason of a [`ClientError::Unreadable`] contains this text if the node has sent no result.
+pub(super) const CANNOT_SEND: &str = "has carried out the request, but cannot send the result";
 
 /// The reason of a [`ClientError::Unavailable`] contains this text if the node has reached a limit.
 pub(super) const IS_BUSY: &str = "is busy";
@@ -114,6 +117,9 @@ pub(super) fn outcome_of(
 fn classify(node: NodeId, result: Result<Bytes, CallError>) -> Outcome {
     let answer = match result {
         Ok(answer) => answer,
+        Err(CallError::NotSent { reason, .. }) if reason.starts_with(TOO_LONG) => {
+            return Outcome::Fatal(refused(reason));
+        }
         Err(CallError::NotSent { to, reason }) => {
             let (obstacle, reason) = not_sent(to, &reason);
             return Outcome::Retry(obstacle, reason);
@@ -194,6 +200,9 @@ fn failed(node: NodeId, failure: Failure) -> Outcome {
             reason: ProposeError::ResponseForgotten.to_string(),
         }),
         Failure::NameTaken => Outcome::Fatal(ClientError::NameTaken),
+        Failure::NoResponse { problem } => Outcome::Fatal(ClientError::Unreadable {
+            reason: format!("node {node} {CANNOT_SEND}: {problem}"),
+        }),
         Failure::OtherService { own, wanted } => Outcome::Fatal(refused(format!(
             "the cluster runs another service: node {node} runs {}, and this client is for {}; \
              check the addresses",
@@ -226,7 +235,7 @@ pub(super) fn encode_for<M: StateMachine>(
 
 pub(super) fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, ClientError> {
     let value = protocol::decode_response(answer).and_then(|answer| match answer {
-        Ok((version, body)) => protocol::read(version, body),
+        Ok((version, body)) => protocol::read_answer(version, body),
         Err(failure) => Err(ProtocolError::Body(format!("it is an error: {failure:?}"))),
     });
     value.map_err(|error| ClientError::Unreadable { reason: error.to_string() })

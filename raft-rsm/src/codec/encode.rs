@@ -1,5 +1,7 @@
 //! Serializes values to the end of a buffer.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use bytes::BufMut;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
@@ -7,13 +9,14 @@ use serde::Serialize;
 /// Appends the postcard form of a value to a buffer.
 pub(crate) trait Encode {
     /// # Errors
-    /// The value cannot be serialized. The buffer may end with a part of it.
+    /// The value cannot be serialized, or its `Serialize` has panicked. The buffer may end with a part of it.
     fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()>;
 }
 
 impl<T: Serialize> Encode for T {
     fn append_to(&self, buffer: &mut Vec<u8>) -> postcard::Result<()> {
-        postcard::serialize_with_flavor(self, Append(buffer))
+        let serialize = || postcard::serialize_with_flavor(self, Append(buffer));
+        catch_unwind(AssertUnwindSafe(serialize)).unwrap_or(Err(postcard::Error::SerdeSerCustom))
     }
 }
 

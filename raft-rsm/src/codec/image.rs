@@ -7,6 +7,9 @@
 //! While the version and the skipped indexes are both 0, the image has format 5, which lacks these
 //! two fields. So older programs that know only format 5 can still read it.
 //!
+//! Once a version of the library is in force, the image has format 7, in which this version (u32 LE) follows
+//! the first byte.
+//!
 //! The table of sessions (`sessions/image.rs`) follows the header.
 //!
 //! A *stub* is an image of the single byte 255. It stands for the state in the machine's own
@@ -23,6 +26,7 @@ pub(crate) const STUB: [u8; 1] = [255];
 /// The length of a stub. All other images are longer.
 pub(crate) const STUB_BYTES: u64 = STUB.len() as u64;
 
+const FORMAT_WITH_LIBRARY: u8 = 7;
 const FORMAT_VERSION: u8 = 6;
 const FORMAT_WITHOUT_VERSION: u8 = 5;
 
@@ -32,6 +36,8 @@ pub(crate) struct ImageHeader {
     /// The version of the state machine that is in force at the last entry of the snapshot, or
     /// [`versions::UNKNOWN`].
     pub(crate) version: u32,
+    /// The version of the library that is in force there, or 0.
+    pub(crate) library: u32,
     /// The difference between [`crate::Context::index`] and the index in the log.
     pub(crate) skipped: u64,
     /// The log time ([`crate::Context::time`]) at the last entry of the snapshot.
@@ -43,10 +49,15 @@ pub(crate) struct ImageHeader {
 
 impl ImageHeader {
     pub(crate) fn write_to(&self, image: &mut dyn Write) -> io::Result<()> {
-        if self.version == versions::UNKNOWN && self.skipped == 0 {
+        if self.library == 0 && self.version == versions::UNKNOWN && self.skipped == 0 {
             image.write_all(&[FORMAT_WITHOUT_VERSION])?;
         } else {
-            image.write_all(&[FORMAT_VERSION])?;
+            if self.library == 0 {
+                image.write_all(&[FORMAT_VERSION])?;
+            } else {
+                image.write_all(&[FORMAT_WITH_LIBRARY])?;
+                image.write_all(&self.library.to_le_bytes())?;
+            }
             image.write_all(&self.version.to_le_bytes())?;
             image.write_all(&self.skipped.to_le_bytes())?;
         }
@@ -59,9 +70,14 @@ impl ImageHeader {
     /// The image cannot be read, or this version does not know its format.
     pub(crate) fn read_from(image: &mut dyn Read) -> io::Result<ImageHeader> {
         let invalid = |problem: &str| Err(io::Error::new(io::ErrorKind::InvalidData, problem));
-        let (version, skipped) = match read_array(image)? {
+        let format = read_array(image)?;
+        let has_library = format == [FORMAT_WITH_LIBRARY];
+        let library = if has_library { u32::from_le_bytes(read_array(image)?) } else { 0 };
+        let (version, skipped) = match format {
             [FORMAT_WITHOUT_VERSION] => (versions::UNKNOWN, 0),
-            [FORMAT_VERSION] => (u32::from_le_bytes(read_array(image)?), read_number(image)?),
+            [FORMAT_VERSION | FORMAT_WITH_LIBRARY] => {
+                (u32::from_le_bytes(read_array(image)?), read_number(image)?)
+            }
             STUB => {
                 return invalid(
                     "its state was saved in the state machine's own database, which is missing or older; use that database, or let the node join again with an empty disk",
@@ -69,7 +85,7 @@ impl ImageHeader {
             }
             [format] => {
                 return invalid(&format!(
-                    "the image has format version {format}, this program knows {FORMAT_WITHOUT_VERSION} and {FORMAT_VERSION}"
+                    "the image has format version {format}, this program knows {FORMAT_WITHOUT_VERSION} to {FORMAT_WITH_LIBRARY}"
                 ));
             }
         };
@@ -81,7 +97,7 @@ impl ImageHeader {
                 return invalid(&format!("the checksum flag of the image is {flag}, not 0 or 1"));
             }
         };
-        Ok(ImageHeader { version, skipped, time, checksum })
+        Ok(ImageHeader { version, library, skipped, time, checksum })
     }
 }
 
@@ -133,12 +149,16 @@ mod tests {
 
     #[test]
     fn header_round_trips_with_and_without_version() {
-        for (version, skipped, longer) in
-            [(versions::UNKNOWN, 0, 0), (versions::UNKNOWN, 9, 12), (1, 0, 12), (7, 9, 12)]
-        {
+        for (version, library, skipped, longer) in [
+            (versions::UNKNOWN, 0, 0, 0),
+            (versions::UNKNOWN, 0, 9, 12),
+            (1, 0, 0, 12),
+            (7, 0, 9, 12),
+            (7, 2, 9, 16),
+        ] {
             for checksum in [None, Some(0), Some(0x1234_5678)] {
                 let time = Duration::from_millis(1_500);
-                let header = ImageHeader { version, skipped, time, checksum };
+                let header = ImageHeader { version, library, skipped, time, checksum };
                 let mut bytes = Vec::new();
                 header.write_to(&mut bytes).unwrap();
                 assert_eq!(bytes.len(), 1 + longer + FIELDS_BYTES);
@@ -153,11 +173,11 @@ mod tests {
     #[test]
     fn unknown_format_and_flag_are_errors() {
         let mut bytes = [0; 1 + FIELDS_BYTES];
-        for format in [FORMAT_WITHOUT_VERSION - 1, FORMAT_VERSION + 1] {
+        for format in [FORMAT_WITHOUT_VERSION - 1, FORMAT_WITH_LIBRARY + 1] {
             bytes[0] = format;
             let error = ImageHeader::read_from(&mut bytes.as_slice()).unwrap_err().to_string();
             let expected =
-                format!("the image has format version {format}, this program knows 5 and 6");
+                format!("the image has format version {format}, this program knows 5 to 7");
             assert_eq!(error, expected);
         }
         (bytes[0], bytes[9]) = (FORMAT_WITHOUT_VERSION, 2);

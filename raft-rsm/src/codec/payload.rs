@@ -10,7 +10,9 @@
 //! close       = session:u64
 //! in session  = session:u64 sequence:u64 answered_below:u64                     command
 //! named       = name_bytes:u8 name limits                                       command
+//! unordered   = name_bytes:u8 name limits fingerprint:u32                       command
 //! version     = version:u32
+//! versions    = version:u32 library_version:u32
 //! recovered   = skipped:u64
 //! recovered to = index:u64
 //! limits      = age_max:u64 (nanoseconds) count_max:u64 bytes_max:u64           (all numbers little-endian)
@@ -33,6 +35,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::sharing::UnusedBytes;
+use crate::codec::budget::{Budget, Exceeded};
 use crate::codec::encode::Append;
 use crate::deduplication::{ONCE_KEY_BYTES_MAX, SessionId, SessionRequest, TableLimits, nanos};
 use crate::versions;
@@ -52,6 +55,8 @@ const NAMED: u8 = 6;
 const VERSION: u8 = 7;
 const RECOVERED: u8 = 8;
 const RECOVERED_TO: u8 = 9;
+const VERSIONS: u8 = 10;
+const NAMED_UNORDERED: u8 = 11;
 
 /// This bit of the kind says that the payload names the version of its command.
 const HAS_VERSION: u8 = 0x80;
@@ -73,6 +78,8 @@ pub(crate) struct Draft {
     command_at: usize,
     /// The version of the state machine that must be in force before the entry is created.
     needs: u32,
+    /// The [fingerprint](super::fingerprint) of a named command, until it is part of `bytes`.
+    fingerprint: Option<u32>,
 }
 
 impl Draft {
@@ -128,6 +135,12 @@ impl Draft {
         Draft::new(VERSION, &version.to_le_bytes(), 0)
     }
 
+    /// Like [`Draft::activate_version`], but also for a version of the library. Releases up to 0.1.2 cannot
+    /// read this payload.
+    pub(crate) fn activate_versions(machine: u32, library: u32) -> Draft {
+        Draft::new(VERSIONS, [machine, library].map(u32::to_le_bytes).as_flattened(), 0)
+    }
+
     /// Creates the payload of a tick entry, which contains only the log time.
     pub(crate) fn tick() -> Draft {
         Draft::new(TICK, &[], 0)
@@ -159,12 +172,31 @@ impl Draft {
         header[0] = kind;
         bytes.extend_from_slice(&header);
         bytes.extend_from_slice(fields);
-        Draft { bytes, command_at, needs: versions::FIRST }
+        Draft { bytes, command_at, needs: versions::FIRST, fingerprint: None }
     }
 
     /// Records that the command was added in `version` of the state machine.
     pub(crate) fn since(self, version: u32) -> Draft {
         Draft { needs: self.needs.max(version), ..self }
+    }
+
+    /// Keeps the fingerprint of a named command. Only the leader knows whether the entry may contain it.
+    pub(crate) fn with_fingerprint(self, fingerprint: Option<u32>) -> Draft {
+        Draft { fingerprint, ..self }
+    }
+
+    pub(crate) fn has_fingerprint(&self) -> bool {
+        self.fingerprint.is_some()
+    }
+
+    /// Writes the fingerprint into the payload, if there is one.
+    pub(crate) fn write_fingerprint(&mut self) {
+        let Some(fingerprint) = self.fingerprint.take() else { return };
+        let (fields, command) = self.bytes.split_at(self.command_at);
+        let mut bytes = BytesMut::from(&*[fields, &fingerprint.to_le_bytes(), command].concat());
+        bytes[0] = bytes[0] & HAS_VERSION | NAMED_UNORDERED;
+        self.bytes = bytes;
+        self.command_at += size_of::<u32>();
     }
 
     /// Returns the version of the state machine that must be in force before the entry is created.
@@ -228,10 +260,14 @@ pub(crate) enum Content<'a> {
     Named {
         name: &'a [u8],
         limits: TableLimits,
+        fingerprint: Option<u32>,
         command: &'a [u8],
     },
-    /// From this entry on, this version of the state machine is in force.
-    Version(u32),
+    /// From this entry on, these versions of the state machine and of the library are in force.
+    Version {
+        machine: u32,
+        library: u32,
+    },
     /// From this entry on, [`crate::Context::index`] skips some numbers.
     Recovered(Skip),
 }
@@ -271,6 +307,13 @@ pub(crate) enum PayloadError {
         "it needs version {needs} of the state machine, but this node offers only version {own}: start a newer program, or raise the option `version_max`"
     )]
     TooNew { needs: u32, own: u32 },
+    #[error(
+        "it needs version {0} of the library, but this program has only version {own}: start a newer program",
+        own = versions::LIBRARY
+    )]
+    LibraryTooNew(u32),
+    #[error(transparent)]
+    Exceeded(Exceeded),
 }
 
 impl<'a> Payload<'a> {
@@ -282,7 +325,7 @@ impl<'a> Payload<'a> {
         let body = fields.rest;
         let (kind, version) = match kind & HAS_VERSION {
             0 => (kind, versions::FIRST),
-            _ => (kind & !HAS_VERSION, u32::from_le_bytes(fields.array()?)),
+            _ => (kind & !HAS_VERSION, fields.word()?),
         };
         let content = match kind {
             COMMAND => Content::Command(fields.command()),
@@ -295,13 +338,15 @@ impl<'a> Payload<'a> {
                 let request = SessionRequest { session, sequence, answered_below };
                 Content::InSession { request, command: fields.command() }
             }
-            NAMED => {
+            NAMED | NAMED_UNORDERED => {
                 let [len] = fields.array()?;
                 let name = fields.take(usize::from(len))?;
                 let limits = TableLimits::read(|| fields.number())?;
-                Content::Named { name, limits, command: fields.command() }
+                let fingerprint = (kind == NAMED_UNORDERED).then(|| fields.word()).transpose()?;
+                Content::Named { name, limits, fingerprint, command: fields.command() }
             }
-            VERSION => Content::Version(u32::from_le_bytes(fields.array()?)),
+            VERSION => Content::Version { machine: fields.word()?, library: 0 },
+            VERSIONS => Content::Version { machine: fields.word()?, library: fields.word()? },
             RECOVERED => Content::Recovered(Skip::By(fields.number()?)),
             RECOVERED_TO => Content::Recovered(Skip::To(fields.number()?)),
             kind => return Err(PayloadError::UnknownKind(kind)),
@@ -328,6 +373,10 @@ impl<'a> Fields<'a> {
         Ok(*array)
     }
 
+    fn word(&mut self) -> Result<u32, PayloadError> {
+        self.array().map(u32::from_le_bytes)
+    }
+
     fn number(&mut self) -> Result<u64, PayloadError> {
         self.array().map(u64::from_le_bytes)
     }
@@ -345,13 +394,32 @@ impl<'a> Fields<'a> {
     }
 }
 
+/// Like [`decode_body`], for a request or an answer, which must stay within `budget`.
+pub(crate) fn decode_limited<C: DeserializeOwned>(
+    version: u32,
+    body: &[u8],
+    budget: &Budget,
+) -> Result<C, PayloadError> {
+    let mut postcard = postcard::Deserializer::from_bytes(body);
+    let value = versions::read_in(version, || C::deserialize(budget.limit(&mut postcard)));
+    match budget.exceeded() {
+        Some(exceeded) => Err(PayloadError::Exceeded(exceeded)),
+        None => whole(value.and_then(|value| Ok((value, postcard.finalize()?)))),
+    }
+}
+
 /// Decodes a command, query or response in the form of `version`. The value must use all bytes of
-/// `body`.
+/// `body`. There are no limits, because earlier releases have logged commands without them.
 pub(crate) fn decode_body<C: DeserializeOwned>(
     version: u32,
     body: &[u8],
 ) -> Result<C, PayloadError> {
-    match versions::read_in(version, || postcard::take_from_bytes(body)) {
+    whole(versions::read_in(version, || postcard::take_from_bytes(body)))
+}
+
+#[inline(always)]
+fn whole<C>(taken: postcard::Result<(C, &[u8])>) -> Result<C, PayloadError> {
+    match taken {
         Ok((command, [])) => Ok(command),
         Ok((_, rest)) => Err(PayloadError::Command(format!("{} extra bytes", rest.len()))),
         Err(error) => Err(PayloadError::Command(error.to_string())),
@@ -388,7 +456,7 @@ mod tests {
                 Deduplicated::Not => Content::Command(&body),
                 Deduplicated::InSession(request) => Content::InSession { request, command: &body },
                 Deduplicated::ByName(name, limits) => {
-                    Content::Named { name, limits, command: &body }
+                    Content::Named { name, limits, fingerprint: None, command: &body }
                 }
             };
             assert_eq!(payload.content, expected);
@@ -413,7 +481,8 @@ mod tests {
             (Draft::tick(), Content::Tick),
             (Draft::open(LIMITS), Content::Open(LIMITS)),
             (Draft::close(session), Content::Close(session)),
-            (Draft::activate_version(9), Content::Version(9)),
+            (Draft::activate_version(9), Content::Version { machine: 9, library: 0 }),
+            (Draft::activate_versions(9, 4), Content::Version { machine: 9, library: 4 }),
             (Draft::recovered(9), Content::Recovered(Skip::By(9))),
             (Draft::recovered_to(9), Content::Recovered(Skip::To(9))),
         ] {

@@ -28,8 +28,9 @@ pub(crate) use self::forward::{Forwarded, Origin};
 use self::service::{HAS_SERVICE, add_service};
 pub(crate) use self::service::{for_service, is_for_machine, split_service, without_service};
 use crate::Access;
+use crate::codec::budget::Budget;
 use crate::codec::encode::Encode;
-use crate::codec::payload::decode_body;
+use crate::codec::payload::{decode_body, decode_limited};
 use crate::consistency::Consistency;
 use crate::deduplication::SessionRequest;
 use crate::error::{
@@ -59,7 +60,7 @@ pub(crate) struct RequestVersions {
 /// The version that a client names in a request for the [`crate::Status`], to get the fields that are
 /// marked with `Since`. A node answers in the latest form that both sides know. This version does not
 /// depend on the version of the state machine.
-pub(crate) const STATUS_WITH_VERSIONS: u32 = 3;
+pub(crate) const STATUS_WITH_VERSIONS: u32 = 4;
 
 /// The incarnation and the address of a node that starts on a copied data directory. That node sends
 /// them to the original node, as the body of a status request. Earlier releases ignore the body.
@@ -197,6 +198,8 @@ pub(crate) enum Failure {
     NameTaken,
     // Only a client that has named its service gets this variant, so released clients never do.
     OtherService { own: String, wanted: String },
+    // The request was carried out. Released clients cannot read this variant, and conclude the same.
+    NoResponse { problem: String },
 }
 
 impl From<ProposeError> for Failure {
@@ -220,6 +223,7 @@ impl From<ProposeError> for Failure {
             ProposeError::SessionBusy => Failure::SessionBusy,
             ProposeError::ResponseForgotten => Failure::ResponseForgotten,
             ProposeError::NameTaken => Failure::NameTaken,
+            ProposeError::NoResponse { problem } => Failure::NoResponse { problem },
         }
     }
 }
@@ -232,6 +236,8 @@ impl From<QueryError> for Failure {
             QueryError::Superseded => Failure::Superseded,
             QueryError::TimedOut => Failure::TimedOut,
             QueryError::Stopped => Failure::Stopped,
+            // The clients of all releases end their operation at this failure.
+            QueryError::Failed { problem } => Failure::NotAdmitted { problem },
         }
     }
 }
@@ -464,6 +470,14 @@ pub(crate) fn encode_response<T: Encode>(result: Result<&T, Failure>) -> Bytes {
 /// gets an answer that it cannot read. To report a failure would be wrong, because the request may
 /// have taken effect.
 pub(crate) fn encode_response_in<T: Encode>(version: u32, result: Result<&T, Failure>) -> Bytes {
+    // This answer has no kind and no body, so the client returns `ClientError::Unreadable`.
+    try_encode_response(version, result).unwrap_or(Bytes::from_static(&[VERSION]))
+}
+
+pub(crate) fn try_encode_response<T: Encode>(
+    version: u32,
+    result: Result<&T, Failure>,
+) -> postcard::Result<Bytes> {
     let mut buffer = new_buffer();
     let body: &dyn Encode = match &result {
         Ok(response) if version <= FIRST => {
@@ -480,11 +494,21 @@ pub(crate) fn encode_response_in<T: Encode>(version: u32, result: Result<&T, Fai
             failure
         }
     };
-    match versions::write_in(version, || body.append_to(&mut buffer)).0 {
-        Ok(()) => Bytes::from(buffer),
-        // This answer has no kind and no body, so the client returns `ClientError::Unreadable`.
-        Err(_) => Bytes::from_static(&[VERSION]),
-    }
+    versions::write_in(version, || body.append_to(&mut buffer)).0.map(|()| Bytes::from(buffer))
+}
+
+/// Encodes the answer to a request that was carried out, but whose result cannot be sent.
+pub(crate) fn encode_no_response(problem: String) -> Bytes {
+    encode_response::<()>(Err(Failure::NoResponse { problem }))
+}
+
+/// Decodes the body of a successful answer, within the limits for answers.
+pub(crate) fn read_answer<T: DeserializeOwned>(
+    version: u32,
+    body: &[u8],
+) -> Result<T, ProtocolError> {
+    let value = decode_limited(version, body, &Budget::for_answer(body.len()));
+    value.map_err(|error| ProtocolError::Body(error.to_string()))
 }
 
 /// The body of a successful answer, and the version in whose form it is written.

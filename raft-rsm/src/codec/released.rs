@@ -17,8 +17,8 @@ use crate::codec::packet::{Checksum, Packet, SnapshotChunk, SnapshotResponse, Sn
 use crate::codec::payload::{Deduplicated, Draft};
 use crate::codec::protocol::{
     BackupRequest, Begun, Chunk, Failure, Forwarded, Kind, Manifest, Origin,
-    encode_machine_request, encode_request, encode_response, encode_response_in,
-    encode_status_request, for_service, with_position,
+    encode_machine_request, encode_request, encode_response, encode_response_in, for_service,
+    with_position,
 };
 use crate::codec::wire::encode_packet;
 use crate::deduplication::{SessionId, SessionRequest, TableLimits};
@@ -60,7 +60,7 @@ fn handshakes() -> Vec<Bytes> {
     let identity = Identity { cluster, node: TO, incarnation: Incarnation(9) };
     let refused = Refused { refusal: Refusal::OtherIncarnation, reason: "why".to_owned() };
     let answers = [Ok(()), Err(refused)].map(|verdict| HelloAnswer { version, identity, verdict });
-    let header = frame::header(FrameKind::Packet, 0, 2, &[&[1, 2]]);
+    let header = frame::released_header(FrameKind::Packet, 0, &[1, 2]);
     [&hello, &client]
         .map(|hello| encoded(&|bytes| hello.encode(bytes)))
         .into_iter()
@@ -247,6 +247,8 @@ fn status() -> Status {
         lost: None,
         forgetful: Vec::new(),
         disk_full: false,
+        library_version: 0,
+        library_version_known: 0,
         silent: Vec::new(),
         waits_for: None,
         catching_up: Vec::new(),
@@ -365,7 +367,7 @@ fn requests_of_release_0_1_2() -> Vec<Bytes> {
     let poll = encode_machine_request(Kind::Subscribe, 2, &26_u8).unwrap();
     let member = Member::of_incarnation(TO, Incarnation(9), "b:2");
     let mut requests = vec![
-        encode_status_request(),
+        encode_machine_request(Kind::Status, 3, &()).unwrap(),
         encode_request(Kind::Rejoin, Some(&member)).unwrap(),
         encode_request(Kind::IsEmpty, Some(&true)).unwrap(),
         for_service("service", &encode_request(Kind::Propose, Some(&26_u8)).unwrap()),
@@ -399,7 +401,7 @@ fn messages_have_the_same_bytes_as_in_release_0_1_2() {
     ];
     let between_hosts = vec![
         Bytes::copy_from_slice(&HOST_PROTOCOL_VERSION.to_le_bytes()),
-        Bytes::copy_from_slice(&frame::header(FrameKind::GroupPacket, 74, 2, &[&[1, 2]])),
+        Bytes::copy_from_slice(&frame::released_header(FrameKind::GroupPacket, 74, &[1, 2])),
     ];
     let sections = [
         ("a payload", vec![Draft::recovered_to(75).stamp(Duration::from_nanos(27))]),

@@ -142,6 +142,7 @@ pub fn read_answer(answer: &[u8]) -> Option<Outcome<'_>> {
             Failure::Maybe(_)
             | Failure::TimedOut
             | Failure::ResponseForgotten
+            | Failure::NoResponse { .. }
             | Failure::Membership(MembershipError::Maybe(_)),
         ) => Outcome::Maybe,
         Err(

@@ -164,4 +164,8 @@ impl Service for Server {
             replica.call_as(client, request, reply)
         })
     }
+
+    fn instead_of_long_answer(&self, problem: String) -> Option<Bytes> {
+        Some(crate::codec::protocol::encode_no_response(problem))
+    }
 }

@@ -32,6 +32,7 @@ pub(crate) use self::query::PollResult;
 pub(crate) use self::queue::{Answer, Query, QueryId, Queue, Report, Summary, Work};
 pub(crate) use self::snapshot::Frozen;
 use crate::error::StopReason;
+use crate::panics::{Panic, message_of};
 use crate::replica::checksum::RunningChecksum;
 use crate::replica::machine::Machine;
 use crate::replica::sessions::Sessions;
@@ -52,6 +53,8 @@ pub(crate) struct Applier {
     own_version: u32,
     /// The active version of the machine at `applied`, or [`versions::UNKNOWN`].
     version: u32,
+    /// The version of the library that is in force at `applied`.
+    library_version: u32,
     /// How much greater the indexes are that the machine sees than those in the log. Each recovery
     /// after the loss of a majority makes it greater, so that the machine never sees an index again
     /// that the lost nodes have used.
@@ -115,6 +118,7 @@ impl Applier {
             machine,
             own_version,
             version: versions::UNKNOWN,
+            library_version: 0,
             skipped: 0,
             applied: EntryId::ZERO,
             time: Duration::ZERO,
@@ -237,19 +241,24 @@ impl Applier {
 
     fn summary(&mut self) -> Summary {
         self.due = self.machine.due();
-        let Applier { time, due, version, skipped, .. } = *self;
+        let Applier { time, due, version, library_version, skipped, .. } = *self;
         let has_new_time = mem::take(&mut self.has_new_time);
-        Summary { time, has_new_time, due, usage: self.sessions.usage(), version, skipped }
+        Summary {
+            time,
+            has_new_time,
+            due,
+            usage: self.sessions.usage(),
+            version,
+            library_version,
+            skipped,
+        }
     }
 }
 
 /// Tells the node to stop, with the message of a panic in the state machine and the `place` where it
 /// happened. The panic then continues, so that the runtime reports it too.
-fn report_panic(queue: &Queue, place: &str, panic: Box<dyn std::any::Any + Send>) -> ! {
-    let text = panic.downcast_ref::<&str>().copied();
-    let message = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    let message = message.unwrap_or("the panic has no message");
-    let problem = format!("it panicked{place}: {message}");
+fn report_panic(queue: &Queue, place: &str, panic: Panic) -> ! {
+    let problem = format!("it panicked{place}: {}", message_of(&panic));
     queue.report(Report::Stop(StopReason::Machine { problem }));
     resume_unwind(panic)
 }

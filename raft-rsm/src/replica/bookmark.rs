@@ -288,6 +288,9 @@ fn read_header(from: &mut dyn Read, own: u32) -> io::Result<ImageHeader> {
     if header.version > own.max(versions::FIRST) {
         return Err(io::Error::other(PayloadError::TooNew { needs: header.version, own }));
     }
+    if header.library > versions::LIBRARY {
+        return Err(io::Error::other(PayloadError::LibraryTooNew(header.library)));
+    }
     Ok(header)
 }
 

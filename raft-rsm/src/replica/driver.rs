@@ -75,7 +75,7 @@ use self::on_host::OnHost;
 pub(crate) use self::on_host::await_turn;
 use self::proposals::Proposals;
 use self::state::State;
-use crate::error::StopReason;
+use crate::error::{ProposeError, StopReason};
 use crate::identity::node_span;
 use crate::options::Options;
 use crate::replica::applier::{Answer, Applier, Opened, Report, Shared, Work};
@@ -369,6 +369,13 @@ impl Driver {
         // A caller may send its next request at once, so its place must be free before.
         let queries = answers.iter().filter(|it| matches!(it, Answer::Query(..))).count();
         self.io.handle().intake.release(queries, answers.len() - queries);
+        for answer in answers.iter() {
+            if let Answer::Query(_, Err(problem))
+            | Answer::Entry(_, Err(ProposeError::NoResponse { problem })) = answer
+            {
+                self.io.handle().failed(problem.clone());
+            }
+        }
         answers.drain(..).map(|answer| self.callers.answer(answer)).count()
     }
 

@@ -65,6 +65,13 @@ impl Forwarder {
         }
     }
 
+    /// Refuses a command that no entry can hold.
+    pub(crate) fn check_size(&self, draft: &Draft) -> Result<(), ProposeError> {
+        let len = draft.encoded().len();
+        let max = self.command_bytes_max.saturating_sub(draft.overhead());
+        if len > max { Err(ProposeError::TooLarge { len, max }) } else { Ok(()) }
+    }
+
     /// Counts a proposal until the result is dropped. Returns `None` if it would exceed `max`.
     fn reserve(&self, bytes: usize, max: Load) -> Option<impl Send + Sync + use<'_>> {
         let mut load = lock(&self.load);
@@ -90,7 +97,7 @@ pub(crate) struct Forward<'f, T> {
     pub(crate) is_repeatable: bool,
     pub(crate) proposer: fn(Responder<T, ProposeError>) -> Proposer,
     /// Decodes the body of the leader's answer, which has the form of the given version.
-    pub(crate) decode: fn(u32, &[u8]) -> Option<T>,
+    pub(crate) decode: fn(u32, &[u8]) -> Result<T, String>,
 }
 
 /// Why one attempt has no result.
@@ -135,11 +142,7 @@ impl View {
 impl<T> Forward<'_, T> {
     pub(crate) async fn run(self) -> Result<T, ProposeError> {
         let Handle { forwarder, intake, .. } = self.handle;
-        let (len, overhead) = (self.draft.encoded().len(), self.draft.overhead());
-        if len + overhead > forwarder.command_bytes_max {
-            let max = forwarder.command_bytes_max.saturating_sub(overhead);
-            return Err(ProposeError::TooLarge { len, max });
-        }
+        let len = self.draft.encoded().len();
         let runtime = self.handle.runtime().ok_or(ProposeError::Stopped)?;
         let Some(_reserved) = forwarder.reserve(len, intake.proposals_max()) else {
             intake.count_refused_request();
@@ -254,7 +257,10 @@ impl<T> Forward<'_, T> {
             Either::Right((why, _)) => return Err(maybe(why)),
         };
         match protocol::decode_response(&answer) {
-            Ok(Ok((version, body))) => (self.decode)(version, body).ok_or(Miss::Unreadable),
+            Ok(Ok((version, body))) => (self.decode)(version, body).map_err(|cause| {
+                let problem = format!("this node cannot read the result: {cause}");
+                Miss::Failed(ProposeError::NoResponse { problem })
+            }),
             // The leader's release or its transport lacks forwarding.
             Ok(Err(Failure::Unreadable { .. })) => Err(not_leader()),
             Ok(Err(failure)) => Err(error_of(failure).into()),
@@ -318,6 +324,7 @@ fn error_of(failure: Failure) -> ProposeError {
         Failure::SessionBusy => ProposeError::SessionBusy,
         Failure::ResponseForgotten => ProposeError::ResponseForgotten,
         Failure::NameTaken => ProposeError::NameTaken,
+        Failure::NoResponse { problem } => ProposeError::NoResponse { problem },
         // These are no answers to a proposal.
         Failure::TimedOut
         | Failure::OtherService { .. }
@@ -343,6 +350,7 @@ fn errors_of_the_leader_survive_the_wire() {
         ProposeError::NameTaken,
         ProposeError::Maybe(Uncertain::LostLead),
         ProposeError::DiskFull,
+        ProposeError::NoResponse { problem: "it is long".to_owned() },
     ] {
         assert_eq!(error_of(error.clone().into()), error);
     }

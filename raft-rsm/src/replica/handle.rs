@@ -87,6 +87,15 @@ impl Handle {
         Status { tls: tls.or(status.tls), ..status }
     }
 
+    /// Logs and counts that the user's code has failed at a request. Returns `problem`.
+    #[cold]
+    pub(crate) fn failed(&self, problem: String) -> String {
+        let node = self.published.read(|status| status.id);
+        tracing::error!(%node, ?problem, "a request has failed in the code of the service");
+        lock(&self.metrics).failed_requests += 1;
+        problem
+    }
+
     pub(crate) fn call_back_if_stopped(&self) {
         let Some(reason) = self.stopped.read(Clone::clone) else { return };
         let Some(callback) = lock(&self.on_stop).take() else { return };

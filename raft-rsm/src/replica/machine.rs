@@ -13,13 +13,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_core::LogIndex;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::codec::budget::Budget;
 use crate::codec::encode::Encode;
-use crate::codec::payload::{PayloadError, SHORT_BYTES, decode_body};
-use crate::codec::protocol::{self, ProtocolError, RequestVersions};
+use crate::codec::fingerprint::fingerprint;
+use crate::codec::payload::{
+    Deduplicated, Draft, PayloadError, SHORT_BYTES, decode_body, decode_limited,
+};
+use crate::codec::protocol::{ProtocolError, RequestVersions};
+use crate::panics::catch;
 use crate::versions::FIRST;
 use crate::{Admission, Authorization, Context, Principal, SnapshotView, StateMachine};
+
+/// The names of the user's functions, for the error after a panic.
+pub(crate) const ADMISSION: &str = "the admission";
+pub(crate) const AUTHORIZATION: &str = "the authorization";
+pub(crate) const DECODING: &str = "decoding the request";
 
 trait Object: Encode + Any + Send {}
 
@@ -95,7 +106,12 @@ pub(crate) fn check_decodable<C: DeserializeOwned + 'static>(
     if TypeId::of::<C>() == TypeId::of::<Bytes>() {
         return Ok(());
     }
-    decode_body::<C>(version, command).map(drop)
+    decode_limited::<C>(version, command, &Budget::for_request(command.len())).map(drop)
+}
+
+/// Returns the fingerprint that the entry of this command needs, if any.
+pub(crate) fn fingerprint_for(known: Deduplicated<'_>, command: &impl Serialize) -> Option<u32> {
+    matches!(known, Deduplicated::ByName(..)).then(|| fingerprint(command)).flatten()
 }
 
 /// A [`StateMachine`] of any type. Each method does the same as the method of [`StateMachine`] with
@@ -132,6 +148,7 @@ pub(crate) trait Machine: Any + Send {
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>>;
     fn commit(&mut self, addition: &[u8]) -> io::Result<()>;
     fn verify(&mut self) -> io::Result<()>;
+    fn marks_failures(&mut self) -> bool;
     fn reader(&mut self) -> Option<Reader>;
 }
 
@@ -228,6 +245,10 @@ impl<M: StateMachine> Machine for M {
         self.database().map_or(Ok(()), |database| database.verify())
     }
 
+    fn marks_failures(&mut self) -> bool {
+        self.database().is_some_and(|database| database.marks_failures())
+    }
+
     fn reader(&mut self) -> Option<Reader> {
         let reader = self.database()?.reader()?;
         Some(Arc::new(move |query: Value, time| Some(Value::new(reader(query.take()?, time)))))
@@ -241,6 +262,8 @@ pub(crate) enum Objection {
     NotAuthorized(String),
     /// No client may send the command.
     NotAdmitted(String),
+    /// The user's code has panicked at the request.
+    Panicked(String),
     /// The client uses the service `wanted`.
     OtherService {
         own: &'static str,
@@ -267,8 +290,7 @@ pub(crate) trait Gate: Send + Sync {
     /// Checks that the machine is not known to belong to another service than `wanted`.
     fn check_service(&self, wanted: &[u8]) -> Result<(), Objection>;
 
-    /// Decodes `command`, which has the form of `versions.body`. Returns the version in which this
-    /// kind of command was added.
+    /// Decodes `command`, which has the form of `versions.body`. Returns the payload for its entry.
     ///
     /// # Errors
     /// The machine refuses the command, or cannot decode it. Every node would stop at a committed
@@ -278,7 +300,8 @@ pub(crate) trait Gate: Send + Sync {
         versions: RequestVersions,
         command: &[u8],
         sender: Sender<'_>,
-    ) -> Result<u32, Objection>;
+        known: Deduplicated<'_>,
+    ) -> Result<Draft, Objection>;
 
     /// Decodes `query`, which is serialized in the version `versions.body`. Also returns the number of
     /// bytes that count toward the limit for queries.
@@ -286,7 +309,7 @@ pub(crate) trait Gate: Send + Sync {
         &self,
         versions: RequestVersions,
         query: &[u8],
-    ) -> Result<(Value, usize), ProtocolError>;
+    ) -> Result<(Value, usize), Objection>;
 }
 
 pub(crate) struct MachineGate<M: StateMachine> {
@@ -306,16 +329,18 @@ impl<M: StateMachine> MachineGate<M> {
         &self,
         versions: RequestVersions,
         body: &[u8],
-    ) -> Result<T, ProtocolError> {
+    ) -> Result<T, Objection> {
         let own = self.own.max(FIRST);
         if versions.body > own {
-            return Err(ProtocolError::TooNew { own });
+            return Err(ProtocolError::TooNew { own }.into());
         }
-        // A command or query that a newer version has added is an unknown variant here.
-        let too_new = |error| {
-            if versions.client > own { ProtocolError::TooNew { own } } else { error }
-        };
-        protocol::read(versions.body, body).map_err(too_new)
+        let decode = || decode_limited(versions.body, body, &Budget::for_request(body.len()));
+        catch(DECODING, decode).map_err(Objection::Panicked)?.map_err(|error| match error {
+            PayloadError::Exceeded(limit) => Objection::NotAdmitted(limit.to_string()),
+            // A command or query that a newer version has added is an unknown variant here.
+            _ if versions.client > own => ProtocolError::TooNew { own }.into(),
+            error => ProtocolError::Body(error.to_string()).into(),
+        })
     }
 }
 
@@ -335,20 +360,27 @@ impl<M: StateMachine> Gate for MachineGate<M> {
         versions: RequestVersions,
         command: &[u8],
         sender: Sender<'_>,
-    ) -> Result<u32, Objection> {
-        let command = self.read(versions, command)?;
+        known: Deduplicated<'_>,
+    ) -> Result<Draft, Objection> {
+        let value = self.read(versions, command)?;
         if let Sender::Client(client) = sender {
-            (self.authorization)(client, &command).map_err(Objection::NotAuthorized)?;
+            let allowed = catch(AUTHORIZATION, || (self.authorization)(client, &value));
+            allowed.map_err(Objection::Panicked)?.map_err(Objection::NotAuthorized)?;
         }
-        (self.admission)(&command).map_err(Objection::NotAdmitted)?;
-        Ok(M::since(&command))
+        let admitted = catch(ADMISSION, || (self.admission)(&value));
+        admitted.map_err(Objection::Panicked)?.map_err(Objection::NotAdmitted)?;
+        let examine = move || (M::since(&value), fingerprint_for(known, &value));
+        let (since, fingerprint) =
+            catch("examining the command", examine).map_err(Objection::Panicked)?;
+        let draft = Draft::encoded_command(known, versions.body, command);
+        Ok(draft.since(since).with_fingerprint(fingerprint))
     }
 
     fn decode_query(
         &self,
         versions: RequestVersions,
         query: &[u8],
-    ) -> Result<(Value, usize), ProtocolError> {
+    ) -> Result<(Value, usize), Objection> {
         let value = Value::new(self.read::<M::Query>(versions, query)?);
         Ok((value, size_of::<M::Query>().max(query.len())))
     }

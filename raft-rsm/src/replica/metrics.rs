@@ -13,6 +13,8 @@ pub struct Metrics {
     pub proposals: u64,
     /// The number of queries that have reached the event loop, whatever their outcome.
     pub queries: u64,
+    /// The number of requests at which your code has panicked, or whose result cannot be serialized.
+    pub failed_requests: u64,
     /// The time from the arrival of a proposal until its entry is applied. A proposal counts only if
     /// this node leads for all of this time.
     pub proposal_latencies: Latencies,
@@ -31,6 +33,7 @@ pub struct Metrics {
 pub(crate) struct Recorded {
     pub(crate) proposals: u64,
     pub(crate) queries: u64,
+    pub(crate) failed_requests: u64,
     pub(crate) proposal_latencies: Option<Box<Latencies>>,
     pub(crate) read_latencies: Option<Box<Latencies>>,
     pub(crate) write_latencies: Latencies,
@@ -41,6 +44,7 @@ impl Recorded {
         Metrics {
             proposals: self.proposals,
             queries: self.queries,
+            failed_requests: self.failed_requests,
             proposal_latencies: self.proposal_latencies.as_deref().cloned().unwrap_or_default(),
             read_latencies: self.read_latencies.as_deref().cloned().unwrap_or_default(),
             write_latencies: self.write_latencies.clone(),

@@ -15,7 +15,7 @@ use raft_core::{Configuration, EntryId, LogIndex, Node, NodeId, Role};
 
 pub use self::forwarding::Forwarding;
 pub(crate) use self::start::Starting;
-use crate::codec::payload::{Deduplicated, Draft};
+use crate::codec::payload::{Deduplicated, Draft, PayloadError};
 use crate::consistency::Consistency;
 use crate::deduplication::{SessionId, SessionRequest, check_name};
 use crate::error::{
@@ -24,10 +24,11 @@ use crate::error::{
 };
 use crate::membership::MembershipChange;
 use crate::options::Options;
+use crate::panics::catch;
 use crate::replica::handle::{Handle, StatusChanges};
 use crate::replica::intake::Completion;
 use crate::replica::leadership::{self, Leadership};
-use crate::replica::machine::{MachineGate, Value, check_decodable};
+use crate::replica::machine::{ADMISSION, MachineGate, Value, check_decodable, fingerprint_for};
 use crate::replica::metrics::Metrics;
 use crate::replica::request::Request;
 use crate::replica::responder::{Proposer, Responder};
@@ -53,6 +54,10 @@ impl<M: StateMachine> Raft<M> {
 
     pub(crate) fn mark_awaited(&self) {
         self.handle.mark_awaited();
+    }
+
+    pub(crate) fn take_foreign_peer(&self) -> Option<(crate::ClusterId, NodeId)> {
+        self.handle.transport()?.take_foreign_peer()
     }
 
     pub(crate) fn is_asleep(&self) -> bool {
@@ -223,17 +228,11 @@ impl<M: StateMachine> Raft<M> {
 
     /// Checks and serializes a command.
     fn draft(&self, known: Deduplicated<'_>, command: M::Command) -> Result<Draft, ProposeError> {
-        (self.gate.admission)(&command).map_err(|problem| ProposeError::NotAdmitted { problem })?;
-        let draft = Draft::command(known, &command)
-            .map_err(|error| ProposeError::Serialize { problem: error.to_string() })?;
-        let since = M::since(&command);
-        drop(command);
-        check_decodable::<M::Command>(draft.needs(), draft.encoded()).map_err(|error| {
-            ProposeError::Serialize {
-                problem: format!("the serialized command cannot be decoded: {error}"),
-            }
-        })?;
-        Ok(draft.since(since))
+        let panicked = |problem| ProposeError::NotAdmitted { problem: self.handle.failed(problem) };
+        let admitted = catch(ADMISSION, || (self.gate.admission)(&command)).map_err(panicked)?;
+        admitted.map_err(|problem| ProposeError::NotAdmitted { problem })?;
+        catch("serializing the command", || encode::<M>(known, command, &self.handle))
+            .map_err(panicked)?
     }
 
     /// Answers a query. The answer reflects every command that any node had answered before this
@@ -465,6 +464,28 @@ impl<M: StateMachine> Raft<M> {
     }
 }
 
+fn encode<M: StateMachine>(
+    known: Deduplicated<'_>,
+    command: M::Command,
+    handle: &Handle,
+) -> Result<Draft, ProposeError> {
+    let draft = Draft::command(known, &command)
+        .map_err(|error| ProposeError::Serialize { problem: error.to_string() })?;
+    handle.forwarder.check_size(&draft)?;
+    let since = M::since(&command);
+    let fingerprint = fingerprint_for(known, &command);
+    drop(command);
+    match check_decodable::<M::Command>(draft.needs(), draft.encoded()) {
+        Ok(()) => Ok(draft.since(since).with_fingerprint(fingerprint)),
+        Err(PayloadError::Exceeded(limit)) => {
+            Err(ProposeError::NotAdmitted { problem: limit.to_string() })
+        }
+        Err(error) => Err(ProposeError::Serialize {
+            problem: format!("the serialized command cannot be decoded: {error}"),
+        }),
+    }
+}
+
 pub(crate) fn first_status(
     node: &Node,
     snapshot: Option<EntryId>,
@@ -502,6 +523,8 @@ pub(crate) fn first_status(
         waits_for: None,
         catching_up: Vec::new(),
         priority: options.priority,
+        library_version: 0,
+        library_version_known: if options.holds_library_back() { 0 } else { versions::LIBRARY },
         silent: Vec::new(),
     }
 }

@@ -49,13 +49,15 @@ pub(crate) enum Output {
 impl Form {
     /// Brings `value` into this form. The applier does this, because the user's code that encodes a
     /// value may be slow or may panic. No answer uses a later version than `active`.
-    pub(crate) fn output(self, value: Value, active: u32) -> Output {
-        match self {
-            Form::Value => Output::Value(value),
-            Form::Encoded(version) => {
-                Output::Encoded(protocol::encode_response_in(version.min(active), Ok(&value)))
-            }
-        }
+    ///
+    /// # Errors
+    /// The value cannot be serialized.
+    pub(crate) fn output(self, value: Value, active: u32) -> Result<Output, String> {
+        let Form::Encoded(version) = self else { return Ok(Output::Value(value)) };
+        let encoded = protocol::try_encode_response(version.min(active), Ok(&value));
+        encoded
+            .map(Output::Encoded)
+            .map_err(|error| format!("the result cannot be serialized: {error}"))
     }
 }
 

@@ -63,6 +63,9 @@ impl Server {
                 (Failure::Unreadable { problem: error.to_string() }, Ok(()))
             }
             Err(Objection::NotAdmitted(problem)) => (Failure::NotAdmitted { problem }, Ok(())),
+            Err(Objection::Panicked(problem)) => {
+                (Failure::NotAdmitted { problem: self.handle.failed(problem) }, Ok(()))
+            }
             Err(Objection::OtherService { own, wanted }) => {
                 (Failure::OtherService { own: own.to_owned(), wanted }, Ok(()))
             }
@@ -196,12 +199,12 @@ impl Server {
             Content::InSession { request, command } => {
                 self.proposal(sender, Deduplicated::InSession(request), versions, command, reply)?
             }
-            Content::Named { name, limits: _, command } => {
+            Content::Named { name, limits: _, fingerprint: _, command } => {
                 self.proposal(sender, self.by_name(name)?, versions, command, reply)?
             }
             Content::Open(_) => session(Draft::open(self.handle.session_limits), reply),
             Content::Close(id) => session(Draft::close(id), reply),
-            Content::Tick | Content::Version(_) | Content::Recovered(_) => {
+            Content::Tick | Content::Version { .. } | Content::Recovered(_) => {
                 return Err(ProtocolError::Body("it is no proposal".to_owned()).into());
             }
         };
@@ -226,8 +229,7 @@ impl Server {
         body: &[u8],
         reply: &mut Reply,
     ) -> Result<Request, Objection> {
-        let since = self.gate.admit(versions, body, sender)?;
-        let draft = Draft::encoded_command(known, versions.body, body).since(since);
+        let draft = self.gate.admit(versions, body, sender, known)?;
         let respond = Responder::Remote { reply: reply.take(), version: versions.client };
         Ok(Request::Propose { draft, respond: Proposer::Command(respond) })
     }
@@ -240,7 +242,7 @@ impl Server {
         versions: RequestVersions,
         body: &[u8],
         reply: &mut Reply,
-    ) -> Result<Request, ProtocolError> {
+    ) -> Result<Request, Objection> {
         let (query, len_bytes) = self.gate.decode_query(versions, body)?;
         let respond = Responder::Remote { reply: reply.take(), version: versions.client };
         Ok(Request::Query { query, consistency, wait, seen, len_bytes, respond })
@@ -261,6 +263,7 @@ fn not_unreadable(objection: Objection) -> Objection {
         }
         Objection::NotAuthorized(_)
         | Objection::NotAdmitted(_)
+        | Objection::Panicked(_)
         | Objection::OtherService { .. } => objection,
     }
 }
@@ -277,6 +280,10 @@ impl Service for Server {
 
     fn call_as(&self, client: &Principal, request: Bytes, reply: Reply) -> Result<(), String> {
         self.serve(Caller::Authenticated(client), &request, reply)
+    }
+
+    fn instead_of_long_answer(&self, problem: String) -> Option<Bytes> {
+        Some(protocol::encode_no_response(problem))
     }
 }
 

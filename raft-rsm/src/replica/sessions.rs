@@ -361,14 +361,17 @@ impl Sessions {
         &mut self,
         name: &[u8],
         command: &[u8],
+        fingerprint: Option<u32>,
         time: Duration,
         limits: TableLimits,
     ) -> Turn {
         self.name_limits = limits;
         self.expire(time);
-        let command_crc = crc32fast::hash(command);
+        let crc = crc32fast::hash(command);
+        let command_crc = fingerprint.unwrap_or(crc);
         match self.named.get(name) {
-            Some(named) if named.command_crc != command_crc => {
+            // The name may have been stored before entries had fingerprints.
+            Some(named) if ![command_crc, crc].contains(&named.command_crc) => {
                 return Turn::Refused(SessionRefusal::NameTaken);
             }
             Some(named) => {

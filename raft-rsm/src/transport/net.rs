@@ -42,6 +42,7 @@ pub(crate) mod handshake;
 mod incoming;
 mod link;
 mod moved;
+mod own_name;
 mod packets;
 pub(crate) mod queue;
 mod reader;

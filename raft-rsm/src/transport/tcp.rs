@@ -128,6 +128,10 @@ macro_rules! transport_and_connector {
                 Some(self.counters())
             }
 
+            fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
+                crate::sync::lock(&self.0.foreign_peer).take()
+            }
+
             fn tls_status(&self) -> Option<TlsStatus> {
                 self.0.tls_status()
             }

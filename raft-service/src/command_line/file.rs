@@ -17,6 +17,8 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 #[derive(Debug, Default)]
 pub(super) struct File {
     keys: BTreeMap<(Vec<String>, String), Key>,
+    /// The tables of commands that run a node.
+    node_tables: Vec<Vec<String>>,
 }
 
 #[derive(Debug)]
@@ -58,6 +60,20 @@ impl File {
         in_table(path).or_else(|| in_table(&[]).filter(|_| scope == Scope::Program))
     }
 
+    /// Returns the key that sets an option of the node in the node's own table. Fails if several do.
+    pub(super) fn find_of_node(&self, option: &str) -> Result<Option<&Key>, String> {
+        let find = |table: &Vec<String>| self.keys.get(&(table.clone(), option.to_owned()));
+        let mut keys = self.node_tables.iter().filter_map(find);
+        let Some(first) = keys.next() else { return Ok(None) };
+        match keys.find(|key| key.values != first.values) {
+            Some(other) => Err(format!(
+                "{} and {} differ in `{option}`; use --{option}",
+                first.origin, other.origin
+            )),
+            None => Ok(Some(first)),
+        }
+    }
+
     /// Adds the keys of the table of `command`.
     fn add(
         &mut self,
@@ -68,12 +84,19 @@ impl File {
         place: &dyn Fn(usize) -> String,
     ) -> Result<(), String> {
         let known = known_keys(command, path);
+        if is_node(command) {
+            self.node_tables.push(path.to_vec());
+        }
         for (key, value) in table.iter() {
             let (origin, key) = (place(key.span().start), key.get_ref());
             let name = key.replace('_', "-");
             if let DeValue::Table(table) = value.get_ref() {
                 let Some(subcommand) = command.find_subcommand(&name) else {
                     if skips_unknown {
+                        if path.is_empty() && ["node", "host"].contains(&&*name) {
+                            let node = NodeArgs::augment_args(Command::new("node"));
+                            self.add(table, &node, &[name], true, place)?;
+                        }
                         continue;
                     }
                     return Err(format!("{origin}: unknown table `{key}`; expected a command"));

@@ -155,7 +155,13 @@ pub(super) fn settings(
             continue;
         }
         let variable = variable(name, scope, path);
-        let (origin, values) = match (environment(&variable), file.find(name, scope, path)) {
+        // As for the node itself, its table overrides the top of the file.
+        let mut key = file.find(name, Scope::Command, path);
+        if key.is_none() && AS_IN_NODE.contains(&(command.get_name(), name)) {
+            key = file.find_of_node(name)?;
+        }
+        let (origin, values) = match (environment(&variable), key.or(file.find(name, scope, path)))
+        {
             (Some(value), _) => (variable, split(value, arg, scope)),
             (None, Some(key)) => (key.origin.clone(), key.values.clone()),
             (None, None) => continue,

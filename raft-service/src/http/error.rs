@@ -118,6 +118,12 @@ impl HttpError {
         HttpError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", message)
     }
 
+    /// Returns the error for a request at which the code of the service has panicked. Its status is below 500,
+    /// because proxies and clients would otherwise repeat the request at the next node.
+    pub(super) fn failed(message: impl ToString) -> HttpError {
+        HttpError::new(StatusCode::UNPROCESSABLE_ENTITY, "failed", message)
+    }
+
     /// Returns the error for a command that has taken effect, but whose response is lost.
     pub(super) fn carried_out(message: &str) -> HttpError {
         HttpError::new(StatusCode::CONFLICT, "carried-out", message).maybe()
@@ -151,6 +157,7 @@ impl HttpError {
             ProposeError::ResponseForgotten => HttpError::carried_out(
                 "a request with this Idempotency-Key was carried out before, but its response was not kept; read the current state",
             ),
+            ProposeError::NoResponse { .. } => HttpError::carried_out(&message),
             ProposeError::TooLarge { .. } => {
                 HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", message)
             }
@@ -172,6 +179,7 @@ impl HttpError {
             QueryError::Busy => HttpError::unavailable("busy", message),
             QueryError::Superseded => HttpError::unavailable("superseded", message),
             QueryError::Stopped => HttpError::unavailable("stopped", message),
+            QueryError::Failed { .. } => HttpError::failed(message),
             QueryError::TimedOut | _ => {
                 HttpError::new(StatusCode::GATEWAY_TIMEOUT, "timed-out", message)
             }

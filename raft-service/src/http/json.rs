@@ -1,5 +1,9 @@
 //! JSON in requests and responses, and the parameters of a URL.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
 use axum::body::Body;
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::header::CONTENT_TYPE;
@@ -14,6 +18,10 @@ use super::body;
 use super::context::Context;
 use super::error::HttpError;
 use super::held::holding;
+use crate::json::JsonError;
+
+/// The shortest time between two warnings about unknown fields.
+const WARN_AGAIN: Duration = Duration::from_secs(1);
 
 /// A response up to this size does not count against the memory budget, so that it is never refused.
 /// The limit on connections bounds the memory of such responses.
@@ -54,7 +62,31 @@ pub(super) async fn read(
 pub fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, HttpError> {
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let json = if text.trim_ascii().is_empty() { b"null" } else { text };
-    serde_json::from_slice(json).map_err(|error| bad_json(text, &error))
+    match crate::json::parse(json) {
+        Ok((value, dropped)) => {
+            dropped.inspect(|names| warn_of_dropped(names));
+            Ok(value)
+        }
+        Err(error) => Err(refusal(text, error)),
+    }
+}
+
+fn warn_of_dropped(names: &str) {
+    static WARNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut warned_at = WARNED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    if warned_at.is_none_or(|at| at.elapsed() >= WARN_AGAIN) {
+        *warned_at = Some(Instant::now());
+        tracing::warn!(%names, "ignored unknown fields of a request; `refuse_unknown_fields` would refuse it");
+    }
+}
+
+fn refusal(text: &[u8], error: JsonError) -> HttpError {
+    match error {
+        JsonError::Invalid(error) => bad_json(text, &error),
+        JsonError::Exceeded(_) => HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", error),
+        JsonError::UnknownFields(_) => HttpError::bad("bad-json", error),
+        JsonError::Panicked => HttpError::failed(error),
+    }
 }
 
 fn bad_json(text: &[u8], error: &serde_json::Error) -> HttpError {
@@ -79,8 +111,14 @@ fn shorten(mut message: String) -> String {
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        unfinished(serde_json::to_vec(&self.0))
+        unfinished(to_json(&self.0))
     }
+}
+
+/// Serializes a value of the user. A panic becomes an error.
+pub(super) fn to_json(value: &impl Serialize) -> serde_json::Result<Vec<u8>> {
+    let json = catch_unwind(AssertUnwindSafe(|| serde_json::to_vec(value)));
+    json.unwrap_or_else(|_| Err(serde::ser::Error::custom("its `Serialize` has panicked")))
 }
 
 /// Marks the response of a [`Json`] for [`finish`]. It holds the size of a large body, or the error.

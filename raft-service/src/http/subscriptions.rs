@@ -11,7 +11,7 @@ use axum::response::Response;
 use axum::response::sse::Event;
 use futures::stream::{self, BoxStream, StreamExt};
 use raft_rsm::{LogIndex, StateMachine, SubscriptionError};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
@@ -48,11 +48,16 @@ pub(super) async fn subscribe<M: StateMachine>(
 ) -> Result<Response, HttpError> {
     let after = LogIndex(last_event_id(&headers)?.or(after).unwrap_or(0));
     let query = query_of::<M::Query>(caller.context(), query, request).await?;
-    let answers =
-        caller.raft().subscribe(&query).after(after).map(|update| {
-            update.map(|update| (update.index, serde_json::to_string(&update.answer)))
-        });
+    let answers = caller
+        .raft()
+        .subscribe(&query)
+        .after(after)
+        .map(|update| update.map(|update| (update.index, text_of(&update.answer))));
     respond(caller.context(), answers.boxed()).or_else(|error| events::refuse(&headers, error))
+}
+
+fn text_of(answer: &impl Serialize) -> serde_json::Result<String> {
+    String::from_utf8(super::json::to_json(answer)?).map_err(serde::ser::Error::custom)
 }
 
 /// An `EventSource` reconnects to its first URL, so this header takes precedence over `after`.
@@ -112,7 +117,8 @@ fn error_of(error: SubscriptionError) -> HttpError {
         SubscriptionError::Interrupted { .. } => HttpError::unavailable("interrupted", error),
         SubscriptionError::Stopped => HttpError::unavailable("stopped", error),
         SubscriptionError::Ahead { .. } => HttpError::new(StatusCode::GONE, UNKNOWN_ID, error),
-        SubscriptionError::Failed { .. } | _ => HttpError::internal(error),
+        SubscriptionError::Failed { .. } => HttpError::failed(error),
+        _ => HttpError::internal(error),
     }
 }
 

@@ -22,16 +22,15 @@ pub(super) fn of_hosts(hosts: &[String], cluster: &Cluster) -> Option<NodeId> {
     hosts.iter().find_map(|host| listed(host, cluster).or_else(|| by_ordinal(host, cluster)))
 }
 
-/// Returns the member that runs on this machine. The name alone does not suffice: the machine of an
-/// operator may have a name such as `laptop-1`, and each namespace may have a pod `kv-0`.
+/// Returns the member that runs on this machine. Its address must have the name of this machine: an ordinal
+/// as in `db-1` is only a guess. The name alone does not suffice either, because each namespace may have a pod `kv-0`.
 pub(crate) fn local_member(hosts: &[String], cluster: &Cluster) -> Option<NodeId> {
     let is_local = |id: &NodeId| {
         let found =
             cluster.address(*id).and_then(|address| (host_in(address), 0).to_socket_addrs().ok());
         found.into_iter().flatten().any(|address| UdpSocket::bind((address.ip(), 0)).is_ok())
     };
-    let member = |host| listed(host, cluster).or_else(|| by_ordinal(host, cluster));
-    hosts.iter().map(String::as_str).filter_map(member).find(is_local)
+    hosts.iter().filter_map(|host| listed(host, cluster)).find(is_local)
 }
 
 /// Returns the only node whose host is `host`. Either name may lack the end of its domain.

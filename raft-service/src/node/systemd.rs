@@ -1,17 +1,28 @@
 //! Reports the state of the node to systemd, as `sd_notify` does.
 
+use std::ffi::OsStr;
+use std::io;
+
 /// Sends `state` to the socket in `NOTIFY_SOCKET`, if there is one. Never waits.
-pub(super) fn notify(state: &str) {
-    let socket = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty());
-    if let Some(socket) = socket
-        && let Err(error) = send(&socket, state)
-    {
-        tracing::warn!(%error, socket = %socket.display(), "cannot send {state} to systemd");
-    }
+pub(super) fn notify(state: &'static str) {
+    let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) else {
+        return;
+    };
+    let warn =
+        move |error: io::Error| tracing::warn!(%error, "cannot send {state} to NOTIFY_SOCKET");
+    let sent = match send(&socket, state, false) {
+        // All units share the queue of systemd. Without the message, this unit would never become active.
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            let wait = move || send(&socket, state, true).unwrap_or_else(warn);
+            std::thread::Builder::new().name("notify".to_owned()).spawn(wait).map(drop)
+        }
+        sent => sent,
+    };
+    sent.unwrap_or_else(warn);
 }
 
 #[cfg(target_os = "linux")]
-fn send(socket: &std::ffi::OsStr, state: &str) -> std::io::Result<()> {
+fn send(socket: &OsStr, state: &str, may_wait: bool) -> io::Result<()> {
     use std::os::linux::net::SocketAddrExt;
     use std::os::unix::net::{SocketAddr, UnixDatagram};
 
@@ -20,11 +31,11 @@ fn send(socket: &std::ffi::OsStr, state: &str) -> std::io::Result<()> {
         None => SocketAddr::from_pathname(socket)?,
     };
     let sender = UnixDatagram::unbound()?;
-    sender.set_nonblocking(true)?;
+    sender.set_nonblocking(!may_wait)?;
     sender.send_to_addr(state.as_bytes(), &address).map(drop)
 }
 
 #[cfg(not(target_os = "linux"))]
-fn send(_: &std::ffi::OsStr, _: &str) -> std::io::Result<()> {
-    Err(std::io::ErrorKind::Unsupported.into())
+fn send(_: &OsStr, _: &str, _: bool) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }

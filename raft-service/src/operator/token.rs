@@ -22,7 +22,7 @@ The command prints the token once. The file gets only its SHA-256 hash. Copy the
 it within a second. To revoke a token, delete its line."))]
 pub(super) struct TokenArgs {
     /// Add the token to this file, which is created if necessary
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::command_line::file_path())]
     file: PathBuf,
     /// The role of the token: read, write or operator
     #[arg(long, value_name = "ROLE")]

@@ -8,9 +8,10 @@ mod probes;
 mod roles;
 mod shortcuts;
 mod subscriptions;
+mod values;
 
-use raft_rsm::NodeId;
 use raft_rsm::testing::TestCluster;
+use raft_rsm::{NodeId, StateMachine};
 use raft_service::http::{Options, Routes, Server, Serving};
 use tokio::runtime::Runtime;
 
@@ -18,8 +19,8 @@ use self::client::Client;
 use self::inventory::Inventory;
 
 /// A cluster whose nodes serve HTTP.
-struct Service {
-    cluster: TestCluster<Inventory>,
+struct Service<M: StateMachine = Inventory> {
+    cluster: TestCluster<M>,
     servers: Vec<(Client, Serving)>,
     runtime: Runtime,
 }
@@ -28,14 +29,16 @@ impl Service {
     fn start(count: u64) -> Service {
         Service::start_with(count, Routes::new, |_| (), |_| ())
     }
+}
 
+impl<M: StateMachine + Default> Service<M> {
     fn start_with(
         count: u64,
-        routes: fn() -> Routes<Inventory>,
+        routes: fn() -> Routes<M>,
         of_replica: fn(&mut raft_rsm::Options),
         of_server: impl Fn(&mut Options),
-    ) -> Service {
-        let cluster = TestCluster::start_with(count, Inventory::default, of_replica);
+    ) -> Service<M> {
+        let cluster = TestCluster::start_with(count, M::default, of_replica);
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
         let serve = async |id| {

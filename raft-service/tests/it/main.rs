@@ -7,3 +7,4 @@ mod hosts;
 mod http;
 mod processes;
 mod program;
+mod remedies;

@@ -214,6 +214,56 @@ fn node_notifies_systemd_and_logs_json() {
     assert_eq!(lines.last().unwrap()["level"], "ERROR");
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn notification_waits_for_room_in_the_queue_of_systemd() {
+    use std::os::unix::net::UnixDatagram;
+
+    let site = Site::new(1);
+    let socket = UnixDatagram::bind(site.path("notify")).unwrap();
+    socket.set_read_timeout(Some(test_support::TIME_LIMIT)).unwrap();
+    // One sender alone may fill its own buffer before the queue.
+    let fill = || {
+        let sender = UnixDatagram::unbound().unwrap();
+        sender.set_nonblocking(true).unwrap();
+        let send = || sender.send_to(b"STATUS=other", site.path("notify")).ok();
+        (std::iter::from_fn(send).count() > 0).then_some(sender)
+    };
+    let _senders: Vec<_> = std::iter::from_fn(fill).collect();
+    let line = format!("node --id 1 --cluster {} --data node1 --auto", site.list(1));
+    let _node = site.start("node", site.service(&line).env("NOTIFY_SOCKET", "notify"));
+    site.wait_for("node.out", "ready");
+    let mut message = [0; 64];
+    while !message.starts_with(b"READY=1") {
+        socket.recv(&mut message).unwrap();
+    }
+}
+
+#[test]
+fn leave_takes_the_id_from_the_table_of_the_node() {
+    let site = Site::new(3);
+    let start = |id| {
+        let line = format!("node --auto --id {id} --data node{id} --cluster {}", site.list(3));
+        site.start(&format!("node{id}"), &mut site.service(&line))
+    };
+    let _nodes = [1, 2, 3].map(start);
+    (1..=3).for_each(|id| site.wait_for(&format!("node{id}.out"), "ready"));
+    let file = format!("cluster = '{}'\n[node]\nid = 1", site.list(3));
+    fs::write(site.path("node.toml"), file).unwrap();
+    let mut leave = site.raftctl("leave --json --config node.toml --timeout 60s");
+    assert_eq!(voters(&site.json(leave.env("HOSTNAME", "db-1"))), [2, 3]);
+}
+
+#[test]
+fn dash_is_no_directory() {
+    let site = Site::new(1);
+    for command in ["backup --to -", "certs --out -", "node --auto --id 1 --data -"] {
+        let line = format!("{command} --cluster {}", site.list(1));
+        site.fails(&mut site.service(&line), 2, "write ./-");
+    }
+    assert!(!site.path("-").exists());
+}
+
 #[test]
 fn mistakes_are_refused_with_a_remedy() {
     let site = Site::new(1);

@@ -61,6 +61,11 @@ impl<M: StateMachine> Cluster<M> {
         }
     }
 
+    /// Returns whether a panic in a query stops a node, for a machine without a database of its own.
+    pub(crate) fn stops_at_panics_in_queries(&self) -> bool {
+        self.shared.databases.get().is_some_and(|databases| !databases.commit)
+    }
+
     fn databases(&self, machine: &mut M) -> Option<Databases> {
         let (drawn, commit) = (self.shared.databases.get().copied(), machine.database().is_some());
         let own = Databases { only_newest: false, commit };

@@ -109,7 +109,7 @@ impl<M: StateMachine> Folder<M> {
         let from_image = move |query, _| {
             let Committed { image, copy } = &mut *lock(&committed);
             let restore = || restored(&factory, image.as_deref());
-            let restore = || restore().unwrap_or_else(|error| panic!("cannot restore: {error}"));
+            let restore = || restore().unwrap_or_else(|error| std::panic::panic_any(error));
             copy.get_or_insert_with(restore).query(query)
         };
         let own = machine.database().and_then(|own| own.reader());

@@ -114,6 +114,10 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
         self.write_folder(bookmark, true)
     }
 
+    fn marks_failures(&self) -> bool {
+        self.machine().database().is_none_or(|own| own.marks_failures())
+    }
+
     fn reader(&self) -> Option<Reader<M::Query, M::Answer>> {
         // The node calls this method once, when it has accepted the bookmark or moved it after a recovery.
         self.report_restart(self.folder.as_ref()?.last());

@@ -12,7 +12,7 @@ use super::RECOVERED_WITHIN;
 use crate::checkers;
 use crate::cluster::Cluster;
 use crate::executor::WORLD;
-use crate::nemesis::Nemesis;
+use crate::nemesis::{Departure, Nemesis};
 use crate::plan::Plan;
 use crate::random::Random;
 use crate::workload::subscribers::Subscribers;
@@ -28,6 +28,9 @@ const LAST_OPERATIONS: usize = 2;
 /// How many operations a follower misses before it catches up over a slow link.
 const MISSED_OPERATIONS: usize = 30;
 
+/// How many operations each client does while the leader departs.
+const OPERATIONS_BESIDE_DEPARTURE: usize = 10;
+
 /// A whole run: the clients work while faults happen. Then all faults end, and every further
 /// operation must be answered.
 pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
@@ -37,6 +40,7 @@ pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
     workload: Arc<W>,
     shared: Arc<Shared<W::Model>>,
     subscribers: Subscribers<M>,
+    departure: Option<Departure>,
 ) {
     cluster.start_all();
     let faults = nemesis.schedule(&plan.faults, plan.duration);
@@ -71,10 +75,10 @@ pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
             session
         }
     });
-    let session = join_all(last).await.pop();
+    let mut sessions = join_all(last).await;
     subscribers.finish().await;
     catch_up(&cluster).await;
-    if let Some(mut session) = session.filter(|_| shared.has_slow_links) {
+    if let Some(session) = sessions.last_mut().filter(|_| shared.has_slow_links) {
         let work = async {
             for _ in 0..MISSED_OPERATIONS {
                 session.operate(&*workload).await;
@@ -82,6 +86,19 @@ pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
         };
         nemesis.catch_up_slowly(Random::new(plan.seed).fork("slow catch-up"), work).await;
         catch_up(&cluster).await;
+    }
+    if let Some(departure) = departure.filter(|_| nemesis.can_spare_leader()) {
+        let work = sessions.iter_mut().map(|session| work_beside_departure(session, &*workload));
+        let work: Vec<_> = work.collect();
+        futures::join!(join_all(work), nemesis.depart(departure));
+        nemesis.shut_down_others(checkers::LEADER_WITHIN).await;
+        catch_up(&cluster).await;
+    }
+}
+
+async fn work_beside_departure<W: Workload>(session: &mut Session<W>, workload: &W) {
+    for _ in 0..OPERATIONS_BESIDE_DEPARTURE {
+        session.operate(workload).await;
     }
 }
 

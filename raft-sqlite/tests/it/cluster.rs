@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 
+use futures::StreamExt;
 use futures::future::{join, join_all};
 use raft_rsm::runtime::ThreadRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
@@ -88,6 +89,23 @@ fn wait_for_stub(raft: &Raft<Machine>) {
 
 fn stop<const N: usize>(nodes: [Raft<Machine>; N]) {
     block_on(join_all(nodes.iter().map(Raft::shutdown)));
+}
+
+#[test]
+fn panic_in_a_query_leaves_the_database_usable() {
+    let nodes = Nodes::new(1);
+    let raft = nodes.start(1, Begin::Anew);
+    let query = format!("{COUNT}\n-- panic");
+    // There are more rounds than read views. A subscription uses the connection of the commands.
+    for id in 1..=10 {
+        nodes.add(id..=id);
+        let error = block_on(nodes.client.query(&query)).unwrap_err();
+        assert!(error.to_string().contains("planted"), "{error}");
+        let error = block_on(raft.subscribe(&query).next()).unwrap().unwrap_err();
+        assert!(error.to_string().contains("planted"), "{error}");
+    }
+    assert_eq!(block_on(nodes.client.query(&COUNT.to_owned())), Ok(Ok("10".to_owned())));
+    stop([raft]);
 }
 
 #[test]

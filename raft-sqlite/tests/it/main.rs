@@ -55,6 +55,7 @@ impl<const VERSION: usize> SqlMachine for Texts<VERSION> {
                 drop(REPORT.1.wait_while(step, |step| *step < 2));
                 Ok(before)
             }
+            None if line == "-- panic" => panic!("planted"),
             None => rows(view, line),
         })
     }

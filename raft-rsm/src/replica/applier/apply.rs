@@ -12,6 +12,7 @@ use crate::codec::encode::Encode;
 use crate::codec::payload::{self, Content, PayloadError};
 use crate::deduplication::SessionId;
 use crate::error::{ProposeError, StopReason, Uncertain};
+use crate::panics::catch;
 use crate::replica::checksum::ChecksumPoint;
 use crate::replica::machine::{Serialized, Value};
 use crate::replica::responder::{Form, Output};
@@ -138,7 +139,14 @@ impl Applier {
             problem: format!("entry {} is committed but cannot be read: {error}", entry.id),
         };
         let payload = payload::Payload::decode(bytes).map_err(unreadable)?;
-        let activated = if let Content::Version(version) = payload.content { version } else { 0 };
+        let mut activated = 0;
+        if let Content::Version { machine, library } = payload.content {
+            if library > versions::LIBRARY {
+                return Err(unreadable(PayloadError::LibraryTooNew(library)));
+            }
+            self.library_version = self.library_version.max(library);
+            activated = machine;
+        }
         let needs = payload.version.max(activated);
         if needs > self.own_version.max(versions::FIRST) {
             return Err(unreadable(PayloadError::TooNew { needs, own: self.own_version }));
@@ -193,7 +201,7 @@ impl Applier {
     fn decide<'a>(&mut self, context: &Context, content: &Content<'a>) -> Step<'a> {
         let (turn, key, command) = match *content {
             Content::Command(command) => return Step::Apply(command, None),
-            Content::Tick | Content::Version(_) => return Step::Done(Outcome::Nothing),
+            Content::Tick | Content::Version { .. } => return Step::Done(Outcome::Nothing),
             Content::Recovered(skip) => {
                 let count = skip.count(context.index.0);
                 self.skipped = self.skipped.saturating_add(count);
@@ -213,8 +221,8 @@ impl Applier {
                 let key = AnswerKey::Session(request.session, request.sequence);
                 (self.sessions.request(request, context.time), key, command)
             }
-            Content::Named { name, limits, command } => {
-                let turn = self.sessions.named(name, command, context.time, limits);
+            Content::Named { name, limits, fingerprint, command } => {
+                let turn = self.sessions.named(name, command, fingerprint, context.time, limits);
                 (turn, AnswerKey::Name(name), command)
             }
         };
@@ -250,14 +258,19 @@ impl Applier {
     }
 
     fn result(&self, outcome: Outcome, form: Form) -> Result<Output, ProposeError> {
+        let output = |response| {
+            form.output(response, self.version)
+                .map_err(|problem| ProposeError::NoResponse { problem })
+        };
         match outcome {
-            Outcome::Response(Some(response)) => Ok(form.output(response, self.version)),
+            Outcome::Response(Some(response)) => output(response),
             // The response may come from another version of the program, and this version may be
             // unable to read it.
             Outcome::Again(answer) => {
-                match self.machine.decode_response(answer.version, &answer.bytes) {
-                    Ok(response) => Ok(form.output(response, self.version)),
-                    Err(_) => Err(SessionRefusal::Forgotten.into()),
+                let decode = || self.machine.decode_response(answer.version, &answer.bytes);
+                match catch("decoding the response", decode) {
+                    Ok(Ok(response)) => output(response),
+                    Ok(Err(_)) | Err(_) => Err(SessionRefusal::Forgotten.into()),
                 }
             }
             Outcome::Session(id) => Ok(Output::Session(id)),

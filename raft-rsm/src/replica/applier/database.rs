@@ -37,6 +37,8 @@ pub(super) struct Commits {
     frames: Option<Frames>,
     /// A save replaces a commit once the changes in the bookmark exceed both this size and its base.
     change_bytes_max: u64,
+    /// The result of [`crate::Database::marks_failures`].
+    marks_failures: bool,
     /// Whether the latest commit or save has found the disk full.
     is_full: bool,
     reader: Option<Reader>,
@@ -67,6 +69,7 @@ impl Applier {
                 configuration: self.configuration.clone(),
                 frames,
                 change_bytes_max: log_bytes,
+                marks_failures: self.machine.marks_failures(),
                 is_full: false,
                 reader: self.machine.reader(),
                 waiting: VecDeque::new(),
@@ -81,6 +84,7 @@ impl Applier {
         sessions: Sessions,
     ) {
         (self.version, self.skipped, self.time) = (header.version, header.skipped, header.time);
+        self.library_version = header.library;
         (self.sessions, self.has_new_time) = (sessions, true);
         self.checksum.restored(header.checksum);
         (self.applied, self.configuration) = (meta.last, meta.configuration);
@@ -88,7 +92,13 @@ impl Applier {
 
     pub(super) fn position(&self) -> (SnapshotMeta, ImageHeader) {
         let (version, skipped, time) = (self.version, self.skipped, self.time);
-        let header = ImageHeader { version, skipped, time, checksum: self.checksum.value() };
+        let header = ImageHeader {
+            version,
+            library: self.library_version,
+            skipped,
+            time,
+            checksum: self.checksum.value(),
+        };
         (SnapshotMeta::new(self.applied, self.configuration.clone()), header)
     }
 
@@ -162,6 +172,11 @@ impl Applier {
     fn failure(&self, error: &io::Error) -> StopReason {
         let (last, cause) = (self.applied, with_causes(error));
         StopReason::Machine { problem: format!("it cannot save its state up to {last}: {cause}") }
+    }
+
+    /// Returns whether any panic in a query may mean that the machine's database has failed.
+    pub(super) fn distrusts_panics(&self) -> bool {
+        self.has_database && self.commits.as_ref().is_none_or(|commits| !commits.marks_failures)
     }
 
     pub(super) fn has_reader(&self) -> bool {

@@ -3,15 +3,18 @@
 //! subscriber has not seen: see `subscription.rs`. Other queries go to the [`crate::Reader`] of a
 //! database, if there is one.
 
+use std::cell::Cell;
 use std::cmp::Ordering;
+use std::io;
 use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use raft_core::LogIndex;
 
-use super::{Answer, Applier, Query, report_panic};
+use super::{Answer, Applier, Query, QueryId, Queue, report_panic};
 use crate::codec::encode::Encode;
+use crate::panics::{Panic, describe};
 use crate::replica::machine::{Reader, Value};
 use crate::replica::responder::Form;
 use crate::subscription::{Position, digest};
@@ -30,15 +33,39 @@ impl Encode for PollResult {
     }
 }
 
+/// Ends a query after a panic. Stops the node too, if the panic may show that its database has failed. The
+/// client has a final error by then, so it does not try the query at the next node.
+#[cold]
+fn fail(queue: &Queue, id: QueryId, panic: Panic, distrusts_panics: bool) {
+    queue.answer(Answer::Query(id, Err(describe("the query", &panic))), true);
+    if distrusts_panics || panic.is::<io::Error>() {
+        report_panic(queue, " in a query", panic);
+    }
+}
+
 impl Applier {
     pub(super) fn query(&mut self, query: Query) {
         let may_wait =
             query.wait_until.is_some_and(|until| until > self.shared.tasks.runtime.now());
-        if may_wait && !self.is_ready(&query, LogIndex::ZERO) {
-            self.waiting.push(query);
-        } else {
-            self.answer_query(query);
+        match may_wait {
+            true => self.answer_if_ready(query, LogIndex::ZERO),
+            false => self.answer_query(query),
         }
+    }
+
+    fn answer_if_ready(&mut self, query: Query, since: LogIndex) {
+        match self.guarded(query.id, || self.is_ready(&query, since)) {
+            Some(true) => self.answer_query(query),
+            Some(false) => self.waiting.push(query),
+            None => {}
+        }
+    }
+
+    /// Calls the machine for the query `id`. Returns `None` if a panic has ended the query.
+    #[inline(always)]
+    fn guarded<T>(&self, id: QueryId, call: impl FnOnce() -> T) -> Option<T> {
+        let failed = |panic| fail(&self.shared.queue, id, panic, self.distrusts_panics());
+        catch_unwind(AssertUnwindSafe(call)).map_err(failed).ok()
     }
 
     /// Answers a query on another thread. The database must have all entries that it must reflect.
@@ -47,13 +74,14 @@ impl Applier {
             return;
         }
         let queue = Arc::clone(&self.shared.queue);
+        let distrusts_panics = self.distrusts_panics();
         self.shared.tasks.spawn_blocking("query", move || {
             while let Some((Query { id, value, form, .. }, time)) = queue.next_read() {
                 let output = || Some(form.output(reader(value, time)?, queue.committed_version()));
                 match catch_unwind(AssertUnwindSafe(output)) {
                     Ok(Some(output)) => queue.answer(Answer::Query(id, output), true),
                     Ok(None) => {}
-                    Err(panic) => report_panic(&queue, " in a query", panic),
+                    Err(panic) => fail(&queue, id, panic, distrusts_panics),
                 }
             }
         });
@@ -64,8 +92,16 @@ impl Applier {
         let since = mem::replace(&mut self.waited_for, self.applied.index);
         let since = self.machine_index(since);
         let mut waiting = mem::take(&mut self.waiting);
-        for query in waiting.extract_if(.., |query| self.is_ready(query, since)) {
-            self.answer_query(query);
+        let has_failed = Cell::new(false);
+        let ends_wait = |query: &mut Query| {
+            let is_ready = self.guarded(query.id, || self.is_ready(query, since));
+            has_failed.set(is_ready.is_none());
+            is_ready != Some(false)
+        };
+        for query in waiting.extract_if(.., ends_wait) {
+            if !has_failed.get() {
+                self.answer_query(query);
+            }
         }
         self.waiting = waiting;
     }
@@ -98,12 +134,15 @@ impl Applier {
 
     fn answer_query(&self, query: Query) {
         let (id, form) = (query.id, query.form);
-        let answer = match query.seen {
-            None => self.run_query(query.value),
-            Some(seen) => Some(Value::new(self.poll(query, seen))),
-        };
-        if let Some(answer) = answer {
-            self.answer(Answer::Query(id, form.output(answer, self.version)));
+        let output = self.guarded(id, || {
+            let answer = match query.seen {
+                None => self.run_query(query.value)?,
+                Some(seen) => Value::new(self.poll(query, seen)),
+            };
+            Some(form.output(answer, self.version))
+        });
+        if let Some(output) = output.flatten() {
+            self.answer(Answer::Query(id, output));
         }
     }
 

@@ -77,7 +77,8 @@ impl Query {
 #[derive(Debug)]
 pub(crate) enum Answer {
     Entry(LogIndex, Result<Output, ProposeError>),
-    Query(QueryId, Output),
+    /// The error describes a failure of the user's code.
+    Query(QueryId, Result<Output, String>),
 }
 
 /// News of the applier for the driver itself.
@@ -117,6 +118,7 @@ pub(crate) struct Summary {
     pub(crate) usage: TableUsage,
     /// The active version of the machine.
     pub(crate) version: u32,
+    pub(crate) library_version: u32,
     /// How much greater the indexes are that the machine sees than those in the log.
     pub(crate) skipped: u64,
 }

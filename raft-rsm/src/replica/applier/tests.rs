@@ -168,7 +168,7 @@ fn carry_out(applier: &mut Applier, work: impl IntoIterator<Item = Work>) {
 fn store(applier: &Applier, last: u64, value: u8, time: Duration) {
     let meta = SnapshotMeta::new(id(last), voters());
     let view = move |image: &mut dyn Write| image.write_all(&[value]);
-    let header = ImageHeader { version: 0, skipped: 0, time, checksum: None };
+    let header = ImageHeader { version: 0, library: 0, skipped: 0, time, checksum: None };
     let sessions = Some(Sessions::default().freeze());
     let frozen = Frozen { meta, header, sessions, view: Box::new(view), needs: 1 };
     write_snapshot(&*applier.shared.storage, None, frozen).expect("stored");
@@ -379,7 +379,7 @@ fn query(wait_until: Option<Duration>, deadline: Duration) -> Query {
 }
 
 fn answers_to_queries(applier: &Applier) -> Vec<u8> {
-    let output = |answer| if let Answer::Query(_, output) = answer { Some(output) } else { None };
+    let output = |answer| if let Answer::Query(_, output) = answer { output.ok() } else { None };
     answers(applier).into_iter().filter_map(output).map(byte).collect()
 }
 
@@ -483,7 +483,8 @@ fn sessions_are_restored_with_a_snapshot() {
     assert_eq!(outcome(&mut first, 2, 1, in_session(session, 0, 7), byte), Ok(7));
     let mut second = applier();
     let meta = SnapshotMeta::new(id(2), voters());
-    let header = ImageHeader { version: 0, skipped: 0, time: seconds(1), checksum: None };
+    let header =
+        ImageHeader { version: 0, library: 0, skipped: 0, time: seconds(1), checksum: None };
     let sessions = Some(first.sessions.freeze());
     let view = |image: &mut dyn Write| image.write_all(&[7]);
     let frozen = Frozen { meta, header, sessions, view: Box::new(view), needs: 1 };
@@ -518,7 +519,7 @@ fn machine_never_sees_the_indexes_that_a_recovery_skips() {
     // A subscriber of the lost cluster may have seen more entries than the recovered log has.
     let seen = Some(crate::subscription::Position { index: LogIndex(100), digest: None });
     carry_out(&mut restarted, [Work::Query(Query { seen, ..query(None, Duration::MAX) })]);
-    let Some(Answer::Query(_, Output::Value(result))) = answers(&restarted).pop() else {
+    let Some(Answer::Query(_, Ok(Output::Value(result)))) = answers(&restarted).pop() else {
         panic!("the poll has no answer")
     };
     assert_eq!(result.take::<PollResult>().unwrap().position.index, LogIndex(SKIPPED + 4));

@@ -168,6 +168,13 @@ impl Duties {
             self.catch_ups.run(state, &self.transfers, &self.snapshots, chunks),
             self.followers.run(state),
         ];
+        if state.leads() && (state.node.configuration().is_joint() || state.is_retiring()) {
+            let successor = self.successor(state);
+            state.node.prefer_successor(successor);
+        }
+        if std::mem::take(&mut self.warnings.is_just_removed) {
+            callers.queries.send_elsewhere();
+        }
         let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
         self.deadline = Some(firm_at.min(check_at).min(peers_at).min(self.versions_at));
         // These duties set no timer, and rely on that of the storage check.
@@ -181,6 +188,19 @@ impl Duties {
             commit_waits || self.snapshots.waits_for_disk() || self.leadership.shuts_down();
         // A full disk may never catch up, and the stub that would free it cannot be ahead of the log.
         state.node.set_early_apply(!waits_for_disk && !self.disk_space.is_full());
+    }
+
+    /// Returns the voter that takes over whenever this leader steps down as planned: the healthy one with the
+    /// highest priority, or else the one with the longest log among those with room on their disks.
+    pub(super) fn successor(&self, state: &State) -> Option<NodeId> {
+        let stays = |id: NodeId| state.node.configuration().voters().iter().any(|it| it.id == id);
+        let by_log = || {
+            let peers = state.node.status().peers.into_iter();
+            let healthy =
+                peers.filter(|it| stays(it.id) && self.disk_space.has_space(it.id, state));
+            healthy.max_by_key(|peer| peer.matched).map(|peer| peer.id)
+        };
+        self.priorities.successor(state, stays).or_else(by_log)
     }
 
     /// Updates the routes. This follows each drain of the core, because a drain can append a
@@ -224,7 +244,11 @@ impl Duties {
 
     /// Checks whether a leader may add this proposal to its log. Other nodes leave the refusal to the
     /// core, which names the leader.
-    pub(super) fn admit(&mut self, draft: &Draft, state: &mut State) -> Result<(), ProposeError> {
+    pub(super) fn admit(
+        &mut self,
+        draft: &mut Draft,
+        state: &mut State,
+    ) -> Result<(), ProposeError> {
         if !state.leads() {
             return Ok(());
         }
@@ -239,6 +263,7 @@ impl Duties {
             }
         }
         self.versions.admit(draft.needs(), state)?;
+        self.versions.admit_fingerprint(draft, state)?;
         self.disk_space.admit(draft.overhead() + draft.encoded().len(), state)
     }
 

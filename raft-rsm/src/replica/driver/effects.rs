@@ -140,6 +140,7 @@ impl Driver {
             status.remembered.update(&state.usage, state.log_time());
             status.refused = state.refused;
             status.version = state.active_version;
+            status.library_version = state.library_version;
             status.transferring = node.transferring();
             status.counters = *node.counters();
             let silent = &self.duties.followers.silent;

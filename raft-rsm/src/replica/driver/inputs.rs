@@ -6,7 +6,7 @@ use std::mem;
 use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
 
 use super::Driver;
-use super::peer_message::PeerMessage;
+use super::peer_message::{PeerMessage, Program};
 use crate::error::StopReason;
 use crate::replica::applier::{Report, Summary, Work};
 use crate::replica::intake::Completion;
@@ -129,12 +129,17 @@ impl Driver {
     }
 
     fn applied(&mut self, index: LogIndex, summary: Summary) {
-        let Summary { time, has_new_time, due, usage, version, skipped: _ } = summary;
+        let Summary { time, has_new_time, due, usage, version, library_version, skipped: _ } =
+            summary;
         let state = &mut self.state;
         if version > state.active_version {
             tracing::info!(node = %state.node.id(), version, "a version of the state machine is in force");
         }
+        if library_version > state.library_version {
+            tracing::info!(node = %state.node.id(), version = library_version, "a version of the library is in force");
+        }
         (state.usage, state.active_version) = (usage, version);
+        state.library_version = library_version;
         if has_new_time {
             state.clock.time_applied(time);
         }
@@ -186,7 +191,7 @@ impl Driver {
             }
             Completion::Stop(StopReason::Shutdown) => {
                 self.propose_all();
-                let preferred = self.duties.priorities.successor(&self.state);
+                let preferred = self.duties.successor(&self.state);
                 self.duties.leadership.shut_down(preferred, &mut self.state)?;
             }
             Completion::Stop(reason) => return Err(reason),
@@ -258,12 +263,14 @@ impl Driver {
                 duties.divergence.take_of_peer(from, point, state)?;
             }
             PeerMessage::Checksum(_) => state.refused.packets_senseless += 1,
-            PeerMessage::VersionQuestion(_) => {
-                state.send(from, PeerMessage::VersionAnswer(state.own_version));
+            PeerMessage::VersionQuestion { knows_programs } => {
+                let own = state.program();
+                let told = if knows_programs { own } else { Program::released(own.machine) };
+                state.send(from, PeerMessage::VersionAnswer(told));
             }
-            PeerMessage::VersionAnswer(version) if is_member => {
-                duties.versions.heard(from, version);
-                duties.membership.heard_version(from, version, state.now);
+            PeerMessage::VersionAnswer(program) if is_member => {
+                duties.versions.heard(from, program);
+                duties.membership.heard_version(from, program, state.now);
             }
             PeerMessage::VersionAnswer(_) => {}
             PeerMessage::DiskFull(is_full) => {

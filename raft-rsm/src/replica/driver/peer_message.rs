@@ -1,5 +1,5 @@
 //! The messages between drivers that are not part of Raft. All of them travel as a [`Checksum`]
-//! packet, because every release can carry that packet. No log reaches the five greatest indexes,
+//! packet, because every release can carry that packet. No log reaches the greatest indexes,
 //! so these select the other messages. Programs that do not know such an index ignore the packet.
 
 use raft_core::{LogIndex, NodeId};
@@ -12,14 +12,46 @@ const VERSION_ANSWER: LogIndex = LogIndex(u64::MAX - 1);
 const DISK_STATE: LogIndex = LogIndex(u64::MAX - 2);
 const OFFER: LogIndex = LogIndex(u64::MAX - 3);
 const CHOSEN: LogIndex = LogIndex(u64::MAX - 4);
+/// This index and the next 2^33 - 1 ones mean a [`Program`]. The rest of the index is twice its version of the
+/// library, plus 1 if it holds that version back.
+const PROGRAM: u64 = u64::MAX - (1 << 34);
+const PROGRAM_LAST: u64 = PROGRAM + (1 << 33) - 1;
+
+/// A question with this value comes from a node that can read a [`Program`]. Releases up to 0.1.2 send their
+/// version of the state machine, and ignore the value that they get.
+const KNOWS_PROGRAMS: u32 = u32::MAX;
+
+/// The versions that a node has.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Program {
+    pub(crate) machine: u32,
+    pub(crate) library: u32,
+    /// Whether its operator keeps the way back open: see [`crate::Options::version_max`].
+    pub(crate) holds_library_back: bool,
+}
+
+impl Program {
+    /// Returns the program of a release without a version of the library.
+    pub(crate) fn released(machine: u32) -> Program {
+        Program { machine, library: 0, holds_library_back: false }
+    }
+
+    /// Returns the version of the library that this node allows to be put in force.
+    pub(crate) fn offered_library(self) -> u32 {
+        if self.holds_library_back { 0 } else { self.library }
+    }
+}
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(super) enum PeerMessage {
     /// A checksum of the sender's state.
     Checksum(ChecksumPoint),
-    /// Asks for the receiver's version of the state machine, and contains that of the sender.
-    VersionQuestion(u32),
-    VersionAnswer(u32),
+    /// Asks for the receiver's versions.
+    VersionQuestion {
+        /// Otherwise the sender reads only the answer of [`Program::released`].
+        knows_programs: bool,
+    },
+    VersionAnswer(Program),
     /// Whether the sender's disk is full.
     DiskFull(bool),
     /// The sender is healthy, and could take over the leadership from the receiver.
@@ -33,8 +65,15 @@ pub(super) enum PeerMessage {
 impl PeerMessage {
     pub(super) fn decode(Checksum { index, checksum, .. }: Checksum) -> PeerMessage {
         match index {
-            VERSION_QUESTION => PeerMessage::VersionQuestion(checksum),
-            VERSION_ANSWER => PeerMessage::VersionAnswer(checksum),
+            VERSION_QUESTION => {
+                PeerMessage::VersionQuestion { knows_programs: checksum == KNOWS_PROGRAMS }
+            }
+            VERSION_ANSWER => PeerMessage::VersionAnswer(Program::released(checksum)),
+            LogIndex(index @ PROGRAM..=PROGRAM_LAST) => PeerMessage::VersionAnswer(Program {
+                machine: checksum,
+                library: u32::try_from((index - PROGRAM) / 2).unwrap_or(u32::MAX),
+                holds_library_back: (index - PROGRAM) % 2 == 1,
+            }),
             DISK_STATE => PeerMessage::DiskFull(checksum != 0),
             OFFER => PeerMessage::Offer { priority: checksum },
             CHOSEN => PeerMessage::Chosen,
@@ -45,8 +84,16 @@ impl PeerMessage {
     pub(super) fn encode(self, from: NodeId, to: NodeId) -> Packet {
         let (index, checksum) = match self {
             PeerMessage::Checksum(point) => (point.index, point.checksum),
-            PeerMessage::VersionQuestion(version) => (VERSION_QUESTION, version),
-            PeerMessage::VersionAnswer(version) => (VERSION_ANSWER, version),
+            PeerMessage::VersionQuestion { knows_programs } => {
+                (VERSION_QUESTION, if knows_programs { KNOWS_PROGRAMS } else { 1 })
+            }
+            PeerMessage::VersionAnswer(Program { machine, library: 0, .. }) => {
+                (VERSION_ANSWER, machine)
+            }
+            PeerMessage::VersionAnswer(Program { machine, library, holds_library_back }) => {
+                let rest = 2 * u64::from(library) + u64::from(holds_library_back);
+                (LogIndex(PROGRAM + rest), machine)
+            }
             PeerMessage::DiskFull(is_full) => (DISK_STATE, is_full.into()),
             PeerMessage::Offer { priority } => (OFFER, priority),
             PeerMessage::Chosen => (CHOSEN, 0),
@@ -62,10 +109,13 @@ mod tests {
     #[test]
     fn peer_messages_have_their_released_form() {
         let point = ChecksumPoint { index: LogIndex(9), checksum: 7 };
+        let held_back = Program { machine: 3, library: 2, holds_library_back: true };
         for (message, index, checksum) in [
             (PeerMessage::Checksum(point), 9, 7),
-            (PeerMessage::VersionQuestion(2), u64::MAX, 2),
-            (PeerMessage::VersionAnswer(3), u64::MAX - 1, 3),
+            (PeerMessage::VersionQuestion { knows_programs: false }, u64::MAX, 1),
+            (PeerMessage::VersionQuestion { knows_programs: true }, u64::MAX, u32::MAX),
+            (PeerMessage::VersionAnswer(Program::released(3)), u64::MAX - 1, 3),
+            (PeerMessage::VersionAnswer(held_back), u64::MAX - (1 << 34) + 5, 3),
             (PeerMessage::DiskFull(true), u64::MAX - 2, 1),
             (PeerMessage::DiskFull(false), u64::MAX - 2, 0),
             (PeerMessage::Offer { priority: 5 }, u64::MAX - 3, 5),

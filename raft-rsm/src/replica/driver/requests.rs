@@ -58,7 +58,7 @@ impl Driver {
                     duties.membership.rejoin(member, respond, state, callers);
                 }
                 Request::Transfer { to, respond } => {
-                    let preferred = duties.priorities.successor(state);
+                    let preferred = duties.successor(state);
                     duties.leadership.transfer(to, preferred, respond, state, callers);
                 }
                 Request::Snapshot(respond) => callers.add_snapshot(respond, state),
@@ -106,10 +106,13 @@ impl Driver {
     }
 
     fn propose_batch(&mut self) {
-        while let Some(Proposal { draft, respond, arrived_at }) = self.proposals.pop(&self.state) {
+        while let Some(Proposal { mut draft, respond, arrived_at }) =
+            self.proposals.pop(&self.state)
+        {
             let (state, duties) = (&mut self.state, &mut self.duties);
+            let admitted = duties.admit(&mut draft, state);
             let (overhead, bytes) = (draft.overhead(), draft.overhead() + draft.encoded().len());
-            let result = duties.admit(&draft, state).and_then(|()| {
+            let result = admitted.and_then(|()| {
                 state.propose(draft).map_err(|error| convert(error, overhead, state))
             });
             self.proposals.count(result.is_ok());

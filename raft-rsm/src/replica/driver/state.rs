@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_core::{EntryId, LogIndex, Member, Node, NodeId, Role, Term};
 
 use super::log_clock::LogClock;
-use super::peer_message::PeerMessage;
+use super::peer_message::{PeerMessage, Program};
 use crate::codec::payload::Draft;
 use crate::options::Options;
 use crate::replica::applier::Work;
@@ -46,6 +46,8 @@ pub(super) struct State {
     pub(super) active_version: u32,
     /// The version of this node: that of its machine, unless the options hold it back.
     pub(super) own_version: u32,
+    /// The version of the library that is in force at `applied`.
+    pub(super) library_version: u32,
     pub(super) clock: LogClock,
     /// Whether the cluster can be told from another one with the same id: see `duties/peers.rs`.
     pub(super) is_founded: bool,
@@ -111,6 +113,7 @@ impl State {
             usage: TableUsage::default(),
             active_version: versions::UNKNOWN,
             own_version,
+            library_version: 0,
             is_founded: true,
             is_on_host: false,
             may_offer: true,
@@ -119,6 +122,17 @@ impl State {
             refused: Refused::default(),
             actions: Vec::new(),
         }
+    }
+
+    /// Returns whether this node leads only until the configuration without its vote is committed.
+    pub(super) fn is_retiring(&self) -> bool {
+        self.leads() && !self.node.configuration().is_voter(self.node.id())
+    }
+
+    /// Returns the versions of this node.
+    pub(super) fn program(&self) -> Program {
+        let holds_library_back = self.options.holds_library_back();
+        Program { machine: self.own_version, library: versions::LIBRARY, holds_library_back }
     }
 
     #[cfg(test)]
@@ -201,6 +215,10 @@ impl State {
 
     /// Stamps an entry with the log time, and gives it to the core.
     pub(super) fn propose(&mut self, draft: Draft) -> Result<EntryId, raft_core::ProposeError> {
+        // Only the next leader could commit a later entry, and it tells no removed node the outcome.
+        if self.is_retiring() {
+            return Err(raft_core::ProposeError::NotLeader { leader: None });
+        }
         self.node.propose(draft.stamp(self.clock.stamp(self.node.term(), self.now)))
     }
 }

@@ -5,8 +5,9 @@ use crate::codec::payload::{Deduplicated, Draft};
 use crate::codec::protocol::{self, Origin};
 use crate::deduplication::{SessionId, SessionRequest, check_name};
 use crate::error::{ProposeError, Uncertain};
+use crate::panics::catch;
 use crate::replica::forwarder::Forward;
-use crate::replica::machine::Value;
+use crate::replica::machine::{AUTHORIZATION, Value};
 use crate::replica::responder::Proposer;
 use crate::versions::FIRST;
 use crate::{Principal, StateMachine};
@@ -75,7 +76,10 @@ impl<M: StateMachine> Forwarding<M> {
         self.origin.check_role()?;
         match self.origin == Origin::Node {
             true => Ok(()),
-            false => (self.raft.gate.authorization)(self.origin.principal(), command),
+            false => {
+                let check = || (self.raft.gate.authorization)(self.origin.principal(), command);
+                catch(AUTHORIZATION, check).map_err(|problem| self.raft.handle.failed(problem))?
+            }
         }
     }
 
@@ -145,7 +149,9 @@ impl<M: StateMachine> Forwarding<M> {
             version: FIRST,
             is_repeatable: true,
             proposer: Proposer::Session,
-            decode: |version, body| protocol::read(version, body).ok(),
+            decode: |version, body| {
+                protocol::read(version, body).map_err(|error| error.to_string())
+            },
         };
         forward.run().await
     }
@@ -165,7 +171,9 @@ impl<M: StateMachine> Forwarding<M> {
             is_repeatable: raft.handle.forwarder.may_repeat(known),
             proposer: Proposer::Command,
             decode: |version, body| {
-                protocol::read::<M::Response>(version, body).ok().map(Value::new)
+                let read =
+                    catch("`Deserialize`", || protocol::read_answer::<M::Response>(version, body))?;
+                read.map(Value::new).map_err(|error| error.to_string())
             },
         };
         forward.run().await?.take().ok_or(ProposeError::Maybe(Uncertain::Stopped))

@@ -1,15 +1,20 @@
 //! The polls of a [`Subscription`] on a node.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::Raft;
+use crate::codec::budget::Budget;
+use crate::codec::encode::Encode;
+use crate::codec::payload::decode_limited;
 use crate::consistency::Consistency;
 use crate::error::QueryError;
+use crate::panics::catch;
 use crate::replica::applier::PollResult;
-use crate::replica::machine::Value;
+use crate::replica::machine::{DECODING, Value};
 use crate::replica::request::Request;
 use crate::runtime::ThreadRuntime;
 use crate::subscription::{POLL_WAIT, Polled, Position};
@@ -22,7 +27,8 @@ impl<M: StateMachine> Raft<M> {
     #[doc(alias = "watch")]
     pub fn subscribe(&self, query: &M::Query) -> Subscription<M::Answer> {
         // Each poll needs a copy of the query, whose type need not implement `Clone`.
-        let query = postcard::to_allocvec(query).map(Bytes::from);
+        let mut bytes = Vec::new();
+        let query = query.append_to(&mut bytes).map(|()| Bytes::from(bytes));
         // A node that has stopped may have no runtime. Its stream ends at the first poll.
         let runtime = self.handle.runtime().unwrap_or_else(|| Arc::new(ThreadRuntime::new()));
         let raft = self.clone();
@@ -53,11 +59,15 @@ impl<M: StateMachine> Raft<M> {
         query: postcard::Result<Bytes>,
         seen: Position,
     ) -> Result<Polled<M::Answer>, SubscriptionError> {
-        let (query, len_bytes) = query
-            .and_then(|bytes| Ok((postcard::from_bytes::<M::Query>(&bytes)?, bytes.len())))
-            .map_err(|error| SubscriptionError::Failed {
-                reason: format!("postcard cannot serialize the query, or read it back: {error}"),
-            })?;
+        let failed = |problem: &dyn Display| SubscriptionError::Failed {
+            reason: format!("postcard cannot serialize the query, or read it back: {problem}"),
+        };
+        let bytes = query.map_err(|error| failed(&error))?;
+        let len_bytes = bytes.len();
+        let read = || decode_limited::<M::Query>(u32::MAX, &bytes, &Budget::for_request(len_bytes));
+        let query =
+            catch(DECODING, read).map_err(|problem| failed(&self.handle.failed(problem)))?;
+        let query = query.map_err(|error| failed(&error))?;
         let request = |respond| Request::Query {
             query: Value::new(query),
             consistency: Consistency::Linearizable,
@@ -73,6 +83,9 @@ impl<M: StateMachine> Raft<M> {
                 Ok((position, answer.and_then(Value::take)))
             }
             Err(QueryError::Stopped) => Err(SubscriptionError::Stopped),
+            Err(QueryError::Failed { problem }) => {
+                Err(SubscriptionError::Failed { reason: problem })
+            }
             Err(error) => Err(SubscriptionError::Interrupted { reason: error.to_string() }),
         }
     }

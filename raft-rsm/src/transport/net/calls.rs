@@ -20,7 +20,7 @@ use super::writer::{FrameWriter, KeepAlive};
 use crate::Runtime;
 use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
-use crate::transport::TcpLimits;
+use crate::transport::{TOO_LONG, TcpLimits};
 
 /// The duration of the alarm: one timer that the calls on a connection share, to save processor time.
 /// A call starts its own timer only if it is still open at the alarm, or if its timeout is shorter than
@@ -92,8 +92,8 @@ pub(crate) enum BeginError {
     Closed,
     #[error("too many requests are in flight")]
     Full,
-    #[error("the request is too long")]
-    TooLong,
+    #[error("{TOO_LONG}: it has {bytes} bytes, and `frame_bytes_max` is {bytes_max}")]
+    TooLong { bytes: usize, bytes_max: usize },
 }
 
 impl Calls {
@@ -199,7 +199,7 @@ impl Calls {
         let bytes = request.len();
         // The frame also contains the id of the call.
         if bytes > self.frame_bytes_max.saturating_sub(size_of::<u64>()) {
-            return Err(BeginError::TooLong);
+            return Err(BeginError::TooLong { bytes, bytes_max: self.frame_bytes_max });
         }
         let mut state = self.state();
         if state.closed {

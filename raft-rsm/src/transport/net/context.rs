@@ -157,6 +157,14 @@ impl Context {
         is_due
     }
 
+    /// Returns the result of `work`, or `None` as soon as the transport stops.
+    pub(crate) async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        match select(self.stopped.clone(), pin!(work)).await {
+            Either::Left(_) => None,
+            Either::Right((result, _)) => Some(result),
+        }
+    }
+
     pub(crate) fn is_stopped(&self) -> bool {
         self.is_stopped.load(Ordering::Acquire)
     }

@@ -13,6 +13,7 @@ use super::handshake::{HOST_PROTOCOL_VERSION, PROTOCOL_VERSION};
 use super::incoming::accept_connections;
 use super::link::Link;
 use super::moved::left_addresses;
+use super::own_name::follow_own_name;
 use super::runs::Runs;
 use super::socket::Port;
 use crate::identity::GroupId;
@@ -21,7 +22,7 @@ use crate::sync::lock;
 use crate::transport::budget::open_files_max;
 use crate::transport::listen::is_public;
 use crate::transport::{BindError, Inbox, Packet, Service, TcpOptions};
-use crate::{Cluster, Identity, Incarnation, TlsStatus};
+use crate::{Cluster, ClusterId, Identity, Incarnation, TlsStatus};
 
 /// The interval at which a shutdown checks whether all clients have left.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
@@ -39,8 +40,12 @@ pub(crate) struct Endpoint {
     /// The addresses of the peers from the options of the transport. The node dials a peer also at
     /// this address, as long as the peer does not answer at another one.
     given: Cluster,
+    /// The latest peer of another cluster that has dialled this node's id.
+    pub(crate) foreign_peer: Mutex<Option<(ClusterId, NodeId)>>,
     /// `None` after the shutdown has begun.
-    listener: Mutex<Option<Arc<PacedListener>>>,
+    pub(super) listener: Mutex<Option<Arc<PacedListener>>>,
+    /// The options of a port whose address is a host name.
+    named_port: Option<TcpOptions>,
     links: RwLock<Links>,
     /// `None` before the start and after the stop. The stop must drop the inbox: the inbox may own
     /// this transport, and neither could be freed as long as each one holds the other.
@@ -73,7 +78,11 @@ impl Endpoint {
         let failed = |source| BindError { address: options.listen.clone(), source };
         let Port { listener, local_address, advertised } =
             context.network.listen(&options).map_err(failed)?;
+        let has_name = local_address.is_some_and(|bound| !bound.ip().is_unspecified())
+            && options.listen.parse::<SocketAddr>().is_err();
         let endpoint = Arc::new(Endpoint {
+            foreign_peer: Mutex::default(),
+            named_port: has_name.then(|| options.clone()),
             identity: options.identity,
             accepted: Mutex::new(Accepted::new()),
             runs: Runs::new(&context.limits),
@@ -100,6 +109,9 @@ impl Endpoint {
         links.are_started = true;
         *lock(&self.delivery) = Some(delivery);
         self.context.spawn("net-accept", accept_connections(Arc::clone(self), listener));
+        if let (Some(options), Some(bound)) = (self.named_port.clone(), self.local_address) {
+            self.context.spawn("net-own-name", follow_own_name(Arc::clone(self), options, bound));
+        }
         links.by_peer.values().for_each(|link| self.start_link(link));
     }
 

@@ -1,8 +1,11 @@
 //! Frames, which divide a stream of bytes into messages.
 //!
-//! A frame consists of magic bytes (2 bytes), kind (1), zero (1), body length (4), CRC-32 of all
+//! A frame consists of magic bytes (2 bytes), kind (1), a check of the length (1), body length (4), CRC-32 of all
 //! other bytes (4), group (8) and body. Integers are little-endian. The group is 0 in all
 //! frames but [`FrameKind::GroupPacket`].
+//!
+//! The CRC is known only at the end of the body. After a damaged length, the receiver would wait for megabytes
+//! that never come, and take the frames that follow for their first bytes. So the length has its own check.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -65,6 +68,8 @@ pub(crate) enum FrameError {
     TooLong { body_bytes: u32, body_bytes_max: usize },
     #[error("the frame is for the unknown group {0}")]
     Group(u64),
+    #[error("the length of the frame is damaged")]
+    Length,
     #[error("the checksum of the frame is wrong")]
     Checksum,
 }
@@ -94,11 +99,31 @@ pub(crate) fn header(
     let mut header = [0; HEADER_BYTES];
     header[0..2].copy_from_slice(&MAGIC);
     header[2] = kind as u8;
+    header[3] = length_check(body_bytes);
     header[4..8].copy_from_slice(&body_bytes.to_le_bytes());
     header[GROUP_AT..].copy_from_slice(&group.to_le_bytes());
     let checksum = checksum(&header, parts);
     header[8..12].copy_from_slice(&checksum.to_le_bytes());
     header
+}
+
+/// Returns the header that releases up to 0.1.2 send, and checks that it can still be read.
+#[cfg(test)]
+pub(crate) fn released_header(kind: FrameKind, group: u64, body: &[u8]) -> [u8; HEADER_BYTES] {
+    let mut header = header(kind, group, body.len().try_into().unwrap(), &[body]);
+    header[3] = 0;
+    let checksum = checksum(&header, &[body]);
+    header[8..12].copy_from_slice(&checksum.to_le_bytes());
+    let mut decoder = FrameDecoder::new(body.len());
+    decoder.received().extend_from_slice(&[&header, body].concat());
+    assert!(decoder.next_frame().unwrap().is_some());
+    header
+}
+
+/// Each changed bit changes the result. It is never 0, which releases up to 0.1.2 send instead.
+fn length_check(body_bytes: u32) -> u8 {
+    const PRIME: u32 = 251;
+    u8::try_from(body_bytes % PRIME + 1).unwrap_or(u8::MAX)
 }
 
 fn checksum(header: &[u8], parts: &[&[u8]]) -> u32 {
@@ -206,6 +231,9 @@ impl FrameDecoder {
         }
         let kind = FrameKind::decode(self.buffer[2]).ok_or(FrameError::Kind(self.buffer[2]))?;
         let body_bytes = (&self.buffer[4..8]).get_u32_le();
+        if ![0, length_check(body_bytes)].contains(&self.buffer[3]) {
+            return Err(FrameError::Length);
+        }
         match usize::try_from(body_bytes) {
             Ok(len) if len <= self.body_bytes_max => Ok(Some((kind, len))),
             Ok(_) | Err(_) => {
@@ -296,5 +324,16 @@ mod tests {
         let memory = buffer.as_ptr_range();
         let body = decoder.next_frame().unwrap().unwrap().body;
         assert!(memory.contains(&body.as_ptr()));
+    }
+}
+
+#[test]
+fn each_changed_bit_of_a_length_is_noticed_before_the_body() {
+    for bit in 0..32 {
+        let mut damaged = header(FrameKind::Packet, 0, 100, &[&[7; 100]]);
+        damaged[4 + bit / 8] ^= 1 << (bit % 8);
+        let mut decoder = FrameDecoder::new(usize::MAX);
+        decoder.received().extend_from_slice(&damaged);
+        assert_eq!(decoder.next_frame(), Err(FrameError::Length));
     }
 }

@@ -29,7 +29,9 @@ const UNDISCLOSED: Identity =
 /// Accepts connections until the listener is stopped.
 pub(crate) async fn accept_connections(endpoint: Arc<Endpoint>, listener: Arc<PacedListener>) {
     let context = &endpoint.context;
-    let has_ended = || context.is_stopped() || lock(&endpoint.accepted).is_leaving;
+    let is_replaced =
+        || !lock(&endpoint.listener).as_ref().is_some_and(|it| Arc::ptr_eq(it, &listener));
+    let has_ended = || context.is_stopped() || lock(&endpoint.accepted).is_leaving || is_replaced();
     while !has_ended() {
         match listener.accept(context).await {
             Ok(socket) => {
@@ -143,6 +145,12 @@ async fn answer_hello(
             };
             let admitted = admitted.await.inspect_err(|refused: &Refused| {
                 context.counters.refuse(refused.refusal);
+                if let (Refusal::WrongCluster, Dialler::Peer { node, .. }) =
+                    (refused.refusal, dialler)
+                    && hello.to == Some(endpoint.identity.node)
+                {
+                    *lock(&endpoint.foreign_peer) = hello.cluster.map(|cluster| (cluster, *node));
+                }
                 if endpoint.context.may_warn(&format!("{:?}", refused.refusal)) {
                     let (me, from) = (endpoint.identity.node, reader.connection.peer_address);
                     tracing::warn!(%me, ?from, ?dialler, reason = %refused, "refused a connection");

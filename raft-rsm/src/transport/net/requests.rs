@@ -5,7 +5,7 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use super::security::{Cause, Denial};
 use super::writer::{FrameWriter, KeepAlive};
 use crate::Principal;
 use crate::sync::{OnDrop, lock};
-use crate::transport::Reply;
+use crate::transport::{Reply, Service};
 
 /// The number of bytes that the queue's size limit counts for each answer, in addition to the
 /// answer's payload.
@@ -35,6 +35,7 @@ pub(crate) struct Requests {
     connection: Weak<Connection>,
     /// The client, or `None` if it is not authenticated.
     client: Option<Principal>,
+    service: OnceLock<Weak<dyn Service>>,
     outgoing: BatchQueue<Outgoing>,
     inflight: Mutex<Inflight>,
 }
@@ -70,6 +71,7 @@ impl Requests {
             context: Arc::clone(context),
             connection: Arc::downgrade(connection),
             client,
+            service: OnceLock::new(),
             outgoing: BatchQueue::new(items_max, context.limits.answers_bytes_max),
             inflight: Mutex::new(inflight),
         })
@@ -100,6 +102,9 @@ impl Requests {
         reader: &mut FrameReader,
         delivery: Option<Delivery>,
     ) -> ReadError {
+        if let Some(delivery) = &delivery {
+            self.service.get_or_init(|| Arc::downgrade(&delivery.service));
+        }
         let (writer, closer) = (Arc::clone(self), Arc::clone(self));
         let (connection, closing) =
             (Arc::clone(&reader.connection), OnDrop(move || closer.close()));
@@ -191,7 +196,24 @@ impl Requests {
         reader.into_iter().for_each(Waker::wake);
     }
 
+    /// Replaces an answer that no frame can carry.
+    fn within_limit(&self, answer: Bytes) -> Option<Bytes> {
+        let bytes_max = self.context.limits.frame_bytes_max;
+        // The frame also contains the id of the call.
+        if answer.len() <= bytes_max.saturating_sub(size_of::<u64>()) {
+            return Some(answer);
+        }
+        let problem = format!(
+            "the result has {} bytes, and `frame_bytes_max` of the node is {bytes_max}",
+            answer.len()
+        );
+        self.context.counters.dropped_too_long.add(1);
+        tracing::warn!(problem, "an answer is too long to be sent");
+        self.service.get()?.upgrade()?.instead_of_long_answer(problem)
+    }
+
     fn answer(&self, id: u64, answer: Option<Bytes>, request_bytes: usize) {
+        let answer = answer.and_then(|answer| self.within_limit(answer));
         let is_full = |answer, bytes| {
             let answer = Outgoing::Answer { id, answer, request_bytes };
             self.outgoing.push(answer, bytes) == Err(PushError::Full)

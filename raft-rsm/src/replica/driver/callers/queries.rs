@@ -102,9 +102,11 @@ impl Queries {
         ready
     }
 
-    pub(super) fn answer(&mut self, id: QueryId, output: Output) {
-        if let Some(caller) = self.take(id) {
-            caller.deliver(output);
+    pub(super) fn answer(&mut self, id: QueryId, output: Result<Output, String>) {
+        match (self.take(id), output) {
+            (Some(caller), Ok(output)) => caller.deliver(output),
+            (Some(caller), Err(problem)) => caller.answer(Err(QueryError::Failed { problem })),
+            (None, _) => {}
         }
     }
 
@@ -138,6 +140,11 @@ impl Queries {
     pub(super) fn sweep(&mut self, now: Duration) -> Option<Duration> {
         self.fail_until(now, &QueryError::TimedOut);
         self.all().map(|caller| caller.wait_until.unwrap_or(caller.deadline)).min()
+    }
+
+    /// Ends all queries, because no leader sends this node entries any more. Subscriptions then move on.
+    pub(crate) fn send_elsewhere(&mut self) {
+        self.fail_until(Duration::MAX, &QueryError::NotLeader { leader: None });
     }
 
     /// Tells all callers that the node has stopped.

@@ -199,7 +199,7 @@ impl DiskSpace {
         }
     }
 
-    fn has_space(&self, id: NodeId, state: &State) -> bool {
+    pub(super) fn has_space(&self, id: NodeId, state: &State) -> bool {
         if id == state.node.id() {
             return !self.is_full;
         }

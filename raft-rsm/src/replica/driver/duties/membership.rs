@@ -18,6 +18,7 @@ use super::versions::Versions;
 use crate::error::MembershipError;
 use crate::membership::MembershipChange;
 use crate::replica::driver::callers::Callers;
+use crate::replica::driver::peer_message::Program;
 use crate::replica::driver::state::State;
 use crate::replica::responder::ChangeCaller;
 
@@ -67,6 +68,23 @@ impl Membership {
         {
             node.extend_catch_up();
         }
+        // The node has lost its disk again while it caught up. It asks only after it has checked that no other
+        // process answers at its address, so the change would wait in vain.
+        let is_former = |it: &Member| {
+            it.id == member.id
+                && it.address == member.address
+                && it.incarnation != member.incarnation
+        };
+        if node.configuration().learners().iter().any(is_former)
+            && node.joining_voters().eq([member.id])
+            && node.cancel_change()
+        {
+            let problem = format!("node {} has lost its data again while it caught up", member.id);
+            self.ended(Err(MembershipError::Invalid { problem }), state, callers);
+            // The node repeats its request.
+            return caller.answer(Err(MembershipError::Busy));
+        }
+        let node = &state.node;
         self.change(MembershipChange::rejoin(member, node.configuration()), caller, state, callers);
     }
 
@@ -114,9 +132,9 @@ impl Membership {
         }
     }
 
-    pub(crate) fn heard_version(&mut self, from: NodeId, version: u32, now: Duration) {
+    pub(crate) fn heard_version(&mut self, from: NodeId, program: Program, now: Duration) {
         if let Some(new_voters) = &mut self.new_voters {
-            new_voters.heard(from, version, now);
+            new_voters.heard(from, program, now);
         }
     }
 

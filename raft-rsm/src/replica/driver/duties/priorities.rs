@@ -182,10 +182,15 @@ impl Priorities {
         self.candidates.retain(|candidate| candidate.id != peer);
     }
 
-    /// Returns the best target for a transfer whose caller has named none.
-    pub(crate) fn successor(&self, state: &State) -> Option<NodeId> {
-        let is_ready =
-            |it: &&Candidate| it.is_offering(state) && self.ready_at(it, state) <= state.now;
+    /// Returns the healthy voter with the highest priority, among those for which `stays` is true.
+    pub(crate) fn successor(
+        &self,
+        state: &State,
+        stays: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let is_ready = |it: &&Candidate| {
+            stays(it.id) && it.is_offering(state) && self.ready_at(it, state) <= state.now
+        };
         self.candidates.iter().filter(is_ready).max_by_key(|it| it.priority).map(|it| it.id)
     }
 

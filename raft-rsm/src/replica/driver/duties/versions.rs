@@ -1,5 +1,5 @@
-//! Raises the active version of the state machine, once all members have a later one. The public
-//! interface calls the active version the version "in force".
+//! Raises the active versions of the state machine and of the library, once all members have a later one.
+//! The public interface calls an active version the version "in force".
 //!
 //! The leader asks the members for their versions. When it knows them all, it proposes an entry
 //! that activates the lowest of them. The active version never goes back: the log and the snapshots
@@ -16,9 +16,9 @@ use super::NEVER;
 use crate::codec::payload::Draft;
 use crate::error::ProposeError;
 use crate::replica::driver::node_map::NodeMap;
-use crate::replica::driver::peer_message::PeerMessage;
+use crate::replica::driver::peer_message::{PeerMessage, Program};
 use crate::replica::driver::state::State;
-use crate::versions::FIRST;
+use crate::versions::{FIRST, LIBRARY_WITH_FINGERPRINTS};
 
 /// The leader repeats its question after this time, for example to a member that was down.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ pub(crate) struct Versions {
     term: Term,
     /// The versions that the members have told, and whether they did so after the latest question.
     /// Only such an answer counts, because a member may restart with another program.
-    told: NodeMap<(u32, bool)>,
+    told: NodeMap<(Program, bool)>,
     /// When the leader asks next.
     ask_at: Duration,
     /// Until this time, members that have just started may not have answered yet.
@@ -41,8 +41,8 @@ pub(crate) struct Versions {
 
 impl Versions {
     /// Records the answer of a member.
-    pub(crate) fn heard(&mut self, member: NodeId, version: u32) {
-        self.told.insert(member, (version, true));
+    pub(crate) fn heard(&mut self, member: NodeId, program: Program) {
+        self.told.insert(member, (program, true));
     }
 
     pub(crate) fn forget(&mut self, member: NodeId) {
@@ -54,35 +54,35 @@ impl Versions {
         (self.ask_at, self.young_until) = (now, now.saturating_add(ASK_AGAIN));
     }
 
-    /// Whether no question can raise the version before a member returns or restarts.
+    /// Whether no question can raise a version before a member returns or restarts.
     pub(super) fn is_blocked(&self, state: &State, reaches: impl Fn(NodeId) -> bool) -> bool {
-        let is_old =
-            |id| matches!(self.told.get(id), Some((it, true)) if *it <= state.active_version);
-        state.other_members().into_iter().any(|id| !reaches(id) || is_old(id))
+        let members = state.other_members();
+        let known = members.iter().filter_map(|id| self.latest(*id));
+        !members.iter().copied().all(reaches)
+            || !is_ahead(known.fold(state.program(), lower), state)
     }
 
-    /// Proposes the next version if all members have it. Asks them again each second until then.
+    /// Proposes the next versions if all members have them. Asks them again each second until then.
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
-        if state.own_version <= state.active_version
-            || !state.leads_up_to_date()
-            || state.is_founding()
-        {
+        if !is_ahead(state.program(), state) || !state.leads_up_to_date() || state.is_founding() {
             return NEVER;
         }
         self.enter_term(state.node.term(), state.now);
         self.proposed.take_if(|entry| entry.index <= state.applied);
-        let lowest = self.lowest(state.own_version, &state.other_members());
-        if let (Some(version), None) =
-            (lowest.filter(|it| *it > state.active_version), self.proposed)
-        {
+        let lowest = self.lowest(state.program(), &state.other_members());
+        if let (Some(common), None) = (lowest.filter(|it| is_ahead(*it, state)), self.proposed) {
+            let draft = match common.offered_library() > state.library_version {
+                true => Draft::activate_versions(common.machine, common.library),
+                false => Draft::activate_version(common.machine),
+            };
             // If the core refuses the entry, a later round proposes it again.
-            self.proposed = state.propose(Draft::activate_version(version)).ok();
+            self.proposed = state.propose(draft).ok();
         }
         if state.now >= self.ask_at {
             self.ask_at = state.after(ASK_AGAIN);
             // A member that has not answered the previous question may be down.
             self.told.retain(|(_, is_latest)| std::mem::take(is_latest));
-            state.broadcast(PeerMessage::VersionQuestion(state.own_version));
+            state.broadcast(PeerMessage::VersionQuestion { knows_programs: true });
         }
         self.ask_at
     }
@@ -102,7 +102,24 @@ impl Versions {
     /// Returns whether this leader knows the active version, and is not about to raise it.
     pub(super) fn is_settled(&self, state: &State) -> bool {
         let may_change = self.proposed.is_some() || state.now < self.young_until;
-        state.leads_up_to_date() && (state.own_version <= state.active_version || !may_change)
+        state.leads_up_to_date() && (!is_ahead(state.program(), state) || !may_change)
+    }
+
+    /// Lets the entry of a named command have its fingerprint, if all members can read it.
+    pub(super) fn admit_fingerprint(
+        &self,
+        draft: &mut Draft,
+        state: &State,
+    ) -> Result<(), ProposeError> {
+        if state.library_version >= LIBRARY_WITH_FINGERPRINTS {
+            draft.write_fingerprint();
+        } else if draft.has_fingerprint() && (!state.leads_up_to_date() || self.proposed.is_some())
+        {
+            // The version may be in force already. The command may then be a repetition, which would be
+            // refused without its fingerprint.
+            return Err(ProposeError::Busy);
+        }
+        Ok(())
     }
 
     /// Refuses a command of a leader if it needs a version that is not active yet: some member may
@@ -143,16 +160,32 @@ impl Versions {
 
     /// Returns whether a member has not told that it has `version`.
     fn lacks(&self, member: NodeId, version: u32) -> bool {
-        self.told.get(member).is_none_or(|(told, _)| *told < version)
+        self.told.get(member).is_none_or(|(told, _)| told.machine < version)
     }
 
     /// Returns the lowest of `own` and the versions of `members`, if all of them have answered.
-    fn lowest(&self, own: u32, members: &[NodeId]) -> Option<u32> {
-        members.iter().try_fold(own, |lowest, id| match self.told.get(*id) {
-            Some((version, true)) => Some(lowest.min(*version)),
-            Some((_, false)) | None => None,
-        })
+    fn lowest(&self, own: Program, members: &[NodeId]) -> Option<Program> {
+        members.iter().try_fold(own, |lowest, id| Some(lower(lowest, self.latest(*id)?)))
     }
+
+    /// Returns the answer of a member to the latest question.
+    fn latest(&self, member: NodeId) -> Option<Program> {
+        self.told.get(member).filter(|(_, is_latest)| *is_latest).map(|(program, _)| *program)
+    }
+}
+
+/// Returns the versions that both programs offer.
+fn lower(one: Program, other: Program) -> Program {
+    Program {
+        machine: one.machine.min(other.machine),
+        library: one.offered_library().min(other.offered_library()),
+        holds_library_back: false,
+    }
+}
+
+/// Returns whether `program` offers a version that is not in force yet.
+fn is_ahead(program: Program, state: &State) -> bool {
+    program.machine > state.active_version || program.offered_library() > state.library_version
 }
 
 #[cfg(test)]
@@ -166,17 +199,18 @@ mod tests {
     fn new_leader_forgets_versions_told_in_earlier_term() {
         let mut versions = Versions::default();
         let members = [NodeId(2), NodeId(3)];
+        let own = Program::released(2);
         versions.enter_term(Term(1), Duration::ZERO);
-        members.into_iter().for_each(|id| versions.heard(id, 2));
-        assert_eq!(versions.lowest(2, &members), Some(2));
+        members.into_iter().for_each(|id| versions.heard(id, Program::released(2)));
+        assert_eq!(versions.lowest(own, &members), Some(own));
         versions.enter_term(Term(3), ASK_AGAIN);
-        assert_eq!(versions.lowest(2, &members), None);
+        assert_eq!(versions.lowest(own, &members), None);
     }
 
     #[test]
     fn member_lacks_only_versions_above_its_own() {
         let mut versions = Versions::default();
-        versions.told.insert(NodeId(2), (2, true));
+        versions.told.insert(NodeId(2), (Program::released(2), true));
         assert_eq!(
             [1, 2, 3].map(|version| versions.lacks(NodeId(2), version)),
             [false, false, true]
@@ -189,14 +223,35 @@ mod tests {
         let (mut versions, mut state) = (Versions::default(), leader());
         state.own_version = 3;
         assert_eq!(versions.run(&mut state), state.after(ASK_AGAIN));
-        assert_eq!(sent(&mut state), [2, 3].map(|to| (to, PeerMessage::VersionQuestion(3))));
-        versions.heard(NodeId(2), 2);
+        assert_eq!(
+            sent(&mut state),
+            [2, 3].map(|to| (to, PeerMessage::VersionQuestion { knows_programs: true }))
+        );
+        versions.heard(NodeId(2), Program::released(2));
         versions.run(&mut state);
         assert_eq!(versions.proposed, None);
-        versions.heard(NodeId(3), 3);
+        versions.heard(NodeId(3), Program::released(3));
         versions.run(&mut state);
         assert_eq!(versions.proposed, Some(state.node.last()));
         assert_eq!(versions.members_without(3, &state), [NodeId(2)]);
+    }
+
+    #[test]
+    fn library_version_waits_for_old_and_for_held_back_members() {
+        let (mut versions, mut state) = (Versions::default(), leader());
+        (state.own_version, state.active_version) = (1, 1);
+        let own = state.program();
+        versions.run(&mut state);
+        versions.heard(NodeId(2), own);
+        for third in [Program::released(1), Program { holds_library_back: true, ..own }] {
+            versions.heard(NodeId(3), third);
+            versions.run(&mut state);
+            assert_eq!(versions.proposed, None);
+            assert!(versions.is_blocked(&state, |_| true));
+        }
+        versions.heard(NodeId(3), own);
+        versions.run(&mut state);
+        assert_eq!(versions.proposed, Some(state.node.last()));
     }
 
     #[test]

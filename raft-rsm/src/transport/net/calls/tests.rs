@@ -122,7 +122,10 @@ fn too_long_request_is_refused() {
     let limits = TcpLimits { frame_bytes_max: 100, ..TcpLimits::default() };
     let calls = Arc::new(Calls::new(&limits));
     assert!(calls.begin(Bytes::from(vec![0; 92])).is_ok());
-    assert_eq!(calls.begin(Bytes::from(vec![0; 93])).err(), Some(BeginError::TooLong));
+    assert_eq!(
+        calls.begin(Bytes::from(vec![0; 93])).err(),
+        Some(BeginError::TooLong { bytes: 93, bytes_max: 100 })
+    );
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn some(
 fn answer_all(queries: &mut Queries, group: Vec<Query>) -> Vec<u64> {
     let answer = |query: Query| {
         let number: u64 = query.value.take().expect("a number");
-        queries.answer(query.id, Output::Value(Value::new(number)));
+        queries.answer(query.id, Ok(Output::Value(Value::new(number))));
         number
     };
     group.into_iter().map(answer).collect()

@@ -11,7 +11,7 @@ use raft_core::{LogIndex, NodeId};
 
 use crate::replica::driver::duties::NEVER;
 use crate::replica::driver::duties::versions::Versions;
-use crate::replica::driver::peer_message::PeerMessage;
+use crate::replica::driver::peer_message::{PeerMessage, Program};
 use crate::replica::driver::state::State;
 use crate::versions;
 
@@ -28,19 +28,19 @@ const TOLD_WITHIN: Duration = Duration::from_secs(2);
 /// The leader's knowledge of the programs of the voters that a change adds.
 #[derive(Debug, Default)]
 pub(super) struct NewVoters {
-    programs: BTreeMap<NodeId, Program>,
+    programs: BTreeMap<NodeId, Knowledge>,
     /// When the leader asks next. `None` while no node is catching up.
     ask_at: Option<Duration>,
 }
 
 #[derive(Copy, Clone, Debug)]
-enum Program {
+enum Knowledge {
     /// The node has acknowledged no entry. Perhaps it has not been started yet.
     Unheard,
     /// The node had acknowledged an entry at this time, but has told no version.
     Silent(Duration),
-    /// The node has told this version at this time.
-    Told(u32, Duration),
+    /// The node has told these versions at this time.
+    Told(Program, Duration),
 }
 
 impl NewVoters {
@@ -57,14 +57,14 @@ impl NewVoters {
         } else if self.ask_at.is_none_or(|at| at <= state.now) {
             self.ask_at = Some(state.after(ASK_AGAIN));
             for peer in state.node.status().peers.iter().filter(|peer| joining.contains(&peer.id)) {
-                let program = self.programs.entry(peer.id).or_insert(Program::Unheard);
-                if matches!(program, Program::Unheard) && peer.matched > LogIndex::ZERO {
-                    *program = Program::Silent(state.now);
+                let program = self.programs.entry(peer.id).or_insert(Knowledge::Unheard);
+                if matches!(program, Knowledge::Unheard) && peer.matched > LogIndex::ZERO {
+                    *program = Knowledge::Silent(state.now);
                 }
-                state.send(peer.id, PeerMessage::VersionQuestion(state.own_version));
+                state.send(peer.id, PeerMessage::VersionQuestion { knows_programs: true });
             }
         }
-        match self.judge(state.active_version, state.now) {
+        match self.judge(state.active_version, state.library_version, state.now) {
             Err(problem) if state.node.cancel_change() => return Err(problem),
             verdict => {
                 let may_go_on =
@@ -76,29 +76,35 @@ impl NewVoters {
     }
 
     /// Records the version that a node has told, if the leader has asked it as a new voter.
-    pub(super) fn heard(&mut self, from: NodeId, version: u32, now: Duration) {
+    pub(super) fn heard(&mut self, from: NodeId, told: Program, now: Duration) {
         if let Some(program) = self.programs.get_mut(&from) {
-            *program = Program::Told(version.max(versions::FIRST), now);
+            *program = Knowledge::Told(told, now);
         }
     }
 
-    /// Returns whether all new voters have recently told at least the version `active`, or why one
+    /// Returns whether all new voters have recently told at least the versions `active` and `library`, or why one
     /// of them is refused.
-    fn judge(&self, active: u32, now: Duration) -> Result<bool, String> {
+    fn judge(&self, active: u32, library: u32, now: Duration) -> Result<bool, String> {
         let mut all = true;
         for (id, program) in self.programs.iter().filter(|_| active > versions::UNKNOWN) {
             let finding = match *program {
-                Program::Told(version, _) if version < active => {
-                    format!("offers only version {version}")
+                Knowledge::Told(told, _) if told.machine.max(versions::FIRST) < active => {
+                    format!("offers only version {}", told.machine.max(versions::FIRST))
                 }
-                Program::Silent(since) if now.saturating_sub(since) >= TOLD_WITHIN => {
+                Knowledge::Told(told, _) if told.library < library => {
+                    return Err(format!(
+                        "version {library} of the library is in force, but the program of node {id} \
+                         lacks it; start node {id} with a newer program, and add it again"
+                    ));
+                }
+                Knowledge::Silent(since) if now.saturating_sub(since) >= TOLD_WITHIN => {
                     "does not tell its version: it has stopped, or its program is too old".into()
                 }
-                Program::Told(_, at) => {
+                Knowledge::Told(_, at) => {
                     all &= now.saturating_sub(at) < ANSWER_LASTS;
                     continue;
                 }
-                Program::Unheard | Program::Silent(_) => {
+                Knowledge::Unheard | Knowledge::Silent(_) => {
                     all = false;
                     continue;
                 }
@@ -118,23 +124,30 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn judge(program: Program, active: u32, seconds: u32) -> Result<bool, String> {
+    fn judge(program: Knowledge, active: u32, seconds: u32) -> Result<bool, String> {
         let voters = NewVoters { programs: [(NodeId(4), program)].into(), ask_at: None };
-        voters.judge(active, seconds * SECOND)
+        voters.judge(active, 0, seconds * SECOND)
     }
 
     #[test]
     fn silent_program_joins_only_while_no_version_is_active() {
-        let silent = Program::Silent(SECOND);
+        let silent = Knowledge::Silent(SECOND);
         assert_eq!(judge(silent, 0, 9), Ok(true));
         assert_eq!(judge(silent, 1, 2), Ok(false));
         assert!(judge(silent, 1, 3).unwrap_err().contains("node 4 does not tell its version"));
     }
 
     #[test]
+    fn program_without_the_library_version_is_refused() {
+        let old = Knowledge::Told(Program::released(1), SECOND);
+        let voters = NewVoters { programs: [(NodeId(4), old)].into(), ask_at: None };
+        assert!(voters.judge(1, 1, SECOND).unwrap_err().contains("version 1 of the library"));
+    }
+
+    #[test]
     fn leader_waits_for_a_node_that_is_down() {
-        assert_eq!(judge(Program::Unheard, 2, 59), Ok(false));
-        assert_eq!(judge(Program::Told(2, SECOND), 2, 2), Ok(true));
-        assert_eq!(judge(Program::Told(2, SECOND), 2, 59), Ok(false));
+        assert_eq!(judge(Knowledge::Unheard, 2, 59), Ok(false));
+        assert_eq!(judge(Knowledge::Told(Program::released(2), SECOND), 2, 2), Ok(true));
+        assert_eq!(judge(Knowledge::Told(Program::released(2), SECOND), 2, 59), Ok(false));
     }
 }

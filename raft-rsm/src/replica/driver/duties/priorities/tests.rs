@@ -188,13 +188,13 @@ fn chosen_leader_keeps_the_leadership_for_a_while() {
 fn successor_is_the_best_voter_that_has_waited() {
     let mut stand = Stand::leader(9);
     stand.steps(WAIT, &[(2, 4)]);
-    assert_eq!(stand.duty.successor(&stand.state), None);
+    assert_eq!(stand.duty.successor(&stand.state, |_| true), None);
     stand.steps(WAIT, &[(2, 4), (3, 5)]);
-    assert_eq!(stand.duty.successor(&stand.state), Some(NodeId(2)));
+    assert_eq!(stand.duty.successor(&stand.state, |_| true), Some(NodeId(2)));
     stand.step(&[(2, 4), (3, 5)]);
-    assert_eq!(stand.duty.successor(&stand.state), Some(NodeId(3)));
+    assert_eq!(stand.duty.successor(&stand.state, |_| true), Some(NodeId(3)));
     stand.steps(5, &[]);
-    assert_eq!(stand.duty.successor(&stand.state), None);
+    assert_eq!(stand.duty.successor(&stand.state, |_| true), None);
 }
 
 #[test]

@@ -1,0 +1,412 @@
+//! Limits the nesting and the memory of a value while it is decoded, whatever its type and its format.
+//!
+//! The length of a request limits neither. A recursive type needs one byte for each level, so a short request
+//! could overflow the stack, which aborts the process. And an item of one byte may take hundreds in memory.
+//!
+//! [`Budget::limit`] wraps a deserializer, and with it each visitor and each accessor that passes between the
+//! format and the type.
+
+use std::cell::Cell;
+use std::fmt;
+
+use serde::de::{
+    DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
+};
+
+const MIB: usize = 1024 * 1024;
+
+/// The most structs, enums, options and collections that may enclose a value.
+const DEPTH_MAX: usize = 1024;
+
+/// The stack that decoding may use. A large type in a debug build reaches this before [`DEPTH_MAX`]. It is half
+/// of the default stack of a thread.
+const STACK_BYTES_MAX: usize = MIB;
+
+/// A decoded request may have this much memory beyond its own length.
+const VALUE_BYTES_MAX: usize = 32 * MIB;
+
+/// The least size of an allocation.
+const ALLOCATION_BYTES: usize = 16;
+
+/// Collections reserve memory by the length that the input claims. Below this depth, they learn no length,
+/// because each level could claim the whole input again.
+const HINTS_DEPTH_MAX: usize = 8;
+
+/// The limit that a value has exceeded.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Exceeded {
+    /// The value is nested too deeply.
+    #[error(
+        "the value is nested too deeply; the limits are {DEPTH_MAX} levels, and {STACK_BYTES_MAX} bytes of the stack"
+    )]
+    Depth,
+    /// The value needs more than this many bytes.
+    #[error(
+        "the decoded value needs more memory than the limit of {0} bytes; send fewer items at once"
+    )]
+    Memory(usize),
+}
+
+/// The limits for decoding one value.
+#[derive(Debug)]
+pub struct Budget {
+    bytes_max: usize,
+    /// An estimate of the value's memory so far. Texts count only with their allocation, because their bytes
+    /// are as long as in the input.
+    bytes: Cell<usize>,
+    depth: Cell<usize>,
+    /// The size of the field or item that is being decoded. A larger value in it must be in a box.
+    place_bytes: Cell<usize>,
+    stack_start: usize,
+    exceeded: Cell<Option<Exceeded>>,
+}
+
+impl Budget {
+    /// Returns the limits for a command or a query that has `bytes` in postcard.
+    #[must_use]
+    pub fn for_request(bytes: usize) -> Budget {
+        Budget::new(VALUE_BYTES_MAX.saturating_add(bytes))
+    }
+
+    /// An answer comes from the state, so a client accepts more.
+    pub(crate) fn for_answer(bytes: usize) -> Budget {
+        Budget::new(VALUE_BYTES_MAX.saturating_add(bytes.saturating_mul(64)))
+    }
+
+    fn new(bytes_max: usize) -> Budget {
+        Budget {
+            bytes_max,
+            bytes: Cell::new(0),
+            depth: Cell::new(0),
+            place_bytes: Cell::new(usize::MAX),
+            stack_start: stack_position(),
+            exceeded: Cell::new(None),
+        }
+    }
+
+    /// Returns a deserializer that fails at a limit.
+    pub fn limit<'de, D: Deserializer<'de>>(
+        &self,
+        inner: D,
+    ) -> impl Deserializer<'de, Error = D::Error> {
+        self.wrap(inner, Items::Inline)
+    }
+
+    /// Returns the limit at which decoding has failed. The error of a format may not contain it.
+    #[must_use]
+    pub fn exceeded(&self) -> Option<Exceeded> {
+        self.exceeded.get()
+    }
+
+    fn wrap<T>(&self, inner: T, items: Items) -> Limited<'_, T> {
+        Limited { inner, budget: self, items }
+    }
+
+    #[cold]
+    fn fail<E: Error>(&self, limit: Exceeded) -> E {
+        self.exceeded.set(Some(limit));
+        E::custom(limit)
+    }
+
+    #[inline]
+    fn take<E: Error>(&self, bytes: usize) -> Result<(), E> {
+        self.bytes.set(self.bytes.get().saturating_add(bytes));
+        match self.bytes.get() > self.bytes_max {
+            true => Err(self.fail(Exceeded::Memory(self.bytes_max))),
+            false => Ok(()),
+        }
+    }
+
+    /// Begins to decode the parts of a value with this size.
+    #[inline]
+    fn enter<E: Error>(&self, value_bytes: usize) -> Result<(), E> {
+        if self.depth.get() >= DEPTH_MAX
+            || self.stack_start.abs_diff(stack_position()) > STACK_BYTES_MAX
+        {
+            return Err(self.fail(Exceeded::Depth));
+        }
+        self.depth.set(self.depth.get() + 1);
+        if value_bytes > self.place_bytes.get() {
+            self.place_bytes.set(value_bytes);
+            return self.take(value_bytes);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn leave(&self) {
+        self.depth.set(self.depth.get() - 1);
+    }
+}
+
+#[inline(always)]
+fn stack_position() -> usize {
+    let local = 0_u8;
+    std::ptr::from_ref(std::hint::black_box(&local)).addr()
+}
+
+/// Where the items of a sequence or a map are stored.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Items {
+    /// Within their struct or tuple, whose size includes them.
+    Inline,
+    /// In an allocation that grows.
+    Collected,
+}
+
+/// A deserializer, a visitor, a seed or an accessor that keeps to a budget.
+struct Limited<'b, T> {
+    inner: T,
+    budget: &'b Budget,
+    items: Items,
+}
+
+/// Defines methods that pass their arguments on, and wrap their visitor.
+macro_rules! with_limited_visitor {
+    ($items:ident: $($method:ident($($argument:ident: $type:ty),*))*) => {
+        $(
+            #[inline]
+            fn $method<V: Visitor<'de>>(self, $($argument: $type,)* visitor: V) -> Result<V::Value, Self::Error> {
+                self.inner.$method($($argument,)* self.budget.wrap(visitor, Items::$items))
+            }
+        )*
+    };
+}
+
+/// Defines methods for values without parts, which need no wrapper.
+macro_rules! with_same_visitor {
+    ($($method:ident)*) => {
+        $(
+            #[inline]
+            fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Self::Error> {
+                self.inner.$method(visitor)
+            }
+        )*
+    };
+}
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
+    type Error = D::Error;
+
+    with_same_visitor! {
+        deserialize_bool deserialize_char deserialize_f32 deserialize_f64 deserialize_unit deserialize_identifier
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
+    }
+
+    with_limited_visitor! { Collected:
+        deserialize_any() deserialize_ignored_any() deserialize_seq() deserialize_map()
+        deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
+    }
+
+    with_limited_visitor! { Inline:
+        deserialize_option()
+        deserialize_unit_struct(name: &'static str)
+        deserialize_newtype_struct(name: &'static str)
+        deserialize_tuple(len: usize)
+        deserialize_tuple_struct(name: &'static str, len: usize)
+        deserialize_struct(name: &'static str, fields: &'static [&'static str])
+        deserialize_enum(name: &'static str, variants: &'static [&'static str])
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.inner.is_human_readable()
+    }
+}
+
+/// Defines methods of a visitor for values that take `$bytes` beyond their place.
+macro_rules! visit_plain {
+    ($bytes:expr; $($method:ident($($value:ident: $type:ty)?))*) => {
+        $(
+            #[inline]
+            fn $method<E: Error>(self $(, $value: $type)?) -> Result<V::Value, E> {
+                self.budget.take($bytes)?;
+                self.inner.$method($($value)?)
+            }
+        )*
+    };
+}
+
+/// Defines methods of a visitor for values that have parts.
+macro_rules! visit_nested {
+    ($($method:ident: $access:ident)*) => {
+        $(
+            #[inline]
+            fn $method<A: $access<'de>>(self, access: A) -> Result<V::Value, A::Error> {
+                let Limited { inner, budget, items } = self;
+                budget.enter(size_of::<V::Value>())?;
+                let value = inner.$method(budget.wrap(access, items));
+                budget.leave();
+                value
+            }
+        )*
+    };
+}
+
+impl<'de, V: Visitor<'de>> Visitor<'de> for Limited<'_, V> {
+    type Value = V::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.expecting(f)
+    }
+
+    visit_plain! { 0;
+        visit_none() visit_unit() visit_bool(value: bool) visit_char(value: char)
+        visit_f32(value: f32) visit_f64(value: f64)
+        visit_i64(value: i64) visit_i128(value: i128) visit_u64(value: u64) visit_u128(value: u128)
+    }
+
+    visit_plain! { ALLOCATION_BYTES;
+        visit_str(value: &str) visit_borrowed_str(value: &'de str) visit_string(value: String)
+        visit_bytes(value: &[u8]) visit_borrowed_bytes(value: &'de [u8]) visit_byte_buf(value: Vec<u8>)
+    }
+
+    visit_nested! {
+        visit_some: Deserializer visit_newtype_struct: Deserializer
+        visit_seq: SeqAccess visit_map: MapAccess visit_enum: EnumAccess
+    }
+}
+
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<'_, S> {
+    type Value = S::Value;
+
+    #[inline]
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
+        self.budget.place_bytes.set(size_of::<S::Value>());
+        if self.items == Items::Collected {
+            // Items without a size count too, because the input could claim 2^64 of them.
+            self.budget.take(size_of::<S::Value>().max(1))?;
+        }
+        self.inner.deserialize(self.budget.wrap(deserializer, Items::Inline))
+    }
+}
+
+impl<T> Limited<'_, T> {
+    fn hint(&self, len: Option<usize>) -> Option<usize> {
+        len.filter(|_| self.budget.depth.get() <= HINTS_DEPTH_MAX)
+    }
+}
+
+impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Limited<'_, A> {
+    type Error = A::Error;
+
+    #[inline]
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, A::Error> {
+        self.inner.next_element_seed(self.budget.wrap(seed, self.items))
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.hint(self.inner.size_hint())
+    }
+}
+
+impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<'_, A> {
+    type Error = A::Error;
+
+    #[inline]
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, A::Error> {
+        self.inner.next_key_seed(self.budget.wrap(seed, self.items))
+    }
+
+    #[inline]
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
+        self.inner.next_value_seed(self.budget.wrap(seed, self.items))
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        self.hint(self.inner.size_hint())
+    }
+}
+
+impl<'b, 'de, A: EnumAccess<'de>> EnumAccess<'de> for Limited<'b, A> {
+    type Error = A::Error;
+    type Variant = Limited<'b, A::Variant>;
+
+    #[inline]
+    fn variant_seed<S: DeserializeSeed<'de>>(
+        self,
+        seed: S,
+    ) -> Result<(S::Value, Self::Variant), A::Error> {
+        let (name, variant) = self.inner.variant_seed(seed)?;
+        Ok((name, self.budget.wrap(variant, Items::Inline)))
+    }
+}
+
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Limited<'_, A> {
+    type Error = A::Error;
+
+    fn unit_variant(self) -> Result<(), A::Error> {
+        self.inner.unit_variant()
+    }
+
+    #[inline]
+    fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
+        self.inner.newtype_variant_seed(self.budget.wrap(seed, Items::Inline))
+    }
+
+    with_limited_visitor! { Inline:
+        tuple_variant(len: usize) struct_variant(fields: &'static [&'static str])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+    use crate::codec::payload::{PayloadError, decode_limited};
+
+    #[derive(Deserialize)]
+    enum Rule {
+        Yes,
+        Not(#[allow(dead_code, reason = "only its decoding counts")] Box<Rule>),
+    }
+
+    fn limit_of<T: DeserializeOwned>(input: &[u8]) -> Option<Exceeded> {
+        match decode_limited::<T>(1, input, &Budget::for_request(input.len())) {
+            Ok(_) => None,
+            Err(PayloadError::Exceeded(limit)) => Some(limit),
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    /// Returns a sequence of `count` zeroes.
+    fn zeroes(count: usize) -> Vec<u8> {
+        [postcard::to_stdvec(&count).unwrap(), vec![0; count]].concat()
+    }
+
+    #[test]
+    fn deep_value_is_refused_before_the_stack_overflows() {
+        #[derive(Deserialize)]
+        struct Chain(#[allow(dead_code, reason = "only its decoding counts")] Option<Box<Chain>>);
+        let nested = |levels| [vec![1; levels], vec![0]].concat();
+        assert_eq!(limit_of::<Rule>(&nested(200)), None);
+        assert_eq!(limit_of::<Rule>(&nested(1_000_000)), Some(Exceeded::Depth));
+        assert_eq!(limit_of::<Chain>(&nested(1_000_000)), Some(Exceeded::Depth));
+    }
+
+    #[test]
+    fn short_items_count_with_their_size_in_memory() {
+        type Large = Option<[[u64; 32]; 4]>;
+        #[derive(Deserialize)]
+        struct Boxed(#[allow(dead_code, reason = "only its decoding counts")] Large);
+        assert_eq!(limit_of::<Vec<Large>>(&zeroes(1000)), None);
+        let many = zeroes(40_000);
+        assert!(matches!(limit_of::<Vec<Large>>(&many), Some(Exceeded::Memory(_))));
+        assert!(matches!(limit_of::<Vec<Box<Boxed>>>(&many), Some(Exceeded::Memory(_))));
+    }
+
+    #[test]
+    fn items_without_a_size_are_counted() {
+        let endless = postcard::to_stdvec(&u32::MAX).unwrap();
+        let error = decode_limited::<Vec<()>>(1, &endless, &Budget::new(1000)).unwrap_err();
+        assert_eq!(error, PayloadError::Exceeded(Exceeded::Memory(1000)));
+    }
+}

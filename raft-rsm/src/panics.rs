@@ -1,0 +1,36 @@
+//! Catches the panics of the user's code, where they concern only one request.
+//!
+//! A panic in a call that changes the replicated state stops the node, because the state may be half changed.
+//! All other calls get at most a shared reference to the state. Suppose that their panics stopped the node
+//! too. A client would then send the same request to the next node, until the majority is gone.
+//! `docs/state-machine.md` lists the calls of both kinds.
+
+use std::any::Any;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use crate::with_causes;
+
+/// The most characters of a panic's message that a client gets. The message may quote a whole request.
+const MESSAGE_CHARS_MAX: usize = 1000;
+
+pub(crate) type Panic = Box<dyn Any + Send>;
+
+/// Runs `call`. After a panic, returns a text for the client that begins with `what`.
+#[inline(always)]
+pub(crate) fn catch<T>(what: &str, call: impl FnOnce() -> T) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(call)).map_err(|panic| describe(what, &panic))
+}
+
+#[cold]
+pub(crate) fn describe(what: &str, panic: &Panic) -> String {
+    let message: String = message_of(panic).chars().take(MESSAGE_CHARS_MAX).collect();
+    format!("{what} has panicked: {message}")
+}
+
+pub(crate) fn message_of(panic: &Panic) -> String {
+    let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+    text.or_else(|| panic.downcast_ref::<String>().cloned())
+        .or_else(|| panic.downcast_ref::<io::Error>().map(|error| with_causes(error)))
+        .unwrap_or_else(|| "the panic has no message".to_owned())
+}

@@ -1,0 +1,61 @@
+//! Opens the port again when the host name of a node gets another address.
+//!
+//! A port is bound to an address, and not to a name. The peers look the name up at each dial, so they would no
+//! longer reach the node, although it runs and passes its health checks.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::accepted::PacedListener;
+use super::endpoint::Endpoint;
+use super::incoming::accept_connections;
+use super::socket::Port;
+use crate::sync::lock;
+use crate::transport::TcpOptions;
+
+const LOOK_UP_AGAIN: Duration = Duration::from_secs(5);
+
+/// Runs until the transport stops. `bound` is the address of its port.
+pub(super) async fn follow_own_name(
+    endpoint: Arc<Endpoint>,
+    mut options: TcpOptions,
+    mut bound: SocketAddr,
+) {
+    let context = &endpoint.context;
+    let name = std::mem::take(&mut options.listen);
+    while context.unless_stopped(context.runtime.sleep(LOOK_UP_AGAIN)).await.is_some() {
+        let look_up = context.resolver.resolve(&name, LOOK_UP_AGAIN, &*context.runtime);
+        // A failed look-up says nothing about the address.
+        let Some(Ok(found)) = context.unless_stopped(look_up).await else { continue };
+        if found.iter().any(|address| address.ip() == bound.ip()) {
+            continue;
+        }
+        for address in found.into_iter().map(|address| SocketAddr::new(address.ip(), bound.port()))
+        {
+            options.listen = address.to_string();
+            let me = endpoint.identity.node;
+            match context.network.listen(&options) {
+                Ok(Port { listener, .. }) => {
+                    tracing::warn!(%me, name, %address, "the own name has a new address; listening there");
+                    replace_listener(&endpoint, PacedListener::new(listener));
+                    bound = address;
+                    break;
+                }
+                Err(error) if context.may_warn("own name") => {
+                    tracing::warn!(%me, name, %address, %error, "cannot listen on the new address of the own name");
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+fn replace_listener(endpoint: &Arc<Endpoint>, listener: PacedListener) {
+    // There is none once the shutdown has begun.
+    if let Some(current) = &mut *lock(&endpoint.listener) {
+        std::mem::replace(current, Arc::new(listener)).stop();
+        let accept = accept_connections(Arc::clone(endpoint), Arc::clone(current));
+        endpoint.context.spawn("net-accept", accept);
+    }
+}

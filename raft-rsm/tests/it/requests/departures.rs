@@ -1,0 +1,105 @@
+//! A leader departs as planned, while its followers forward commands.
+
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::thread;
+use std::time::Duration;
+
+use raft_rsm::{Context, MembershipChange, Options, Raft, SnapshotView, StateMachine, block_on};
+use test_support::eventually;
+
+use super::site::{Kind, Site, on_both};
+
+/// The number of commands.
+#[derive(Default)]
+pub(super) struct Count(u64);
+
+impl StateMachine for Count {
+    type Command = ();
+    type Response = u64;
+    type Query = ();
+    type Answer = u64;
+
+    fn service_name() -> Option<&'static str> {
+        Some("count")
+    }
+
+    fn apply(&mut self, _: &Context, (): ()) -> u64 {
+        self.0 += 1;
+        self.0
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.0
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&self.0)
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut self.0, image)
+    }
+}
+
+/// A busy machine must not cause an election.
+fn patient(options: &mut Options) {
+    options.core.election_timeout = Duration::from_secs(3);
+    options.request_timeout = Duration::from_secs(60);
+}
+
+/// The commands have no names, so the nodes cannot repeat one whose outcome is in doubt.
+fn leaves_nothing_in_doubt(kind: Kind, depart: impl Fn(&Raft<Count>)) {
+    let site = Site::<Count>::with(kind, patient);
+    let leader = site.leader();
+    let before = leader.status();
+    let followers: Vec<_> =
+        site.replicas.values().filter(|it| it.status().id != before.id).collect();
+    let (acknowledged, must_stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let write = |follower: &Raft<Count>| {
+            while !must_stop.load(Relaxed) {
+                let result = block_on(follower.forwarding().propose(()));
+                must_stop.fetch_or(result.is_err(), Relaxed);
+                result.unwrap();
+                acknowledged.fetch_add(1, Relaxed);
+            }
+        };
+        for follower in followers.iter().cycle().take(8) {
+            scope.spawn(move || write(follower));
+        }
+        let goes_on = || {
+            let goal = acknowledged.load(Relaxed) + 20;
+            let is_over = || acknowledged.load(Relaxed) >= goal || must_stop.load(Relaxed);
+            eventually("more commands", || is_over().then_some(()));
+        };
+        goes_on();
+        depart(leader);
+        goes_on();
+        must_stop.store(true, Relaxed);
+    });
+    assert_eq!(block_on(followers[0].query(())), Ok(acknowledged.into_inner()));
+    assert_eq!(followers[0].status().term, before.term.next());
+}
+
+fn removal_leaves_nothing_in_doubt(kind: Kind) {
+    leaves_nothing_in_doubt(kind, |leader| {
+        block_on(leader.change_membership(MembershipChange::Remove(leader.status().id))).unwrap();
+    });
+}
+
+fn transfer_leaves_nothing_in_doubt(kind: Kind) {
+    leaves_nothing_in_doubt(kind, |leader| {
+        block_on(leader.transfer_leadership(None)).unwrap();
+    });
+}
+
+fn shutdown_leaves_nothing_in_doubt(kind: Kind) {
+    leaves_nothing_in_doubt(kind, |leader| block_on(leader.shutdown()));
+}
+
+on_both! {
+    removal_leaves_nothing_in_doubt
+    transfer_leaves_nothing_in_doubt
+    shutdown_leaves_nothing_in_doubt
+}

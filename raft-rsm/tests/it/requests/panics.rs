@@ -1,0 +1,272 @@
+//! The effect of a panic in each function of the user.
+
+use std::fmt::Display;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::StreamExt;
+use raft_rsm::{
+    Admission, Authorization, Context, Database, LogIndex, Reader, SnapshotView, StateMachine,
+    SubscriptionError, block_on,
+};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use test_support::eventually;
+
+use super::site::{IDS, Kind, Site, on_both};
+
+/// A command or a query that names the function in which the machine panics.
+#[derive(Copy, Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+enum In {
+    Nothing,
+    Deserialize,
+    Authorization,
+    Admission,
+    Since,
+    Query,
+    IsReady,
+    Result,
+    Apply,
+    /// The query reports a failure of the database.
+    Database,
+}
+
+impl In {
+    fn panic_if(self, place: In) {
+        assert!(self != place, "planted in {place:?}");
+    }
+}
+
+impl Serialize for In {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        In::serialize(self, serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for In {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<In, D::Error> {
+        In::deserialize(deserializer).inspect(|place| place.panic_if(In::Deserialize))
+    }
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+struct Echo(In);
+
+impl Serialize for Echo {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.panic_if(In::Result);
+        Serialize::serialize(&self.0, serializer)
+    }
+}
+
+const IN_MEMORY: u8 = 0;
+const RELEASED_DATABASE: u8 = 1;
+const MARKING_DATABASE: u8 = 2;
+
+/// The machines of the test for a panic in `apply`, on nodes and on hosts.
+const OF_NODES: u8 = 3;
+const OF_HOSTS: u8 = 4;
+
+/// For each kind of machine: whether its program is corrected.
+static IS_CORRECTED: [AtomicBool; 5] = [const { AtomicBool::new(false) }; 5];
+
+#[derive(Default)]
+struct Fragile<const STATE: u8 = IN_MEMORY>;
+
+fn answer(place: In) -> Echo {
+    if place == In::Database {
+        std::panic::panic_any(io::Error::other("planted in Database"));
+    }
+    place.panic_if(In::Query);
+    Echo(place)
+}
+
+impl<const STATE: u8> StateMachine for Fragile<STATE> {
+    type Command = In;
+    type Response = Echo;
+    type Query = In;
+    type Answer = Echo;
+
+    fn service_name() -> Option<&'static str> {
+        Some("fragile")
+    }
+
+    fn since(place: &In) -> u32 {
+        place.panic_if(In::Since);
+        1
+    }
+
+    fn apply(&mut self, _: &Context, place: In) -> Echo {
+        if !IS_CORRECTED[usize::from(STATE)].load(Ordering::Relaxed) {
+            place.panic_if(In::Apply);
+        }
+        Echo(place)
+    }
+
+    fn admission(&self) -> Admission<In> {
+        Arc::new(|place| {
+            place.panic_if(In::Admission);
+            Ok(())
+        })
+    }
+
+    fn authorization(&self) -> Authorization<In> {
+        Arc::new(|_, place| {
+            place.panic_if(In::Authorization);
+            Ok(())
+        })
+    }
+
+    fn query(&self, place: In) -> Echo {
+        answer(place)
+    }
+
+    fn is_ready(&self, place: &In, _: LogIndex) -> bool {
+        place.panic_if(In::IsReady);
+        true
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&())
+    }
+
+    fn restore(&mut self, _: &mut dyn Read) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn database(&mut self) -> Option<&mut dyn Database<In, Echo>> {
+        if matches!(STATE, RELEASED_DATABASE | MARKING_DATABASE) { Some(self) } else { None }
+    }
+}
+
+impl<const STATE: u8> Database<In, Echo> for Fragile<STATE> {
+    fn open(&mut self, _: Option<&Path>) -> io::Result<Vec<u8>> {
+        Ok(Vec::new())
+    }
+
+    fn commit(&mut self, _: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn save(&mut self, _: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn marks_failures(&self) -> bool {
+        STATE == MARKING_DATABASE
+    }
+
+    fn reader(&self) -> Option<Reader<In, Echo>> {
+        Some(Arc::new(|place, _| answer(place)))
+    }
+}
+
+#[track_caller]
+fn assert_planted<T>(result: Result<T, impl Display>, place: In) {
+    let text = result.err().expect("the request has succeeded").to_string();
+    assert!(text.contains(&format!("panicked: planted in {place:?}")), "{text}");
+}
+
+/// Checks that all replicas run, and that they have counted this many failures together. So no request was
+/// repeated.
+#[track_caller]
+fn assert_unharmed<const STATE: u8>(site: &Site<Fragile<STATE>>, failures: u64) {
+    assert_eq!(block_on(site.client.session().propose(&In::Nothing)), Ok(Echo(In::Nothing)));
+    assert_eq!(block_on(site.client.query(&In::Nothing)), Ok(Echo(In::Nothing)));
+    assert_eq!(site.running(), 3);
+    let counts = site.replicas.values().map(|raft| raft.metrics().failed_requests);
+    assert_eq!(counts.sum::<u64>(), failures);
+}
+
+fn check_of_a_command_refuses_only_that_command(kind: Kind) {
+    let site = Site::<Fragile>::new(kind);
+    for place in [In::Deserialize, In::Authorization, In::Admission, In::Since] {
+        let remote = block_on(site.client.propose(&place));
+        assert!(remote.as_ref().is_err_and(|error| !error.may_take_effect()));
+        assert_planted(remote, place);
+        let local = block_on(site.follower().forwarding().for_client(None).propose(place));
+        assert!(local.as_ref().is_err_and(|error| !error.may_take_effect()));
+        assert_planted(local, place);
+    }
+    assert_unharmed(&site, 8);
+}
+
+fn query_ends_only_itself(kind: Kind) {
+    let site = Site::<Fragile>::new(kind);
+    let wait = Duration::from_secs(5);
+    assert_planted(block_on(site.client.query(&In::Deserialize)), In::Deserialize);
+    for place in [In::Query, In::IsReady] {
+        assert_planted(block_on(site.client.query_when_ready(&place, wait)), place);
+        assert_planted(block_on(site.leader().query_when_ready(place, wait)), place);
+    }
+    assert_unharmed(&site, 5);
+}
+
+fn subscription_ends_with_an_error(kind: Kind) {
+    let site = Site::<Fragile>::new(kind);
+    for place in [In::Deserialize, In::Query, In::IsReady] {
+        for mut subscription in [site.client.subscribe(&place), site.leader().subscribe(&place)] {
+            let first = block_on(subscription.next()).unwrap();
+            assert!(matches!(first, Err(SubscriptionError::Failed { .. })), "{first:?}");
+            assert_planted(first, place);
+            assert!(block_on(subscription.next()).is_none());
+        }
+    }
+    assert_unharmed(&site, 6);
+}
+
+fn result_that_cannot_be_serialized_is_an_error(kind: Kind) {
+    let site = Site::<Fragile>::new(kind);
+    let of_query = block_on(site.client.query(&In::Result)).unwrap_err();
+    assert!(of_query.to_string().contains("cannot be serialized"), "{of_query}");
+    let of_command = block_on(site.client.session().propose(&In::Result)).unwrap_err();
+    assert!(of_command.to_string().contains("has carried out"), "{of_command}");
+    assert!(of_command.may_take_effect());
+    assert_unharmed(&site, 2);
+}
+
+fn database_that_marks_failures_stops_only_at_those(kind: Kind) {
+    let site = Site::<Fragile<MARKING_DATABASE>>::new(kind);
+    assert_planted(block_on(site.client.query(&In::Query)), In::Query);
+    assert_unharmed(&site, 1);
+    assert_planted(block_on(site.client.query(&In::Database)), In::Database);
+    eventually("one stopped replica", || (site.running() == 2).then_some(()));
+}
+
+fn other_database_stops_one_replica(kind: Kind) {
+    let site = Site::<Fragile<RELEASED_DATABASE>>::new(kind);
+    assert_planted(block_on(site.client.query(&In::Query)), In::Query);
+    eventually("one stopped replica", || (site.running() == 2).then_some(()));
+    assert_eq!(block_on(site.client.query(&In::Nothing)), Ok(Echo(In::Nothing)));
+}
+
+fn corrected_program_gets_past_a_panic_in_apply(kind: Kind) {
+    match kind {
+        Kind::Nodes => correct_after_a_panic::<OF_NODES>(kind),
+        Kind::Hosts => correct_after_a_panic::<OF_HOSTS>(kind),
+    }
+}
+
+fn correct_after_a_panic<const STATE: u8>(kind: Kind) {
+    let mut site = Site::<Fragile<STATE>>::new(kind);
+    let leader = site.leader().clone();
+    assert!(block_on(leader.propose_once(b"name", In::Apply)).is_err());
+    let reason = block_on(leader.stopped()).to_string();
+    assert!(reason.contains("at entry") && reason.contains("planted in Apply"), "{reason}");
+    IS_CORRECTED[usize::from(STATE)].store(true, Ordering::Relaxed);
+    IDS.into_iter().for_each(|id| site.restart(id, |_| {}));
+    assert_eq!(block_on(site.client.propose_once(b"name", &In::Apply)), Ok(Echo(In::Apply)));
+}
+
+on_both! {
+    check_of_a_command_refuses_only_that_command
+    query_ends_only_itself
+    subscription_ends_with_an_error
+    result_that_cannot_be_serialized_is_an_error
+    database_that_marks_failures_stops_only_at_those
+    other_database_stops_one_replica
+    corrected_program_gets_past_a_panic_in_apply
+}

@@ -1,0 +1,107 @@
+//! Parses the JSON of a request, for HTTP and for the command line.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use raft_rsm::{Budget, Exceeded, Quoted};
+use serde::de::DeserializeOwned;
+
+/// JSON is longer than the same value in postcard. Its length raises the limit on memory by at most this much.
+const COUNTED_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// The most unknown fields that a message names, and the most characters of each.
+const NAMED_FIELDS_MAX: usize = 8;
+const NAME_CHARS_MAX: usize = 200;
+
+static REFUSES_UNKNOWN_FIELDS: AtomicBool = AtomicBool::new(false);
+
+/// Lets this process refuse JSON with a field that its type does not have, at any depth. This holds for all
+/// routes, for [`Json`](crate::http::Json), and for the commands `propose`, `query` and `subscribe`.
+///
+/// Call this function if a dropped field would change what a command does. Suppose that a client writes `verison`
+/// for an optional `version`. By default, the node only logs that name, and applies the command without its
+/// condition. On the other hand, an older node then refuses the fields of a newer client.
+pub fn refuse_unknown_fields() {
+    REFUSES_UNKNOWN_FIELDS.store(true, Ordering::Relaxed);
+}
+
+/// Why a text is no value of its type.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JsonError {
+    #[error(transparent)]
+    Invalid(serde_json::Error),
+    #[error(transparent)]
+    Exceeded(Exceeded),
+    #[error("these fields are unknown: {0}")]
+    UnknownFields(String),
+    #[error("decoding the request has panicked")]
+    Panicked,
+}
+
+/// Returns the value, and the names of the fields that were dropped, if any.
+pub(crate) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<(T, Option<String>), JsonError> {
+    let budget = Budget::for_request(text.len().min(COUNTED_BYTES_MAX));
+    let mut unknown = Vec::new();
+    let mut json = serde_json::Deserializer::from_slice(text);
+    let read = || {
+        let value =
+            serde_ignored::deserialize(budget.limit(&mut json), |path| note(&mut unknown, &path))?;
+        json.end().map(|()| value)
+    };
+    let read = catch_unwind(AssertUnwindSafe(read)).map_err(|_| JsonError::Panicked)?;
+    if let Some(limit) = budget.exceeded() {
+        return Err(JsonError::Exceeded(limit));
+    }
+    let value = read.map_err(JsonError::Invalid)?;
+    match (!unknown.is_empty()).then(|| unknown.join(", ")) {
+        Some(names) if REFUSES_UNKNOWN_FIELDS.load(Ordering::Relaxed) => {
+            Err(JsonError::UnknownFields(names))
+        }
+        dropped => Ok((value, dropped)),
+    }
+}
+
+fn note(unknown: &mut Vec<String>, path: &serde_ignored::Path<'_>) {
+    if unknown.len() < NAMED_FIELDS_MAX {
+        let name = if let serde_ignored::Path::Map { key, .. } = path { key } else { "?" };
+        unknown.push(Quoted(&name.chars().take(NAME_CHARS_MAX).collect::<String>()).to_string());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn floats_and_long_integers_are_exact() {
+        let mut bits = 0x9e37_79b9_7f4a_7c15_u64;
+        for _ in 0..10_000 {
+            bits = bits.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            let sent = (f64::from_bits(bits), u128::from(bits) << 64);
+            if sent.0.is_finite() {
+                let text = serde_json::to_vec(&sent).unwrap();
+                assert_eq!(parse(&text).unwrap(), (sent, None));
+            }
+        }
+        assert!(parse::<f32>(b"1e39").is_err(), "it is no infinity");
+    }
+
+    #[test]
+    fn unknown_fields_are_named_at_any_depth() {
+        #[derive(Debug, PartialEq, serde::Deserialize)]
+        enum Command {
+            Delete { version: Option<u64> },
+        }
+        let (commands, dropped) =
+            parse::<Vec<Command>>(br#"[{"Delete": {"verison": 7}}]"#).unwrap();
+        assert_eq!(commands, [Command::Delete { version: None }]);
+        assert!(dropped.unwrap().contains("verison"));
+    }
+
+    #[test]
+    fn many_short_items_exceed_the_limit_on_memory() {
+        let text = format!("[{}null]", "null,".repeat(40_000));
+        let error = parse::<Vec<Option<[[u64; 32]; 4]>>>(text.as_bytes()).unwrap_err();
+        assert!(matches!(error, JsonError::Exceeded(Exceeded::Memory(_))), "{error}");
+    }
+}

@@ -1,0 +1,82 @@
+//! Lets the leader depart as planned, after all faults have ended and while the clients work. The
+//! liveness checker demands an answer to each of their operations, so none may be left in doubt.
+
+use std::time::Duration;
+
+use raft_rsm::{MembershipChange, StateMachine};
+
+use super::Nemesis;
+use crate::event::Event;
+use crate::faults::Faults;
+use crate::random::Random;
+
+/// The share of the runs that end with a departure.
+const SHARE: f64 = 0.3;
+
+/// The clients work for at most this time before the departure begins.
+const DELAY_MAX: Duration = Duration::from_millis(50);
+
+/// A departure that takes longer has failed.
+const ENDS_WITHIN: Duration = Duration::from_secs(60);
+
+/// How a leader departs.
+#[derive(Copy, Clone)]
+enum Kind {
+    Transfer,
+    Shutdown,
+    Removal,
+}
+
+/// A departure that a seed has drawn.
+#[derive(Copy, Clone)]
+pub(crate) struct Departure {
+    kind: Kind,
+    delay: Duration,
+}
+
+impl Departure {
+    pub(crate) fn draw(seed: u64, faults: &Faults) -> Option<Departure> {
+        let mut random = Random::new(seed).fork("departure");
+        let (kind, is_allowed) = *random.choose(&[
+            (Kind::Transfer, faults.transfers),
+            (Kind::Shutdown, faults.transfers && faults.kills),
+            (Kind::Removal, faults.membership),
+        ]);
+        let delay = random.duration(&(Duration::ZERO..DELAY_MAX));
+        (is_allowed && random.chance(SHARE)).then_some(Departure { kind, delay })
+    }
+}
+
+impl<M: StateMachine> Nemesis<M> {
+    /// Returns whether a majority of the voters remains without the leader.
+    pub(crate) fn can_spare_leader(&self) -> bool {
+        self.committed().is_some_and(|configuration| configuration.voters().len() > 2)
+    }
+
+    /// Returns when the departure has ended, and all members run.
+    pub(crate) async fn depart(&self, Departure { kind, delay }: Departure) {
+        let cluster = &self.cluster;
+        cluster.sleep(delay).await;
+        let Some((leader, replica)) = self.leading() else { return };
+        let name = match kind {
+            Kind::Transfer => "departure by transfer",
+            Kind::Shutdown => "departure by shutdown",
+            Kind::Removal => "departure by removal",
+        };
+        self.emit(Event::Fault { kind: name, what: format!("node {leader}") });
+        match kind {
+            Kind::Transfer => self.transfer(None),
+            Kind::Shutdown => {
+                cluster.stop(leader).await;
+                self.start(leader);
+            }
+            Kind::Removal => {
+                cluster.mark_transfer_requested(leader);
+                self.ask_to_change(vec![(replica, MembershipChange::Remove(leader))]);
+            }
+        }
+        let has_successor = || cluster.leader().filter(|now| *now != leader && self.is_idle());
+        self.when(cluster.now() + ENDS_WITHIN, has_successor).await;
+        self.emit(Event::FaultEnded { kind: name });
+    }
+}
