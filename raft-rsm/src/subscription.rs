@@ -18,6 +18,7 @@ use raft_core::LogIndex;
 use serde::{Deserialize, Serialize};
 
 use crate::Runtime;
+use crate::panics::catch;
 
 /// The longest time that a poll waits at a node. The next poll notices whether the node is cut off.
 pub(crate) const POLL_WAIT: Duration = Duration::from_secs(2);
@@ -211,7 +212,9 @@ impl<A: Serialize> Subscriber<A> {
             self.position = position;
         }
         let Some(answer) = answer else { return Ok(None) };
-        let own = postcard::to_allocvec(&answer).ok().map(|bytes| digest(&bytes));
+        let own = catch("encoding the answer", || postcard::to_allocvec(&answer));
+        let own = own.map_err(|reason| SubscriptionError::Failed { reason })?;
+        let own = own.ok().map(|bytes| digest(&bytes));
         let is_new = std::mem::replace(&mut self.delivered, own) != own || own.is_none();
         Ok(is_new.then_some(Update { index, answer }))
     }

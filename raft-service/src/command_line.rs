@@ -74,8 +74,8 @@ pub(crate) fn matches(command: Command, args: Vec<OsString>) -> Result<ArgMatche
 /// Refuses `-` for a directory. The user expects a standard stream, but would get a folder with this name.
 fn refuse_dash(command: &Command, matches: &ArgMatches) -> Result<(), clap::Error> {
     for arg in command.get_arguments() {
-        let is_directory =
-            arg.get_value_names().into_iter().flatten().any(|it| it.starts_with("DIR"));
+        let mut names = arg.get_value_names().into_iter().flatten();
+        let is_directory = names.any(|name| ["DIR", "DIR|URL", "FOLDER"].contains(&name.as_str()));
         let mut values = matches.try_get_raw(arg.get_id().as_str()).into_iter().flatten().flatten();
         if is_directory && values.any(|value| value == "-") {
             let problem = format!(

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::json::{JsonError, parse};
+use crate::json::{JsonError, Parsed, parse};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Command {
@@ -33,9 +33,10 @@ enum Untagged {
 pub fn json(input: &[u8]) {
     let plain = || serde_json::from_slice::<Command>(input);
     match parse::<Command>(input) {
-        Ok((command, _)) => {
+        Ok(Parsed { value: command, .. }) => {
             assert_eq!(plain().unwrap(), command);
-            assert_eq!(parse(&serde_json::to_vec(&command).unwrap()).unwrap(), (command, None));
+            let again = parse::<Command>(&serde_json::to_vec(&command).unwrap()).unwrap();
+            assert_eq!((again.value, again.dropped), (command, None));
         }
         Err(JsonError::Invalid(_)) => assert!(plain().is_err()),
         Err(JsonError::Exceeded(_) | JsonError::UnknownFields(_)) => {}

@@ -30,11 +30,10 @@
 //!
 //! - A field that a later version adds with [`Since`](raft_rsm::Since) also needs
 //!   `#[serde(default)]`. Otherwise the JSON of earlier clients is refused.
-//! - A field with an unknown name is ignored, unless its type has `#[serde(deny_unknown_fields)]`.
+//! - A field with an unknown name is ignored and logged, unless its type has
+//!   `#[serde(deny_unknown_fields)]`, or the program calls [`crate::refuse_unknown_fields`].
 //! - A result with a map whose keys are not strings or numbers gives the error `not-json`. A float
 //!   that is not finite becomes `null`.
-//! - A command with a `HashMap` is serialized differently each time, so its repetition with an
-//!   `Idempotency-Key` counts as another command. Use a `BTreeMap`.
 
 // | file | content |
 // |---|---|

@@ -9,10 +9,6 @@ use serde::de::DeserializeOwned;
 /// JSON is longer than the same value in postcard. Its length raises the limit on memory by at most this much.
 const COUNTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The most unknown fields that a message names, and the most characters of each.
-const NAMED_FIELDS_MAX: usize = 8;
-const NAME_CHARS_MAX: usize = 200;
-
 static REFUSES_UNKNOWN_FIELDS: AtomicBool = AtomicBool::new(false);
 
 /// Lets this process refuse JSON with a field that its type does not have, at any depth. This holds for all
@@ -38,33 +34,38 @@ pub(crate) enum JsonError {
     Panicked,
 }
 
-/// Returns the value, and the names of the fields that were dropped, if any.
-pub(crate) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<(T, Option<String>), JsonError> {
+#[derive(Debug)]
+pub(crate) struct Parsed<T> {
+    pub(crate) value: T,
+    /// The names of the fields that were dropped, if any.
+    pub(crate) dropped: Option<String>,
+    /// The estimated memory of the value, without the bytes of its texts.
+    pub(crate) bytes: usize,
+}
+
+pub(crate) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<Parsed<T>, JsonError> {
     let budget = Budget::for_request(text.len().min(COUNTED_BYTES_MAX));
-    let mut unknown = Vec::new();
     let mut json = serde_json::Deserializer::from_slice(text);
     let read = || {
-        let value =
-            serde_ignored::deserialize(budget.limit(&mut json), |path| note(&mut unknown, &path))?;
+        let value = T::deserialize(budget.limit(&mut json))?;
         json.end().map(|()| value)
     };
     let read = catch_unwind(AssertUnwindSafe(read)).map_err(|_| JsonError::Panicked)?;
     if let Some(limit) = budget.exceeded() {
         return Err(JsonError::Exceeded(limit));
     }
-    let value = read.map_err(JsonError::Invalid)?;
-    match (!unknown.is_empty()).then(|| unknown.join(", ")) {
-        Some(names) if REFUSES_UNKNOWN_FIELDS.load(Ordering::Relaxed) => {
-            Err(JsonError::UnknownFields(names))
-        }
-        dropped => Ok((value, dropped)),
-    }
+    let (value, bytes) = (read.map_err(JsonError::Invalid)?, budget.used_bytes());
+    Ok(Parsed { value, bytes, dropped: dropped(&budget.into_ignored())? })
 }
 
-fn note(unknown: &mut Vec<String>, path: &serde_ignored::Path<'_>) {
-    if unknown.len() < NAMED_FIELDS_MAX {
-        let name = if let serde_ignored::Path::Map { key, .. } = path { key } else { "?" };
-        unknown.push(Quoted(&name.chars().take(NAME_CHARS_MAX).collect::<String>()).to_string());
+fn dropped(unknown: &[String]) -> Result<Option<String>, JsonError> {
+    if unknown.is_empty() {
+        return Ok(None);
+    }
+    let names = Vec::from_iter(unknown.iter().map(|name| Quoted(name).to_string())).join(", ");
+    match REFUSES_UNKNOWN_FIELDS.load(Ordering::Relaxed) {
+        true => Err(JsonError::UnknownFields(names)),
+        false => Ok(Some(names)),
     }
 }
 
@@ -80,7 +81,7 @@ mod tests {
             let sent = (f64::from_bits(bits), u128::from(bits) << 64);
             if sent.0.is_finite() {
                 let text = serde_json::to_vec(&sent).unwrap();
-                assert_eq!(parse(&text).unwrap(), (sent, None));
+                assert_eq!(parse::<(f64, u128)>(&text).unwrap().value, sent);
             }
         }
         assert!(parse::<f32>(b"1e39").is_err(), "it is no infinity");
@@ -92,10 +93,17 @@ mod tests {
         enum Command {
             Delete { version: Option<u64> },
         }
-        let (commands, dropped) =
+        let Parsed { value: commands, dropped, .. } =
             parse::<Vec<Command>>(br#"[{"Delete": {"verison": 7}}]"#).unwrap();
         assert_eq!(commands, [Command::Delete { version: None }]);
         assert!(dropped.unwrap().contains("verison"));
+    }
+
+    #[test]
+    fn map_may_have_bytes_as_keys() {
+        let map: std::collections::BTreeMap<bytes::Bytes, u8> =
+            parse(br#"{"a": 1}"#).unwrap().value;
+        assert_eq!(map, [(bytes::Bytes::from_static(b"a"), 1)].into());
     }
 
     #[test]

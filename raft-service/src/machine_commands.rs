@@ -120,9 +120,10 @@ fn read<T: DeserializeOwned>(argument: Option<OsString>, name: &str) -> Result<T
     let argument = argument.filter(|argument| argument != "-");
     let text = argument_or_stdin(argument, name)?;
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
-    let (value, dropped) = crate::json::parse(&with_quotes(text)).map_err(|error| {
-        Failure::environment(format!("this is no {name} of the service in JSON: {error}"))
-    })?;
+    let crate::json::Parsed { value, dropped, .. } = crate::json::parse(&with_quotes(text))
+        .map_err(|error| {
+            Failure::environment(format!("this is no {name} of the service in JSON: {error}"))
+        })?;
     dropped.inspect(|names| {
         tell(&format!("warning: these fields are unknown, and are ignored: {names}"))
     });

@@ -6,7 +6,7 @@
 //! [`Budget::limit`] wraps a deserializer, and with it each visitor and each accessor that passes between the
 //! format and the type.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt;
 
 use serde::de::{
@@ -27,6 +27,14 @@ const VALUE_BYTES_MAX: usize = 32 * MIB;
 
 /// The least size of an allocation.
 const ALLOCATION_BYTES: usize = 16;
+
+/// The items for which the first allocation of a `Vec` and of a `BTreeMap` has room.
+const SEQUENCE_ITEMS_MIN: u8 = 4;
+const MAP_ITEMS_MIN: u8 = 11;
+
+/// The most names of ignored fields that are kept, and the most bytes of each.
+const IGNORED_MAX: usize = 8;
+const NAME_BYTES_MAX: usize = 200;
 
 /// Collections reserve memory by the length that the input claims. Below this depth, they learn no length,
 /// because each level could claim the whole input again.
@@ -59,6 +67,9 @@ pub struct Budget {
     place_bytes: Cell<usize>,
     stack_start: usize,
     exceeded: Cell<Option<Exceeded>>,
+    /// The name of the latest field, in a format that has names.
+    field: RefCell<String>,
+    ignored: RefCell<Vec<String>>,
 }
 
 impl Budget {
@@ -81,6 +92,8 @@ impl Budget {
             place_bytes: Cell::new(usize::MAX),
             stack_start: stack_position(),
             exceeded: Cell::new(None),
+            field: RefCell::default(),
+            ignored: RefCell::default(),
         }
     }
 
@@ -96,6 +109,35 @@ impl Budget {
     #[must_use]
     pub fn exceeded(&self) -> Option<Exceeded> {
         self.exceeded.get()
+    }
+
+    /// Returns the estimated memory of the value, without its own size and the bytes of its texts.
+    #[must_use]
+    pub fn used_bytes(&self) -> usize {
+        self.bytes.get()
+    }
+
+    /// Returns the names of the first fields that the type has skipped, because it does not know them.
+    #[must_use]
+    pub fn into_ignored(self) -> Vec<String> {
+        self.ignored.into_inner()
+    }
+
+    fn ignore_field(&self) {
+        let mut ignored = self.ignored.borrow_mut();
+        if ignored.len() < IGNORED_MAX {
+            ignored.push(self.field.take());
+        }
+    }
+
+    #[inline]
+    fn take_text<E: Error>(&self, text: &str, items: Items) -> Result<(), E> {
+        if items != Items::Name {
+            return self.take(ALLOCATION_BYTES);
+        }
+        let end = (0..=text.len().min(NAME_BYTES_MAX)).rfind(|end| text.is_char_boundary(*end));
+        text[..end.unwrap_or(0)].clone_into(&mut self.field.borrow_mut());
+        Ok(())
     }
 
     fn wrap<T>(&self, inner: T, items: Items) -> Limited<'_, T> {
@@ -152,6 +194,10 @@ enum Items {
     Inline,
     /// In an allocation that grows.
     Collected,
+    /// The same, for the first item. It counts as often as the first allocation has room for items.
+    First(u8),
+    /// Nowhere: the value is the name of a field.
+    Name,
 }
 
 /// A deserializer, a visitor, a seed or an accessor that keeps to a budget.
@@ -189,13 +235,13 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
     type Error = D::Error;
 
     with_same_visitor! {
-        deserialize_bool deserialize_char deserialize_f32 deserialize_f64 deserialize_unit deserialize_identifier
+        deserialize_bool deserialize_char deserialize_f32 deserialize_f64 deserialize_unit
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
     }
 
     with_limited_visitor! { Collected:
-        deserialize_any() deserialize_ignored_any() deserialize_seq() deserialize_map()
+        deserialize_any() deserialize_seq() deserialize_map()
         deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
     }
 
@@ -207,6 +253,13 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
         deserialize_tuple_struct(name: &'static str, len: usize)
         deserialize_struct(name: &'static str, fields: &'static [&'static str])
         deserialize_enum(name: &'static str, variants: &'static [&'static str])
+    }
+
+    with_limited_visitor! { Name: deserialize_identifier() }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.budget.ignore_field();
+        self.inner.deserialize_ignored_any(self.budget.wrap(visitor, Items::Inline))
     }
 
     fn is_human_readable(&self) -> bool {
@@ -229,11 +282,12 @@ macro_rules! visit_plain {
 
 /// Defines methods of a visitor for values that have parts.
 macro_rules! visit_nested {
-    ($($method:ident: $access:ident)*) => {
+    ($($method:ident: $access:ident, $items_min:expr;)*) => {
         $(
             #[inline]
             fn $method<A: $access<'de>>(self, access: A) -> Result<V::Value, A::Error> {
                 let Limited { inner, budget, items } = self;
+                let items = if items == Items::Collected { Items::First($items_min) } else { items };
                 budget.enter(size_of::<V::Value>())?;
                 let value = inner.$method(budget.wrap(access, items));
                 budget.leave();
@@ -257,13 +311,28 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Limited<'_, V> {
     }
 
     visit_plain! { ALLOCATION_BYTES;
-        visit_str(value: &str) visit_borrowed_str(value: &'de str) visit_string(value: String)
+        visit_string(value: String)
         visit_bytes(value: &[u8]) visit_borrowed_bytes(value: &'de [u8]) visit_byte_buf(value: Vec<u8>)
     }
 
+    #[inline]
+    fn visit_str<E: Error>(self, value: &str) -> Result<V::Value, E> {
+        self.budget.take_text(value, self.items)?;
+        self.inner.visit_str(value)
+    }
+
+    #[inline]
+    fn visit_borrowed_str<E: Error>(self, value: &'de str) -> Result<V::Value, E> {
+        self.budget.take_text(value, self.items)?;
+        self.inner.visit_borrowed_str(value)
+    }
+
     visit_nested! {
-        visit_some: Deserializer visit_newtype_struct: Deserializer
-        visit_seq: SeqAccess visit_map: MapAccess visit_enum: EnumAccess
+        visit_some: Deserializer, 1;
+        visit_newtype_struct: Deserializer, 1;
+        visit_enum: EnumAccess, 1;
+        visit_seq: SeqAccess, SEQUENCE_ITEMS_MIN;
+        visit_map: MapAccess, MAP_ITEMS_MIN;
     }
 }
 
@@ -273,15 +342,27 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<'_, S> {
     #[inline]
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
         self.budget.place_bytes.set(size_of::<S::Value>());
-        if self.items == Items::Collected {
-            // Items without a size count too, because the input could claim 2^64 of them.
-            self.budget.take(size_of::<S::Value>().max(1))?;
+        // Items without a size count too, because the input could claim 2^64 of them.
+        let bytes = size_of::<S::Value>().max(1);
+        match self.items {
+            Items::First(count) => self.budget.take(bytes.saturating_mul(count.into()))?,
+            Items::Collected => self.budget.take(bytes)?,
+            Items::Inline | Items::Name => {}
         }
         self.inner.deserialize(self.budget.wrap(deserializer, Items::Inline))
     }
 }
 
 impl<T> Limited<'_, T> {
+    /// Returns how the next item counts, and moves on to the one after it.
+    #[inline]
+    fn next_item(&mut self) -> Items {
+        match self.items {
+            Items::First(_) => std::mem::replace(&mut self.items, Items::Collected),
+            items @ (Items::Inline | Items::Collected | Items::Name) => items,
+        }
+    }
+
     fn hint(&self, len: Option<usize>) -> Option<usize> {
         len.filter(|_| self.budget.depth.get() <= HINTS_DEPTH_MAX)
     }
@@ -295,7 +376,8 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Limited<'_, A> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
-        self.inner.next_element_seed(self.budget.wrap(seed, self.items))
+        let items = self.next_item();
+        self.inner.next_element_seed(self.budget.wrap(seed, items))
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -316,7 +398,8 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<'_, A> {
 
     #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        self.inner.next_value_seed(self.budget.wrap(seed, self.items))
+        let items = self.next_item();
+        self.inner.next_value_seed(self.budget.wrap(seed, items))
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -401,6 +484,15 @@ mod tests {
         let many = zeroes(40_000);
         assert!(matches!(limit_of::<Vec<Large>>(&many), Some(Exceeded::Memory(_))));
         assert!(matches!(limit_of::<Vec<Box<Boxed>>>(&many), Some(Exceeded::Memory(_))));
+    }
+
+    #[test]
+    fn short_maps_count_with_their_first_allocation() {
+        type Maps = Vec<std::collections::BTreeMap<String, String>>;
+        let maps =
+            |count: usize| [postcard::to_stdvec(&count).unwrap(), [1, 0, 0].repeat(count)].concat();
+        assert_eq!(limit_of::<Maps>(&maps(10_000)), None);
+        assert!(matches!(limit_of::<Maps>(&maps(100_000)), Some(Exceeded::Memory(_))));
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -27,7 +28,10 @@ use crate::replica::responder::{Proposer, Responder};
 use crate::runtime::within;
 use crate::status::Status;
 use crate::sync::{OnDrop, Watcher, lock};
-use crate::transport::{CallError, Connector, DENIED};
+use crate::transport::{CallError, Connector, DENIED, TOO_LONG};
+
+/// How often a node that shuts down looks whether its proposals have ended.
+const LOOK_AGAIN: Duration = Duration::from_millis(5);
 
 /// The settings and the load that all forwarded proposals of a replica share.
 pub(crate) struct Forwarder {
@@ -35,6 +39,8 @@ pub(crate) struct Forwarder {
     pub(crate) connector: OnceLock<Weak<dyn Connector>>,
     /// The proposals in progress.
     load: Mutex<Load>,
+    /// Whether the node shuts down, and so takes no further proposals.
+    is_closed: AtomicBool,
     request_timeout: Duration,
     election_timeout: Duration,
     heartbeat_interval: Duration,
@@ -46,6 +52,7 @@ impl Forwarder {
         Forwarder {
             connector: OnceLock::new(),
             load: Mutex::default(),
+            is_closed: AtomicBool::new(false),
             request_timeout: options.request_timeout,
             election_timeout: options.core.election_timeout,
             heartbeat_interval: options.core.heartbeat_interval,
@@ -70,6 +77,25 @@ impl Forwarder {
         let len = draft.encoded().len();
         let max = self.command_bytes_max.saturating_sub(draft.overhead());
         if len > max { Err(ProposeError::TooLarge { len, max }) } else { Ok(()) }
+    }
+
+    /// Refuses further proposals. Returns whether any are in progress.
+    pub(crate) fn close(&self) -> bool {
+        self.is_closed.store(true, Ordering::Relaxed);
+        self.is_busy()
+    }
+
+    fn is_busy(&self) -> bool {
+        lock(&self.load).count > 0
+    }
+
+    /// Waits for the proposals in progress, because a stop would leave them in doubt. Waits at most one election
+    /// timeout.
+    pub(crate) async fn finish(&self, runtime: &dyn Runtime) {
+        let until = runtime.now().saturating_add(self.election_timeout);
+        while self.is_busy() && runtime.now() < until {
+            runtime.sleep(LOOK_AGAIN).await;
+        }
     }
 
     /// Counts a proposal until the result is dropped. Returns `None` if it would exceed `max`.
@@ -124,6 +150,7 @@ impl From<ProposeError> for Miss {
 struct View {
     own: NodeId,
     is_running: bool,
+    is_removed: bool,
     term: Term,
     leader: Option<NodeId>,
 }
@@ -133,6 +160,7 @@ impl View {
         View {
             own: status.id,
             is_running: status.running,
+            is_removed: status.is_removed(),
             term: status.term,
             leader: status.leader,
         }
@@ -148,6 +176,10 @@ impl<T> Forward<'_, T> {
             intake.count_refused_request();
             return Err(ProposeError::Busy);
         };
+        // The proposal is counted by now, so a later shutdown waits for it.
+        if forwarder.is_closed.load(Ordering::Relaxed) {
+            return Err(ProposeError::Stopped);
+        }
         let mut uncertain = None;
         let result = self.repeat(&*runtime, &mut uncertain).await;
         result.map_err(|error| match uncertain {
@@ -174,7 +206,8 @@ impl<T> Forward<'_, T> {
             }
             let attempt = match view.leader {
                 _ if !view.is_running => return Err(ProposeError::Stopped),
-                leader if timeout.is_zero() => {
+                // No leader contacts a node that was removed.
+                leader if timeout.is_zero() || view.is_removed => {
                     let leader = leader.filter(|leader| *leader != view.own);
                     return Err(ProposeError::NotLeader { leader });
                 }
@@ -250,6 +283,9 @@ impl<T> Forward<'_, T> {
                 return Err(match error {
                     // Only an operator can mend the certificates. A client may reach the leader.
                     CallError::NotSent { reason, .. } if reason.starts_with(DENIED) => not_leader(),
+                    CallError::NotSent { reason, .. } if reason.starts_with(TOO_LONG) => {
+                        Miss::Failed(ProposeError::NotAdmitted { problem: reason })
+                    }
                     CallError::NotSent { .. } => Miss::Retry,
                     CallError::MaybeSent { .. } => maybe(Uncertain::NoAnswer),
                 });

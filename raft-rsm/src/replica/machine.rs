@@ -329,12 +329,13 @@ impl<M: StateMachine> MachineGate<M> {
         &self,
         versions: RequestVersions,
         body: &[u8],
+        budget: &Budget,
     ) -> Result<T, Objection> {
         let own = self.own.max(FIRST);
         if versions.body > own {
             return Err(ProtocolError::TooNew { own }.into());
         }
-        let decode = || decode_limited(versions.body, body, &Budget::for_request(body.len()));
+        let decode = || decode_limited(versions.body, body, budget);
         catch(DECODING, decode).map_err(Objection::Panicked)?.map_err(|error| match error {
             PayloadError::Exceeded(limit) => Objection::NotAdmitted(limit.to_string()),
             // A command or query that a newer version has added is an unknown variant here.
@@ -362,7 +363,7 @@ impl<M: StateMachine> Gate for MachineGate<M> {
         sender: Sender<'_>,
         known: Deduplicated<'_>,
     ) -> Result<Draft, Objection> {
-        let value = self.read(versions, command)?;
+        let value = self.read(versions, command, &Budget::for_request(command.len()))?;
         if let Sender::Client(client) = sender {
             let allowed = catch(AUTHORIZATION, || (self.authorization)(client, &value));
             allowed.map_err(Objection::Panicked)?.map_err(Objection::NotAuthorized)?;
@@ -381,8 +382,9 @@ impl<M: StateMachine> Gate for MachineGate<M> {
         versions: RequestVersions,
         query: &[u8],
     ) -> Result<(Value, usize), Objection> {
-        let value = Value::new(self.read::<M::Query>(versions, query)?);
-        Ok((value, size_of::<M::Query>().max(query.len())))
+        let budget = Budget::for_request(query.len());
+        let value = Value::new(self.read::<M::Query>(versions, query, &budget)?);
+        Ok((value, size_of::<M::Query>().max(query.len()).max(budget.used_bytes())))
     }
 }
 

@@ -33,7 +33,7 @@ use crate::replica::metrics::Metrics;
 use crate::replica::request::Request;
 use crate::replica::responder::{Proposer, Responder};
 use crate::status::{FollowerStatus, Refused, Remembered, Status};
-use crate::sync::{Watcher, lock};
+use crate::sync::{OnDrop, Watcher, lock};
 use crate::transport::Connector;
 use crate::{Runtime, StateMachine, Storage, Transport, versions};
 
@@ -434,8 +434,8 @@ impl<M: StateMachine> Raft<M> {
     /// Stops the replica. Returns when no part of it runs any more, or after
     /// [`Options::shutdown_timeout`].
     ///
-    /// A leader first transfers its leadership and writes the commands that it has answered, for at most
-    /// one election timeout. Then all callers that still wait are answered at once, and the work in
+    /// The node first completes the commands of its [`Forwarding`]. A leader then transfers its leadership and
+    /// writes the commands that it has answered. Each step takes at most one election timeout. Then all callers that still wait are answered at once, and the work in
     /// progress is ended.
     pub async fn shutdown(&self) {
         self.begin_shutdown();
@@ -443,7 +443,16 @@ impl<M: StateMachine> Raft<M> {
     }
 
     pub(crate) fn begin_shutdown(&self) {
-        self.handle.intake.complete(Completion::Stop(StopReason::Shutdown));
+        let (handle, intake) = (Arc::clone(&self.handle), Arc::clone(&self.handle.intake));
+        let stop = OnDrop(move || intake.complete(Completion::Stop(StopReason::Shutdown)));
+        if let Some(runtime) = handle.forwarder.close().then(|| handle.runtime()).flatten() {
+            let clock = Arc::clone(&runtime);
+            let finish = async move {
+                handle.forwarder.finish(&*clock).await;
+                drop(stop);
+            };
+            runtime.spawn("shutdown", finish.boxed());
+        }
     }
 
     /// Calls `callback` once the replica has stopped. A task that waits for this would take more memory.

@@ -122,7 +122,7 @@ fn describe_command(command: Command, path: &[String], has_global_config: bool) 
             "Read options from this TOML file. Flags override the environment, which overrides the file [env: {CONFIG_VARIABLE}]"
         );
         let config = Arg::new(CONFIG).long("config").value_name("FILE").help(help);
-        command = command.arg(config.value_parser(value_parser!(PathBuf)));
+        command = command.arg(config.value_parser(super::file_path()));
     }
     command.mut_subcommands(|subcommand| {
         let path = [path, &[subcommand.get_name().to_owned()]].concat();

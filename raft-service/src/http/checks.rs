@@ -1,6 +1,7 @@
 //! The checks that every request passes.
 
 use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -91,7 +92,10 @@ pub(super) fn checked<F: Future<Output = Response> + Unpin>(
     let mut handling = handling.map_err(Box::new);
     async move {
         let response = match &mut handling {
-            Ok((response, context)) => json::finish(response.await, context),
+            Ok((response, context)) => match AssertUnwindSafe(response).catch_unwind().await {
+                Ok(response) => json::finish(response, context),
+                Err(_) => context.with_effect(HttpError::panicked("the handler")).into_response(),
+            },
             Err(error) => HttpError::clone(error).into_response(),
         };
         Ok(finish(response, in_flight, &route, is_browser))

@@ -124,6 +124,12 @@ impl HttpError {
         HttpError::new(StatusCode::UNPROCESSABLE_ENTITY, "failed", message)
     }
 
+    /// Logs a panic outside of the replica, and returns its error.
+    pub(super) fn panicked(what: &str) -> HttpError {
+        tracing::error!("a request has failed: {what} has panicked");
+        HttpError::failed(format!("{what} has panicked"))
+    }
+
     /// Returns the error for a command that has taken effect, but whose response is lost.
     pub(super) fn carried_out(message: &str) -> HttpError {
         HttpError::new(StatusCode::CONFLICT, "carried-out", message).maybe()

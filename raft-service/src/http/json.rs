@@ -18,7 +18,7 @@ use super::body;
 use super::context::Context;
 use super::error::HttpError;
 use super::held::holding;
-use crate::json::JsonError;
+use crate::json::{JsonError, Parsed};
 
 /// The shortest time between two warnings about unknown fields.
 const WARN_AGAIN: Duration = Duration::from_secs(1);
@@ -60,12 +60,17 @@ pub(super) async fn read(
 
 /// Parses JSON as [`Json`] does.
 pub fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, HttpError> {
+    parse_with_size(text).map(|(value, _)| value)
+}
+
+/// Also returns the estimated memory of the value, in bytes.
+pub(super) fn parse_with_size<T: DeserializeOwned>(text: &[u8]) -> Result<(T, usize), HttpError> {
     let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
     let json = if text.trim_ascii().is_empty() { b"null" } else { text };
     match crate::json::parse(json) {
-        Ok((value, dropped)) => {
+        Ok(Parsed { value, dropped, bytes }) => {
             dropped.inspect(|names| warn_of_dropped(names));
-            Ok(value)
+            Ok((value, bytes))
         }
         Err(error) => Err(refusal(text, error)),
     }
@@ -85,7 +90,7 @@ fn refusal(text: &[u8], error: JsonError) -> HttpError {
         JsonError::Invalid(error) => bad_json(text, &error),
         JsonError::Exceeded(_) => HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", error),
         JsonError::UnknownFields(_) => HttpError::bad("bad-json", error),
-        JsonError::Panicked => HttpError::failed(error),
+        JsonError::Panicked => HttpError::panicked("decoding the request"),
     }
 }
 
@@ -118,7 +123,10 @@ impl<T: Serialize> IntoResponse for Json<T> {
 /// Serializes a value of the user. A panic becomes an error.
 pub(super) fn to_json(value: &impl Serialize) -> serde_json::Result<Vec<u8>> {
     let json = catch_unwind(AssertUnwindSafe(|| serde_json::to_vec(value)));
-    json.unwrap_or_else(|_| Err(serde::ser::Error::custom("its `Serialize` has panicked")))
+    json.unwrap_or_else(|_| {
+        tracing::error!("a request has failed: encoding its result has panicked");
+        Err(serde::ser::Error::custom("its `Serialize` has panicked"))
+    })
 }
 
 /// Marks the response of a [`Json`] for [`finish`]. It holds the size of a large body, or the error.

@@ -12,12 +12,13 @@ use serde::de::DeserializeOwned;
 use super::caller::Caller;
 use super::context::Context;
 use super::error::HttpError;
-use super::json::{self, Json, NoParameters, parameters};
+use super::json::{self, Json, NoParameters, parameters, parse_with_size};
+use super::memory_budget::Reservation;
 use super::routes::Routes;
 use super::subscriptions::{self, subscribe};
 
-/// The limit of a query as JSON. A query may wait for long, and does not count against the memory
-/// budget meanwhile.
+/// The limit of a query as JSON. A query may wait for long. It counts against the memory budget
+/// meanwhile only if its decoded value is larger than this.
 const QUERY_BYTES_MAX: usize = 64 * 1024;
 
 const COMMANDS: &str = "/v1/commands";
@@ -51,7 +52,7 @@ async fn query<M: StateMachine>(
     request: Request,
 ) -> Result<Json<M::Answer>, HttpError> {
     let QueryParameters { query, consistency } = parameters(request.uri())?;
-    let query = query_of(caller.context(), query, request).await?;
+    let (query, _memory) = query_of(caller.context(), query, request).await?;
     caller.query_with(query, consistency.into()).await.map(Json)
 }
 
@@ -68,15 +69,19 @@ pub(super) async fn query_of<Q: DeserializeOwned>(
     context: &Context,
     parameter: Option<String>,
     request: Request,
-) -> Result<Q, HttpError> {
-    match (request.method() == Method::POST, parameter) {
-        (true, None) => json::parse(&json::read(context, request, QUERY_BYTES_MAX).await?.bytes),
+) -> Result<(Q, Option<Reservation>), HttpError> {
+    let (query, bytes) = match (request.method() == Method::POST, parameter) {
+        (true, None) => {
+            parse_with_size(&json::read(context, request, QUERY_BYTES_MAX).await?.bytes)
+        }
         (true, Some(_)) => Err(HttpError::bad(
             "bad-query",
             "a POST has its query in the body; only a GET takes the parameter query",
         )),
-        (false, text) => json::parse(text.unwrap_or_default().as_bytes()),
-    }
+        (false, text) => parse_with_size(text.unwrap_or_default().as_bytes()),
+    }?;
+    let memory = (bytes > QUERY_BYTES_MAX).then(|| context.node.bodies.take(bytes));
+    Ok((query, memory.transpose()?))
 }
 
 /// The consistency of a read, as it is written on the command line and in URLs.

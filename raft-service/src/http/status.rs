@@ -82,6 +82,7 @@ pub(super) async fn version(
         "version": version,
         "raft_service": env!("CARGO_PKG_VERSION"),
         "machine": { "active": status.version, "known": status.version_known },
+        "library": { "active": status.library_version, "known": status.library_version_known },
     });
     json_response(StatusCode::OK, &object)
 }

@@ -3,7 +3,9 @@
 //! The id of an event is the index of its answer, which means the same on every node. The status of the
 //! response leaves the node before the first answer exists, so a later error is the event `failed`.
 
+use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode};
@@ -47,13 +49,18 @@ pub(super) async fn subscribe<M: StateMachine>(
     request: Request,
 ) -> Result<Response, HttpError> {
     let after = LogIndex(last_event_id(&headers)?.or(after).unwrap_or(0));
-    let query = query_of::<M::Query>(caller.context(), query, request).await?;
+    let (query, _memory) = query_of::<M::Query>(caller.context(), query, request).await?;
     let answers = caller
         .raft()
         .subscribe(&query)
         .after(after)
         .map(|update| update.map(|update| (update.index, text_of(&update.answer))));
-    respond(caller.context(), answers.boxed()).or_else(|error| events::refuse(&headers, error))
+    // The subscription itself would wait for a leader until its time is up.
+    let removals = caller.raft().status_changes().filter(|status| ready(status.is_removed()));
+    let reason = || "the cluster has removed this node".to_owned();
+    let removals = removals.map(move |_| Err(SubscriptionError::Interrupted { reason: reason() }));
+    respond(caller.context(), stream::select(answers, removals).boxed())
+        .or_else(|error| events::refuse(&headers, error))
 }
 
 fn text_of(answer: &impl Serialize) -> serde_json::Result<String> {
@@ -110,6 +117,8 @@ impl Open {
     }
 }
 
+const RETRY_AFTER_PANIC: Duration = Duration::from_secs(24 * 3600);
+
 const UNKNOWN_ID: &str = "unknown-id";
 
 fn error_of(error: SubscriptionError) -> HttpError {
@@ -126,5 +135,10 @@ fn error_of(error: SubscriptionError) -> HttpError {
 fn failed(error: &HttpError) -> Event {
     let event = Event::default().event("failed").data(error.to_json().to_string());
     // With this id, an `EventSource` resumes with the current answer.
-    if error.code() == UNKNOWN_ID { event.id("0") } else { event }
+    match error.code() {
+        UNKNOWN_ID => event.id("0"),
+        // A browser would otherwise take a query that panics from one node to the next.
+        "failed" => event.retry(RETRY_AFTER_PANIC),
+        _ => event,
+    }
 }

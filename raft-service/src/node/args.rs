@@ -160,7 +160,7 @@ pub struct NodeArgs {
     http_host: Vec<String>,
     /// Accept the bearer tokens in this file over HTTPS: see the command `token`. Needs --tls
     /// [default: HTTPS clients need a certificate]
-    #[arg(long, value_name = "FILE", requires = "http")]
+    #[arg(long, value_name = "FILE", value_parser = crate::command_line::file_path(), requires = "http")]
     http_tokens: Option<PathBuf>,
     /// The form of the log on stderr [default: text]
     #[arg(long, value_name = "FORMAT")]

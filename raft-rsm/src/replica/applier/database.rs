@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures::channel::oneshot;
 use raft_core::{Configuration, LogIndex, SnapshotMeta};
 
+use super::query::PanicRule;
 use super::{Applier, Frozen, Query, Report};
 use crate::ClusterId;
 use crate::codec::image::ImageHeader;
@@ -174,9 +175,12 @@ impl Applier {
         StopReason::Machine { problem: format!("it cannot save its state up to {last}: {cause}") }
     }
 
-    /// Returns whether any panic in a query may mean that the machine's database has failed.
-    pub(super) fn distrusts_panics(&self) -> bool {
-        self.has_database && self.commits.as_ref().is_none_or(|commits| !commits.marks_failures)
+    pub(super) fn panic_rule(&self) -> PanicRule {
+        match self.commits.as_ref().is_some_and(|commits| commits.marks_failures) {
+            true => PanicRule::Marked,
+            false if self.has_database => PanicRule::Unmarked,
+            false => PanicRule::NoDatabase,
+        }
     }
 
     pub(super) fn has_reader(&self) -> bool {

@@ -33,12 +33,29 @@ impl Encode for PollResult {
     }
 }
 
-/// Ends a query after a panic. Stops the node too, if the panic may show that its database has failed. The
-/// client has a final error by then, so it does not try the query at the next node.
+/// What a panic in a query tells about the machine's database.
+#[derive(Copy, Clone)]
+pub(super) enum PanicRule {
+    NoDatabase,
+    /// The database has failed if the payload is an [`io::Error`].
+    Marked,
+    /// Each panic may mean that the database has failed.
+    Unmarked,
+}
+
+/// Ends a query after a panic, and stops the node if its database may have failed. The client gets a final error,
+/// unless that failure is certain: it then learns that the node has stopped, and tries a healthy one.
 #[cold]
-fn fail(queue: &Queue, id: QueryId, panic: Panic, distrusts_panics: bool) {
-    queue.answer(Answer::Query(id, Err(describe("the query", &panic))), true);
-    if distrusts_panics || panic.is::<io::Error>() {
+fn fail(queue: &Queue, id: QueryId, panic: Panic, rule: PanicRule) {
+    let (is_final, stops) = match rule {
+        PanicRule::NoDatabase => (true, false),
+        PanicRule::Marked => (!panic.is::<io::Error>(), panic.is::<io::Error>()),
+        PanicRule::Unmarked => (true, true),
+    };
+    if is_final {
+        queue.answer(Answer::Query(id, Err(describe("the query", &panic))), true);
+    }
+    if stops {
         report_panic(queue, " in a query", panic);
     }
 }
@@ -64,7 +81,7 @@ impl Applier {
     /// Calls the machine for the query `id`. Returns `None` if a panic has ended the query.
     #[inline(always)]
     fn guarded<T>(&self, id: QueryId, call: impl FnOnce() -> T) -> Option<T> {
-        let failed = |panic| fail(&self.shared.queue, id, panic, self.distrusts_panics());
+        let failed = |panic| fail(&self.shared.queue, id, panic, self.panic_rule());
         catch_unwind(AssertUnwindSafe(call)).map_err(failed).ok()
     }
 
@@ -74,14 +91,14 @@ impl Applier {
             return;
         }
         let queue = Arc::clone(&self.shared.queue);
-        let distrusts_panics = self.distrusts_panics();
+        let rule = self.panic_rule();
         self.shared.tasks.spawn_blocking("query", move || {
             while let Some((Query { id, value, form, .. }, time)) = queue.next_read() {
                 let output = || Some(form.output(reader(value, time)?, queue.committed_version()));
                 match catch_unwind(AssertUnwindSafe(output)) {
                     Ok(Some(output)) => queue.answer(Answer::Query(id, output), true),
                     Ok(None) => {}
-                    Err(panic) => fail(&queue, id, panic, distrusts_panics),
+                    Err(panic) => fail(&queue, id, panic, rule),
                 }
             }
         });

@@ -271,7 +271,7 @@ impl Duties {
     pub(super) fn publish(&self, status: &mut Status, state: &State) {
         status.diverged = self.divergence.found();
         status.disk_full = self.disk_space.is_full();
-        status.version_waits_for = self.versions.members_without(state.own_version, state);
+        status.version_waits_for = self.versions.awaited(state);
         status.forgetful.clone_from(&self.warnings.ever_forgetful);
         self.snapshots.publish(status);
         self.catch_ups.publish(status);

@@ -63,11 +63,14 @@ impl<M: StateMachine> Raft<M> {
             reason: format!("postcard cannot serialize the query, or read it back: {problem}"),
         };
         let bytes = query.map_err(|error| failed(&error))?;
-        let len_bytes = bytes.len();
-        let read = || decode_limited::<M::Query>(u32::MAX, &bytes, &Budget::for_request(len_bytes));
+        let read = || {
+            let budget = Budget::for_request(bytes.len());
+            let query = decode_limited::<M::Query>(u32::MAX, &bytes, &budget);
+            query.map(|query| (query, bytes.len().max(budget.used_bytes())))
+        };
         let query =
             catch(DECODING, read).map_err(|problem| failed(&self.handle.failed(problem)))?;
-        let query = query.map_err(|error| failed(&error))?;
+        let (query, len_bytes) = query.map_err(|error| failed(&error))?;
         let request = |respond| Request::Query {
             query: Value::new(query),
             consistency: Consistency::Linearizable,

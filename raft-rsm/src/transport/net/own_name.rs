@@ -13,6 +13,7 @@ use super::incoming::accept_connections;
 use super::socket::Port;
 use crate::sync::lock;
 use crate::transport::TcpOptions;
+use crate::transport::listen::is_public;
 
 const LOOK_UP_AGAIN: Duration = Duration::from_secs(5);
 
@@ -27,7 +28,9 @@ pub(super) async fn follow_own_name(
     while context.unless_stopped(context.runtime.sleep(LOOK_UP_AGAIN)).await.is_some() {
         let look_up = context.resolver.resolve(&name, LOOK_UP_AGAIN, &*context.runtime);
         // A failed look-up says nothing about the address.
-        let Some(Ok(found)) = context.unless_stopped(look_up).await else { continue };
+        let Some(Ok(mut found)) = context.unless_stopped(look_up).await else { continue };
+        // Other machines cannot reach a loopback address, and a node there must not open itself to them.
+        found.retain(|address| is_public(address) == is_public(&bound));
         if found.iter().any(|address| address.ip() == bound.ip()) {
             continue;
         }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use raft_rsm::{Context, MembershipChange, Options, Raft, SnapshotView, StateMachine, block_on};
-use test_support::eventually;
+use test_support::{eventually, short_or_long};
 
 use super::site::{Kind, Site, on_both};
 
@@ -50,6 +50,10 @@ fn patient(options: &mut Options) {
 
 /// The commands have no names, so the nodes cannot repeat one whose outcome is in doubt.
 fn leaves_nothing_in_doubt(kind: Kind, depart: impl Fn(&Raft<Count>)) {
+    (0..short_or_long(1, 100)).for_each(|_| depart_once(kind, &depart));
+}
+
+fn depart_once(kind: Kind, depart: &dyn Fn(&Raft<Count>)) {
     let site = Site::<Count>::with(kind, patient);
     let leader = site.leader();
     let before = leader.status();
@@ -98,7 +102,36 @@ fn shutdown_leaves_nothing_in_doubt(kind: Kind) {
     leaves_nothing_in_doubt(kind, |leader| block_on(leader.shutdown()));
 }
 
+/// The node that departs forwards the commands itself. Each is answered or definitely refused.
+fn departing_node_leaves_nothing_in_doubt(kind: Kind) {
+    let site = Site::<Count>::with(kind, patient);
+    let (departing, acknowledged) = (site.follower(), AtomicU64::new(0));
+    thread::scope(|scope| {
+        let write = || loop {
+            match block_on(departing.forwarding().propose(())) {
+                Ok(_) => acknowledged.fetch_add(1, Relaxed),
+                Err(error) => break assert!(!error.may_take_effect(), "{error}"),
+            };
+        };
+        (0..8).for_each(|_| drop(scope.spawn(write)));
+        eventually("commands", || (acknowledged.load(Relaxed) > 20).then_some(()));
+        block_on(departing.shutdown());
+    });
+    assert_eq!(block_on(site.leader().query(())), Ok(acknowledged.into_inner()));
+}
+
+fn removed_leader_refuses_at_once(kind: Kind) {
+    let site =
+        Site::<Count>::with(kind, |options| options.request_timeout = Duration::from_secs(3600));
+    let leader = site.leader();
+    block_on(leader.change_membership(MembershipChange::Remove(leader.status().id))).unwrap();
+    eventually("the removal", || leader.status().is_removed().then_some(()));
+    assert!(block_on(leader.forwarding().propose(())).is_err_and(|error| !error.may_take_effect()));
+}
+
 on_both! {
+    departing_node_leaves_nothing_in_doubt
+    removed_leader_refuses_at_once
     removal_leaves_nothing_in_doubt
     transfer_leaves_nothing_in_doubt
     shutdown_leaves_nothing_in_doubt

@@ -215,6 +215,7 @@ fn subscription_ends_with_an_error(kind: Kind) {
             assert!(block_on(subscription.next()).is_none());
         }
     }
+    assert_planted(block_on(site.leader().subscribe(&In::Result).next()).unwrap(), In::Result);
     assert_unharmed(&site, 6);
 }
 
@@ -232,7 +233,8 @@ fn database_that_marks_failures_stops_only_at_those(kind: Kind) {
     let site = Site::<Fragile<MARKING_DATABASE>>::new(kind);
     assert_planted(block_on(site.client.query(&In::Query)), In::Query);
     assert_unharmed(&site, 1);
-    assert_planted(block_on(site.client.query(&In::Database)), In::Database);
+    // A client would go on to a healthy node.
+    assert_eq!(block_on(site.leader().query(In::Database)), Err(raft_rsm::QueryError::Stopped));
     eventually("one stopped replica", || (site.running() == 2).then_some(()));
 }
 

@@ -26,6 +26,11 @@ async fn stock_twice(caller: Caller<Inventory>) -> Result<(), HttpError> {
     Ok(())
 }
 
+async fn stock_and_panic(caller: Caller<Inventory>) {
+    caller.propose(Command::Pair).await.unwrap();
+    panic!("planted");
+}
+
 async fn operator(caller: Caller<Inventory>) -> Result<Json<Option<String>>, HttpError> {
     caller.require(Access::Operator)?;
     Ok(Json(caller.principal().map(|client| client.name.clone())))
@@ -40,6 +45,7 @@ pub(super) fn router() -> Router {
     Router::new()
         .route("/items/{item}", post(stock))
         .route("/twice", post(stock_twice))
+        .route("/panic", post(stock_and_panic))
         .route("/operator", get(operator))
 }
 
@@ -75,4 +81,6 @@ fn error_after_a_command_says_that_it_took_effect() {
     let service = Service::start_with(1, || Routes::new().merge(router()), |_| (), |_| ());
     let error = &service.first().post("/twice", "").json(400)["error"];
     assert_eq!((&error["code"], &error["may_take_effect"]), (&json!("not-admitted"), &json!(true)));
+    let error = &service.first().post("/panic", "").json(422)["error"];
+    assert_eq!((&error["code"], &error["may_take_effect"]), (&json!("failed"), &json!(true)));
 }

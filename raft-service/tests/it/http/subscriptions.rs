@@ -61,6 +61,19 @@ fn node_that_is_cut_off_ends_and_refuses_streams() {
 }
 
 #[test]
+fn removed_node_ends_its_streams() {
+    let never =
+        |replica: &mut raft_rsm::Options| replica.request_timeout = Duration::from_secs(3600);
+    let service = Service::start_with(3, Routes::new, never, |_| ());
+    let leader = service.cluster.wait_for_leader();
+    let mut stream = subscribe(&service.at(leader));
+    stream.event().unwrap();
+    let (client, removal) = (service.cluster.client(), raft_rsm::MembershipChange::Remove(leader));
+    service.cluster.wait_for("the removal", client.change_membership(&removal)).unwrap();
+    ends_with(stream, "interrupted");
+}
+
+#[test]
 fn subscription_reports_wrong_id_and_answer_without_json() {
     let service = Service::start(1);
     let node = service.first();

@@ -158,6 +158,21 @@ impl Versions {
         state.other_members().into_iter().filter(|id| self.lacks(*id, version)).collect()
     }
 
+    /// Returns the members that keep a version of this leader's program from being activated.
+    pub(super) fn awaited(&self, state: &State) -> Vec<NodeId> {
+        let library = state.program().offered_library();
+        if library <= state.library_version || !state.leads() {
+            return self.members_without(state.own_version, state);
+        }
+        let has_all = |id: NodeId| {
+            let offers = |told: &Program| {
+                told.machine >= state.own_version && told.offered_library() >= library
+            };
+            self.told.get(id).is_some_and(|(told, _)| offers(told))
+        };
+        state.other_members().into_iter().filter(|id| !has_all(*id)).collect()
+    }
+
     /// Returns whether a member has not told that it has `version`.
     fn lacks(&self, member: NodeId, version: u32) -> bool {
         self.told.get(member).is_none_or(|(told, _)| told.machine < version)
