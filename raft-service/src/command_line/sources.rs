@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use clap::builder::StyledStr;
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::file::File;
 

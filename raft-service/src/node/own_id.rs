@@ -94,10 +94,10 @@ mod tests {
     }
 
     #[test]
-    fn ordinal_names_a_local_member_only_with_its_address() {
+    fn local_member_needs_its_name_and_a_local_address() {
         let cluster = "1=127.0.0.1:1,2=203.0.113.9:1".parse().unwrap();
         let member = |host: &str| local_member(&[host.to_owned()], &cluster);
-        assert_eq!(["kv-0", "laptop-1", "kv-2"].map(member), [Some(NodeId(1)), None, None]);
+        assert_eq!(["127.0.0.1", "kv-0", "laptop-1"].map(member), [Some(NodeId(1)), None, None]);
         assert_eq!(member("203.0.113.9"), None);
     }
 }

@@ -29,10 +29,19 @@ impl Service {
     fn start(count: u64) -> Service {
         Service::start_with(count, Routes::new, |_| (), |_| ())
     }
+
+    fn start_with(
+        count: u64,
+        routes: fn() -> Routes<Inventory>,
+        of_replica: fn(&mut raft_rsm::Options),
+        of_server: impl Fn(&mut Options),
+    ) -> Service {
+        Service::of_machine(count, routes, of_replica, of_server)
+    }
 }
 
 impl<M: StateMachine + Default> Service<M> {
-    fn start_with(
+    fn of_machine(
         count: u64,
         routes: fn() -> Routes<M>,
         of_replica: fn(&mut raft_rsm::Options),

@@ -53,9 +53,11 @@ fn one_command_line_founds_grows_and_shrinks_a_cluster() {
     nodes.extend((3..5).map(|ordinal| start(ordinal, 5)));
     let grown = site.json(&mut operator(&format!("add --all --cluster {}", site.list(5))));
     assert_eq!(voters(&grown), [1, 2, 3, 4, 5]);
+    // The addresses have no names, so the ordinal of the pod would be a guess.
+    site.fails(&mut pod(4, 5, "leave --tls certs/operator"), 2, "use --id");
     for _ in 0..2 {
         assert_eq!(
-            voters(&site.json(&mut pod(4, 5, "leave --json --tls certs/operator"))),
+            voters(&site.json(&mut pod(4, 5, "leave --id 5 --json --tls certs/operator"))),
             [1, 2, 3, 4]
         );
     }
@@ -80,7 +82,7 @@ fn one_command_line_founds_grows_and_shrinks_a_cluster() {
     site.json(&mut site.raftctl(&restore));
     let _node = start(0, 1);
     assert_eq!(site.json(&mut client("query Total")), 5);
-    site.fails(&mut pod(0, 1, "leave --tls certs/operator"), 1, "voter");
+    site.fails(&mut pod(0, 1, "leave --id 1 --tls certs/operator"), 1, "voter");
 }
 
 #[test]

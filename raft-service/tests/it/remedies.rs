@@ -50,6 +50,10 @@ impl Cluster {
     fn returns(&self, options: &str) {
         let mut node = self.start(3, options);
         self.site.wait_for("node3.out", "ready");
+        if options == "--rejoin" {
+            self.site.wait_for("node3.out", "waits to be added");
+            self.run("add --id 3 --json");
+        }
         let line = format!("query Total --cluster {}", self.site.addresses[2]);
         assert_eq!(self.site.json(&mut self.site.service(&line)), 5);
         self.run("transfer --to 3 --json");

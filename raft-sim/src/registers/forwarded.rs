@@ -45,7 +45,7 @@ pub(super) async fn try_write(session: &mut Session<ReadsAndWrites>, write: &Wri
         1 if may_fail => open_session(&cluster, *random.choose(&nodes)).await,
         _ => Deduplication::None,
     };
-    let mut attempts = Attempts { cluster, nodes, random, known, outcomes: Vec::new() };
+    let mut attempts = Attempts { cluster, nodes, random, known, may_fail, outcomes: Vec::new() };
     let call = async {
         match attempts.run(write).await {
             Ok(written) => outcome(Ok((written, false))),
@@ -85,22 +85,29 @@ struct Attempts {
     nodes: Vec<NodeId>,
     random: Random,
     known: Deduplication,
+    may_fail: bool,
     /// The outcome of each attempt at a node that did not lead, as a name for the summary.
     outcomes: Vec<&'static str>,
 }
 
 impl Attempts {
-    /// Repeats the write while the node is busy, and if it is safe after an unknown outcome.
+    /// Repeats the write while the node is busy or departs, and if it is safe after an unknown outcome.
     async fn run(&mut self, write: &Write) -> Result<Written, ProposeError> {
         let ends_at = self.cluster.now() + RETRIES_WITHIN;
         let mut uncertain = None;
         loop {
-            let error = match self.attempt(write).await {
+            let node = *self.random.choose(&self.nodes);
+            let error = match self.attempt(node, write).await {
                 Ok(written) => return Ok(written),
                 Err(error) => error,
             };
             let is_known = !matches!(self.known, Deduplication::None);
-            let repeats = error == ProposeError::Busy || (is_known && error.may_take_effect());
+            let is_removed = self.cluster.status(node).is_some_and(|it| it.is_removed());
+            let departs = error == ProposeError::Stopped || is_removed;
+            let repeats = match error.may_take_effect() {
+                true => is_known,
+                false => error == ProposeError::Busy || (departs && !self.may_fail),
+            };
             if error.may_take_effect() {
                 uncertain = Some(error.clone());
             }
@@ -111,8 +118,7 @@ impl Attempts {
         }
     }
 
-    async fn attempt(&mut self, write: &Write) -> Result<Written, ProposeError> {
-        let node = *self.random.choose(&self.nodes);
+    async fn attempt(&mut self, node: NodeId, write: &Write) -> Result<Written, ProposeError> {
         let forwards = self.cluster.status(node).is_some_and(|it| it.role != Role::Leader);
         let result = self.cluster.forward(node, &self.known, write.clone()).await;
         let outcome = match (&result, &self.known) {

@@ -69,7 +69,10 @@ fn removed_node_ends_its_streams() {
     let mut stream = subscribe(&service.at(leader));
     stream.event().unwrap();
     let (client, removal) = (service.cluster.client(), raft_rsm::MembershipChange::Remove(leader));
-    service.cluster.wait_for("the removal", client.change_membership(&removal)).unwrap();
+    service
+        .cluster
+        .wait_for("the removal", client.change_membership(&removal, test_support::TIME_LIMIT))
+        .unwrap();
     ends_with(stream, "interrupted");
 }
 

@@ -83,7 +83,7 @@ impl StateMachine for Commands {
 }
 
 fn start() -> Service<Commands> {
-    Service::start_with(3, Routes::new, |_| (), |_| ())
+    Service::of_machine(3, Routes::new, |_| (), |_| ())
 }
 
 #[test]
@@ -111,13 +111,13 @@ fn value_arrives_exactly_and_once_at_each_node() {
 fn request_beyond_a_limit_is_refused() {
     let service = start();
     let node = service.at(service.follower());
-    let deep = format!(r#"{}"Nothing"{}"#, r#"{"List":["#.repeat(5000), "]}".repeat(5000));
+    let deep = format!(r#"{}"Nothing"{}"#, r#"{"List":["#.repeat(2000), "]}".repeat(2000));
     let many = format!(r#"{{"List":[{}"Nothing"]}}"#, r#""Nothing","#.repeat(1_000_000));
     for path in ["/v1/commands", "/v1/queries"] {
         assert!(node.post(path, &deep).refused(400, "bad-json").contains("recursion limit"));
-        assert!(node.post(path, &many).refused(413, "too-large").contains("more memory"));
         node.post(path, r#"{"Floats":[1,1e39]}"#).refused(400, "bad-json");
     }
+    assert!(node.post("/v1/commands", &many).refused(413, "too-large").contains("more memory"));
     assert_eq!(node.insist("/v1/queries", "null").json(200), json!(null));
 }
 

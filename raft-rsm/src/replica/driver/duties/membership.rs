@@ -73,7 +73,7 @@ impl Membership {
         let is_former = |it: &Member| {
             it.id == member.id
                 && it.address == member.address
-                && it.incarnation != member.incarnation
+                && it.incarnation.is_some_and(|known| Some(known) != member.incarnation)
         };
         if node.configuration().learners().iter().any(is_former)
             && node.joining_voters().eq([member.id])
