@@ -55,7 +55,8 @@ impl<const VERSION: usize> SqlMachine for Texts<VERSION> {
                 drop(REPORT.1.wait_while(step, |step| *step < 2));
                 Ok(before)
             }
-            None if line == "-- panic" => panic!("planted"),
+            // This skips the hook, whose backtrace can take longer than the deadline of a client.
+            None if line == "-- panic" => std::panic::resume_unwind(Box::new("planted")),
             None => rows(view, line),
         })
     }
