@@ -95,6 +95,7 @@ struct AppendArgs {
     #[arg(long, value_name = "N")]
     token: Option<Token>,
     /// The file; it is created if it does not exist
+    #[arg(value_parser = raft_service::parts::file_path())]
     file: PathBuf,
     /// The line to append
     text: String,

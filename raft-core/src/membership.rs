@@ -538,12 +538,12 @@ fn check_target(target: &Configuration) -> Result<(), ChangeError> {
         "the target must not be joint: name the final configuration"
     } else if target.voters().is_empty() {
         "there would be no voters"
+    } else if members.len() > Configuration::MEMBERS_MAX {
+        "there would be more than 128 members"
     } else if target.learners().iter().any(learns_and_votes) {
         "a node cannot be a voter and a learner"
     } else if target.voters().iter().filter(nobody).count() * 2 >= target.voters().len() {
         "too many voters have the reserved incarnation ffffffffffffffff"
-    } else if members.len() > Configuration::MEMBERS_MAX {
-        "there would be more than 128 members"
     } else if members.iter().any(|member| member.address.len() > Member::ADDRESS_BYTES_MAX) {
         "an address is longer than 512 bytes"
     } else {

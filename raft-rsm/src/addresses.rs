@@ -1,5 +1,6 @@
 //! The list of addresses with which a client finds its cluster.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
@@ -60,11 +61,12 @@ impl Addresses {
         addresses: impl IntoIterator<Item = impl Into<String>>,
     ) -> Result<Addresses, ParseAddressesError> {
         let mut plain = Vec::new();
+        let mut seen = BTreeSet::new();
         for address in addresses.into_iter().map(Into::into) {
             if let Err(problem) = check_any_address(&address) {
                 return Err(ParseAddressesError { part: address, problem });
             }
-            if !plain.contains(&address) {
+            if seen.insert(address.clone()) {
                 plain.push(address);
             }
         }
@@ -119,13 +121,14 @@ impl FromStr for Addresses {
         let parts: Vec<_> = text.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
         let has_ids = parts.first().ok_or_else(|| error(text, "the list is empty"))?.contains('=');
         let mut plain = Vec::new();
+        let mut seen = BTreeSet::new();
         for part in &parts {
             let address = part.split_once('=').map_or(*part, |(_, address)| address.trim());
             check_typed(address).map_err(|problem| error(part, problem))?;
             if part.contains('=') != has_ids {
                 return Err(error(part, "either all addresses have an id, or none"));
             }
-            if !has_ids && !plain.iter().any(|other| other == address) {
+            if !has_ids && seen.insert(address) {
                 plain.push(address.to_owned());
             }
         }

@@ -182,14 +182,11 @@ pub enum ClientError {
     #[error(transparent)]
     Snapshot(SnapshotError),
     /// *Maybe*: the client cannot read the answer, because the versions of client and node do not
-    /// match, or because the node runs another service.
+    /// match, or because the node runs another service. Or the node cannot send the result.
     ///
     /// If the versions of the client protocol differ, the node has not applied the command. In all
     /// other cases, it has usually applied the command.
-    #[error(
-        "the answer cannot be read{}: {reason}",
-        if reason.contains(call::CANNOT_SEND) { "" } else { OTHER_SERVICE }
-    )]
+    #[error("the answer cannot be read: {reason}")]
     Unreadable {
         /// Why the answer cannot be read.
         reason: String,

@@ -457,7 +457,7 @@ pub enum StopReason {
     },
     /// The runtime dropped the node or one of its tasks. The runtime is shutting down or cannot
     /// start threads, or the code of the node panicked.
-    #[error("the runtime dropped the node")]
+    #[error("the runtime dropped the node, or a task of the node has panicked")]
     Dropped,
     /// The node found a bug in this crate.
     #[error("internal error: {problem}")]

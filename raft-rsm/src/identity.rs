@@ -2,8 +2,8 @@
 
 mod deserialize;
 
-use std::collections::BTreeMap;
 use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::str::FromStr;
@@ -147,9 +147,10 @@ impl Cluster {
     ) -> Result<Cluster, ParseClusterError> {
         let error = |part, problem| ParseClusterError { text: None, part, problem };
         let mut cluster = Cluster::of([]);
+        let mut seen = BTreeSet::new();
         for (id, address) in members {
             let address = address.into();
-            let added = cluster.add(id, &address, check_any_address);
+            let added = cluster.add(id, &address, check_any_address, &mut seen);
             added.map_err(|problem| error(format!("{id}={address}"), problem))?;
         }
         if cluster.addresses.is_empty() {
@@ -163,12 +164,13 @@ impl Cluster {
         id: NodeId,
         address: &str,
         check: fn(&str) -> Result<(), &'static str>,
+        seen: &mut BTreeSet<String>,
     ) -> Result<(), &'static str> {
         if id.0 == 0 {
             return Err("the id must be at least 1");
         }
         check(address)?;
-        if self.addresses.values().any(|other| other == address) {
+        if !seen.insert(address.to_owned()) {
             return Err("the address is given twice");
         }
         match self.addresses.insert(id, address.to_owned()) {
@@ -239,6 +241,7 @@ impl FromStr for Cluster {
 
     fn from_str(text: &str) -> Result<Cluster, ParseClusterError> {
         let mut cluster = Cluster::of([]);
+        let mut seen = BTreeSet::new();
         for part in text.split(',') {
             let part = part.trim();
             let error = |problem| ParseClusterError {
@@ -248,7 +251,7 @@ impl FromStr for Cluster {
             };
             let (id, address) = part.split_once('=').ok_or_else(|| error("'=' is missing"))?;
             let id = id.trim().parse().map_err(|_| error("the id is not a number"))?;
-            cluster.add(NodeId(id), address.trim(), check_address).map_err(error)?;
+            cluster.add(NodeId(id), address.trim(), check_address, &mut seen).map_err(error)?;
         }
         Ok(cluster)
     }

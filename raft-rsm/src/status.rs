@@ -121,6 +121,9 @@ pub struct Status {
     #[serde(skip)]
     #[doc(alias = "unreachable")]
     pub silent: Vec<NodeId>,
+    /// Whether the node has seen the commit of its removal.
+    #[serde(skip)]
+    pub(crate) knows_removal: bool,
 }
 
 /// The leader's view of one other member, a voter or a learner: see [`crate::Raft::followers`].
@@ -180,8 +183,8 @@ pub struct TlsStatus {
 
 impl Status {
     /// Returns whether the cluster has removed this node, as far as the node's log shows: the node
-    /// hears no leader, and the latest configuration has voters but lacks this incarnation of the
-    /// node.
+    /// hears no leader or knows that its removal is committed, and the latest configuration has voters but
+    /// lacks this incarnation of the node.
     ///
     /// This is also true for a new node that has lost the leader before it has received the entry
     /// that adds it.
@@ -189,7 +192,7 @@ impl Status {
     pub fn is_removed(&self) -> bool {
         let has_voters = !self.configuration.voters().is_empty();
         has_voters
-            && self.leader.is_none()
+            && (self.leader.is_none() || self.knows_removal)
             && self.lost.is_none()
             && !has_member(&self.configuration, self.id, self.incarnation)
     }

@@ -78,10 +78,10 @@ fn refuse_dash(command: &Command, matches: &ArgMatches) -> Result<(), clap::Erro
         let is_directory = names.any(|name| ["DIR", "DIR|URL", "FOLDER"].contains(&name.as_str()));
         let mut values = matches.try_get_raw(arg.get_id().as_str()).into_iter().flatten().flatten();
         if is_directory && values.any(|value| value == "-") {
+            let name = arg.get_long().map_or("the argument".to_owned(), |long| format!("--{long}"));
             let problem = format!(
-                "--{} takes a directory, so `-` cannot mean a standard stream; for a pipe, use tar with a \
-                 directory; for a directory with this name, write ./-",
-                arg.get_long().unwrap_or(arg.get_id().as_str())
+                "{name} takes a directory, so `-` cannot mean a standard stream; for a pipe, use tar with a \
+                 directory; for a directory with this name, write ./-"
             );
             return Err(clap::Error::raw(ErrorKind::ValueValidation, problem));
         }

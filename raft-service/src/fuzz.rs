@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::json::{JsonError, Parsed, parse};
+use crate::json::{JsonError, Parsed, parse, write};
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Command {
@@ -35,10 +35,11 @@ pub fn json(input: &[u8]) {
     match parse::<Command>(input) {
         Ok(Parsed { value: command, .. }) => {
             assert_eq!(plain().unwrap(), command);
-            let again = parse::<Command>(&serde_json::to_vec(&command).unwrap()).unwrap();
+            let again = parse::<Command>(write(&command).unwrap().as_bytes()).unwrap();
             assert_eq!((again.value, again.dropped), (command, None));
         }
         Err(JsonError::Invalid(_)) => assert!(plain().is_err()),
+        Err(JsonError::RepeatedKey(_)) => assert!(plain().is_ok()),
         Err(JsonError::Exceeded(_) | JsonError::UnknownFields(_)) => {}
         Err(error @ JsonError::Panicked) => panic!("{error}"),
     }

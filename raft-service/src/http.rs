@@ -32,12 +32,13 @@
 //!   `#[serde(default)]`. Otherwise the JSON of earlier clients is refused.
 //! - A field with an unknown name is ignored and logged, unless its type has
 //!   `#[serde(deny_unknown_fields)]`, or the program calls [`crate::refuse_unknown_fields`].
-//! - A result with a map whose keys are not strings or numbers gives the error `not-json`. A float
-//!   that is not finite becomes `null`.
+//! - A result with a map whose keys are not strings or numbers gives the error `not-json`. So
+//!   does one with `Some(None)`, or with a float that is not finite.
 
 // | file | content |
 // |---|---|
 // | `server`, `limits` | binds the port, starts and stops the server; its fixed limits |
+// | `listener` | the port, which follows the address of its host name |
 // | `connections` | accepts connections, and limits their number and idle time |
 // | `slow_client` | a socket that fails if the client reads too slowly |
 // | `lingering` | closes a connection so that the client can still read an early response |
@@ -77,6 +78,7 @@ pub mod json;
 #[doc(hidden)]
 pub mod limits;
 mod lingering;
+mod listener;
 mod machine;
 #[doc(hidden)]
 pub mod memory_budget;

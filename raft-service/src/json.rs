@@ -1,9 +1,14 @@
-//! Parses the JSON of a request, for HTTP and for the command line.
+//! Parses the JSON of a request and writes that of a result, for HTTP and for the command line. A value arrives
+//! as it was sent, or is refused.
+
+mod false_nulls;
+mod repeated_keys;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raft_rsm::{Budget, Exceeded, Quoted};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// JSON is longer than the same value in postcard. Its length raises the limit on memory by at most this much.
@@ -26,6 +31,8 @@ pub fn refuse_unknown_fields() {
 pub(crate) enum JsonError {
     #[error(transparent)]
     Invalid(serde_json::Error),
+    #[error(transparent)]
+    RepeatedKey(serde_json::Error),
     #[error(transparent)]
     Exceeded(Exceeded),
     #[error("these fields are unknown: {0}")]
@@ -54,8 +61,20 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<Parsed<T>, JsonE
     if let Some(limit) = budget.exceeded() {
         return Err(JsonError::Exceeded(limit));
     }
-    let (value, bytes) = (read.map_err(JsonError::Invalid)?, budget.used_bytes());
+    let value = read.map_err(JsonError::Invalid)?;
+    if budget.has_map() {
+        repeated_keys::check(text).map_err(JsonError::RepeatedKey)?;
+    }
+    let bytes = budget.used_bytes();
     Ok(Parsed { value, bytes, dropped: dropped(&budget.into_ignored())? })
+}
+
+pub(crate) fn write(value: &impl Serialize) -> serde_json::Result<String> {
+    let text = serde_json::to_string(value)?;
+    if text.contains("null") {
+        false_nulls::check(value)?;
+    }
+    Ok(text)
 }
 
 fn dropped(unknown: &[String]) -> Result<Option<String>, JsonError> {
@@ -97,6 +116,28 @@ mod tests {
             parse::<Vec<Command>>(br#"[{"Delete": {"verison": 7}}]"#).unwrap();
         assert_eq!(commands, [Command::Delete { version: None }]);
         assert!(dropped.unwrap().contains("verison"));
+    }
+
+    #[test]
+    fn repeated_key_of_a_map_is_refused() {
+        type Maps = Vec<std::collections::HashMap<String, u128>>;
+        let long = u128::MAX;
+        assert!(
+            parse::<Maps>(format!(r#"[{{"a": 1, "b": {long}}}, {{"a": 1}}]"#).as_bytes()).is_ok()
+        );
+        let error = parse::<Maps>(br#"[{}, {"a": 1, "b": 2, "\u0061": 3}]"#).unwrap_err();
+        assert!(error.to_string().contains("twice"), "{error}");
+    }
+
+    #[test]
+    fn only_a_true_null_is_written() {
+        assert_eq!(
+            write(&(None::<f64>, Some(Some(0.5)), Some([None::<u8>]))).unwrap(),
+            "[null,0.5,[null]]"
+        );
+        assert!(write(&vec![(1, Ok::<_, ()>(f64::NAN))]).is_err());
+        assert!(write(&std::collections::BTreeMap::from([("a", f32::INFINITY)])).is_err());
+        assert!(write(&Some(None::<u8>)).is_err());
     }
 
     #[test]

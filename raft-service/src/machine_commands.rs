@@ -140,6 +140,6 @@ fn with_quotes(json: &[u8]) -> Vec<u8> {
 }
 
 fn to_json(value: &impl Serialize, what: &str) -> Result<String, Failure> {
-    serde_json::to_string(value)
+    crate::json::write(value)
         .map_err(|error| Failure::environment(format!("{what} has no form in JSON: {error}")))
 }

@@ -167,3 +167,18 @@ fn automatic_node_waits_until_its_own_name_is_known() {
         run(&["put", "--cluster", members, "key", "value"]).ok();
     }
 }
+
+#[test]
+fn node_listens_on_the_new_address_of_its_name() {
+    if !is_in_own_network("node_listens_on_the_new_address_of_its_name", "10.0.0.2 alpha\n", "") {
+        return;
+    }
+    let _node = start("1=alpha:7101", &[1], &["--http", "alpha:8101"]);
+    Ran::of(Command::new("ip").args(["address", "add", "10.0.0.9/32", "dev", "lo"])).ok();
+    std::fs::write(hosts_file(), "10.0.0.9 alpha\n").unwrap();
+    for port in [7101, 8101] {
+        eventually("the new address", || TcpStream::connect(("10.0.0.9", port)).ok());
+    }
+    run(&["put", "--cluster", "1=alpha:7101", "key", "value"]).ok();
+    get("10.0.0.9:8101", "/readyz").is(200);
+}

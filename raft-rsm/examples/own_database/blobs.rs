@@ -106,6 +106,10 @@ impl Database<u64, Answer> for Blobs {
         })
     }
 
+    fn marks_failures(&self) -> bool {
+        true
+    }
+
     fn reader(&self) -> Option<Reader<u64, Answer>> {
         let database = Arc::clone(&self.0.as_ref()?.1);
         let read = move |number| answer(&database.begin_read()?.open_table(BLOBS)?, number);
@@ -133,9 +137,11 @@ fn answer(blobs: &impl ReadableTable<u64, &'static str>, number: u64) -> Result<
     Ok((blobs.len()?, blobs.get(number)?.map(|blob| blob.value().to_owned())))
 }
 
-/// An error of this node's disk must not become a response. The panic stops only this node.
+/// An error of this node's disk must not become a response. A panic with an `io::Error` stops only this node.
 fn or_stop<T>(work: impl FnOnce() -> Result<T, Error>) -> T {
-    work().unwrap_or_else(|error| panic!("the database has failed: {error}"))
+    work().unwrap_or_else(|error| {
+        std::panic::panic_any(io::Error::other(format!("the database has failed: {error}")))
+    })
 }
 
 /// The kind `InvalidData` makes the node rebuild the database. Any other error stops it.

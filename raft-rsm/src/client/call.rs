@@ -7,7 +7,7 @@ use raft_core::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::ClientError;
+use super::{ClientError, OTHER_SERVICE};
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
 use crate::error::{DISK_FULL, ProposeError, SnapshotError};
 use crate::transport::request::call_any_release;
@@ -17,9 +17,6 @@ use crate::{Quoted, StateMachine};
 
 /// The reason of a [`ClientError::Refused`] contains this text if the node cannot decode a command or query.
 pub(super) const CANNOT_READ: &str = "cannot read this request";
-
-/// The reason of a [`ClientError::Unreadable`] contains this text if the node has sent no result.
-pub(super) const CANNOT_SEND: &str = "has carried out the request, but cannot send the result";
 
 /// The reason of a [`ClientError::Unavailable`] contains this text if the node has reached a limit.
 pub(super) const IS_BUSY: &str = "is busy";
@@ -131,7 +128,7 @@ fn classify(node: NodeId, result: Result<Bytes, CallError>) -> Outcome {
     match protocol::decode_response(&answer) {
         Ok(Ok(_)) => Outcome::Answered(answer),
         Ok(Err(failure)) => failed(node, failure),
-        Err(error) => Outcome::Fatal(ClientError::Unreadable { reason: error.to_string() }),
+        Err(error) => Outcome::Fatal(unreadable(&error)),
     }
 }
 
@@ -201,7 +198,9 @@ fn failed(node: NodeId, failure: Failure) -> Outcome {
         }),
         Failure::NameTaken => Outcome::Fatal(ClientError::NameTaken),
         Failure::NoResponse { problem } => Outcome::Fatal(ClientError::Unreadable {
-            reason: format!("node {node} {CANNOT_SEND}: {problem}"),
+            reason: format!(
+                "node {node} has carried out the request, but cannot send the result: {problem}"
+            ),
         }),
         Failure::OtherService { own, wanted } => Outcome::Fatal(refused(format!(
             "the cluster runs another service: node {node} runs {}, and this client is for {}; \
@@ -233,10 +232,14 @@ pub(super) fn encode_for<M: StateMachine>(
     protocol::encode_service_request(service, kind, M::version(), body).map_err(refused)
 }
 
+fn unreadable(error: &ProtocolError) -> ClientError {
+    ClientError::Unreadable { reason: format!("{error}{OTHER_SERVICE}") }
+}
+
 pub(super) fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, ClientError> {
     let value = protocol::decode_response(answer).and_then(|answer| match answer {
         Ok((version, body)) => protocol::read_answer(version, body),
         Err(failure) => Err(ProtocolError::Body(format!("it is an error: {failure:?}"))),
     });
-    value.map_err(|error| ClientError::Unreadable { reason: error.to_string() })
+    value.map_err(|error| unreadable(&error))
 }

@@ -10,7 +10,9 @@
 //! | `round.rs` | one round of questions to the other nodes |
 //! | `decision.rs` | the rules that decide from the answers of a round |
 //! | `rejoin.rs` | asks the leader to put the node in the place of its former incarnation |
+//! | `claims.rs` | makes a sole founder unready while another cluster has it as a member |
 
+mod claims;
 mod decision;
 mod empty;
 mod rejoin;

@@ -65,7 +65,7 @@ pub(crate) fn other_nodes(
     others.retain(|node| *node != own.node);
     Some(others).filter(|others| !others.is_empty()).ok_or(
         "no other node is known that could replace the data; list the other members, or restore \
-         a backup, or recover a new cluster from this directory and accept the loss",
+         a backup, or recover a new cluster from this directory and accept the loss, unless it has lost a database",
     )
 }
 

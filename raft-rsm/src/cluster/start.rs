@@ -165,8 +165,9 @@ impl Start {
         if self.begin.is_some() || has_waited_for_room {
             raft.set_waits_for(None);
         }
-        if self.begin.is_none() {
-            automatic.keep_place(raft, identity);
+        match self.begin {
+            None => automatic.keep_place(raft, identity),
+            Some(_) => automatic.watch_claims(raft, identity),
         }
         Ok(())
     }

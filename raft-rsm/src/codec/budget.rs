@@ -6,12 +6,15 @@
 //! [`Budget::limit`] wraps a deserializer, and with it each visitor and each accessor that passes between the
 //! format and the type.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::fmt;
+use std::sync::{Mutex, MutexGuard};
 
 use serde::de::{
     DeserializeSeed, Deserializer, EnumAccess, Error, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
+
+use crate::sync::lock;
 
 const MIB: usize = 1024 * 1024;
 
@@ -24,6 +27,11 @@ const STACK_BYTES_MAX: usize = MIB;
 
 /// A decoded request may have this much memory beyond its own length.
 const VALUE_BYTES_MAX: usize = 32 * MIB;
+
+/// Values with more memory are decoded one at a time. Otherwise each thread of the process could take
+/// [`VALUE_BYTES_MAX`] for a short request.
+const LARGE_BYTES: usize = MIB;
+static TURN: Mutex<()> = Mutex::new(());
 
 /// The least size of an allocation.
 const ALLOCATION_BYTES: usize = 16;
@@ -55,13 +63,15 @@ pub enum Exceeded {
     Memory(usize),
 }
 
-/// The limits for decoding one value.
+/// The limits for decoding one value. A thread must drop one budget before it uses the next.
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,
     /// An estimate of the value's memory so far. Texts count only with their allocation, because their bytes
     /// are as long as in the input.
     bytes: Cell<usize>,
+    /// The lock of [`TURN`], once the value is large.
+    turn: OnceCell<MutexGuard<'static, ()>>,
     depth: Cell<usize>,
     /// The size of the field or item that is being decoded. A larger value in it must be in a box.
     place_bytes: Cell<usize>,
@@ -70,6 +80,7 @@ pub struct Budget {
     /// The name of the latest field, in a format that has names.
     field: RefCell<String>,
     ignored: RefCell<Vec<String>>,
+    has_map: Cell<bool>,
 }
 
 impl Budget {
@@ -88,12 +99,14 @@ impl Budget {
         Budget {
             bytes_max,
             bytes: Cell::new(0),
+            turn: OnceCell::new(),
             depth: Cell::new(0),
             place_bytes: Cell::new(usize::MAX),
             stack_start: stack_position(),
             exceeded: Cell::new(None),
             field: RefCell::default(),
             ignored: RefCell::default(),
+            has_map: Cell::new(false),
         }
     }
 
@@ -115,6 +128,12 @@ impl Budget {
     #[must_use]
     pub fn used_bytes(&self) -> usize {
         self.bytes.get()
+    }
+
+    /// Returns whether the input has a map with several entries, whose keys may repeat.
+    #[must_use]
+    pub fn has_map(&self) -> bool {
+        self.has_map.get()
     }
 
     /// Returns the names of the first fields that the type has skipped, because it does not know them.
@@ -153,6 +172,10 @@ impl Budget {
     #[inline]
     fn take<E: Error>(&self, bytes: usize) -> Result<(), E> {
         self.bytes.set(self.bytes.get().saturating_add(bytes));
+        if self.bytes.get() <= LARGE_BYTES {
+            return Ok(());
+        }
+        self.turn.get_or_init(|| lock(&TURN));
         match self.bytes.get() > self.bytes_max {
             true => Err(self.fail(Exceeded::Memory(self.bytes_max))),
             false => Ok(()),
@@ -399,6 +422,9 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<'_, A> {
     #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
         let items = self.next_item();
+        if items == Items::Collected {
+            self.budget.has_map.set(true);
+        }
         self.inner.next_value_seed(self.budget.wrap(seed, items))
     }
 
@@ -498,7 +524,7 @@ mod tests {
     #[test]
     fn items_without_a_size_are_counted() {
         let endless = postcard::to_stdvec(&u32::MAX).unwrap();
-        let error = decode_limited::<Vec<()>>(1, &endless, &Budget::new(1000)).unwrap_err();
-        assert_eq!(error, PayloadError::Exceeded(Exceeded::Memory(1000)));
+        let error = decode_limited::<Vec<()>>(1, &endless, &Budget::new(2 * MIB)).unwrap_err();
+        assert_eq!(error, PayloadError::Exceeded(Exceeded::Memory(2 * MIB)));
     }
 }

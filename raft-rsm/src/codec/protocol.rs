@@ -536,6 +536,12 @@ pub(crate) fn read<T: DeserializeOwned>(version: u32, body: &[u8]) -> Result<T, 
     decode_body(version, body).map_err(|error| ProtocolError::Body(error.to_string()))
 }
 
+/// Like [`read`], within the limits for requests.
+pub(crate) fn read_request<T: DeserializeOwned>(body: &[u8]) -> Result<T, ProtocolError> {
+    let value = decode_limited(FIRST, body, &Budget::for_request(body.len()));
+    value.map_err(|error| ProtocolError::Body(error.to_string()))
+}
+
 /// Decodes the value at the front of a body. Returns the value and the remaining bytes.
 pub(crate) fn read_first<'b, T: Deserialize<'b>>(
     body: &'b [u8],

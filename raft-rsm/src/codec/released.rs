@@ -250,6 +250,7 @@ fn status() -> Status {
         library_version: 0,
         library_version_known: 0,
         silent: Vec::new(),
+        knows_removal: false,
         waits_for: None,
         catching_up: Vec::new(),
         priority: 0,

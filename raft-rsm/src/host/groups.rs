@@ -13,6 +13,7 @@ use super::protocol::{Answer, Change, Outcome, Reservation};
 use super::record::{Record, Stored};
 use super::replica::{Parts, Replica};
 use super::{GroupError, GroupId, GroupStatus, hash};
+use crate::panics::catch;
 use crate::replica::raft::start::check_options;
 use crate::runtime::{blocking, within};
 use crate::storage::export::EXPORT;
@@ -254,7 +255,8 @@ impl Groups {
             }
             Err(_) => {
                 let packet_bytes_max = self.parts.routes.transport.packet_bytes_max();
-                check_options(&(self.parts.options)(group), packet_bytes_max)
+                let options = catch("the function for the options", || (self.parts.options)(group));
+                check_options(&options.map_err(GroupError::Refused)?, packet_bytes_max)
                     .map(|()| None)
                     .map_err(|error| {
                         GroupError::Refused(format!(

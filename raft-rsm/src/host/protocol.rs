@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{GroupError, GroupId, GroupStatus, HostStatus};
+use crate::codec::budget::Budget;
 
 /// Takes the place of the protocol version in the messages of single nodes.
 const MARK: u8 = b'H';
@@ -102,6 +103,7 @@ pub(super) fn encode(message: &impl Serialize, rest: &[u8]) -> Bytes {
 
 /// Returns a message and the bytes after it, or `None` if `bytes` is no message of this protocol.
 pub(super) fn decode<T: DeserializeOwned>(bytes: &Bytes) -> Option<(T, Bytes)> {
-    let (message, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[MARK])?).ok()?;
-    Some((message, bytes.slice_ref(rest)))
+    let mut postcard = postcard::Deserializer::from_bytes(bytes.strip_prefix(&[MARK])?);
+    let message = T::deserialize(Budget::for_request(bytes.len()).limit(&mut postcard)).ok()?;
+    Some((message, bytes.slice_ref(postcard.finalize().ok()?)))
 }

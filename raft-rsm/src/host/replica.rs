@@ -2,6 +2,7 @@
 
 use std::any::{Any, type_name};
 use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use super::record::Stored;
 use super::routes::Routes;
 use super::{GroupError, GroupId, GroupStatus, Probe, hash};
 use crate::cluster::restart::{await_source, other_nodes};
+use crate::panics::describe;
 use crate::replica::raft::database::last_in;
 use crate::runtime::{blocking, within};
 use crate::storage::StorageError;
@@ -244,9 +246,11 @@ async fn start<M: StateMachine>(
             return;
         };
         // The future is large, and all replicas of a starting host wait in this task.
-        match launch(Arc::clone(&make), &parts, &replica, permit.ok()).boxed().await {
-            Ok(raft) => break raft,
-            Err(problem) => replica.cannot_start(problem),
+        let launched = launch(Arc::clone(&make), &parts, &replica, permit.ok()).boxed();
+        match AssertUnwindSafe(launched).catch_unwind().await {
+            Ok(Ok(raft)) => break raft,
+            Ok(Err(problem)) => replica.cannot_start(problem),
+            Err(panic) => replica.cannot_start(describe("its machine", &panic)),
         }
         if within(&**parts.lane(group), START_AGAIN, stop()).await.is_some() {
             return;

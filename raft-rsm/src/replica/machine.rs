@@ -234,7 +234,8 @@ impl<M: StateMachine> Machine for M {
     }
 
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>> {
-        self.database().ok_or(io::ErrorKind::Unsupported)?.open(folder)
+        let database = self.database().ok_or(io::ErrorKind::Unsupported)?;
+        catch("`Database::open`", || database.open(folder)).map_err(io::Error::other)?
     }
 
     fn commit(&mut self, addition: &[u8]) -> io::Result<()> {
@@ -336,11 +337,15 @@ impl<M: StateMachine> MachineGate<M> {
             return Err(ProtocolError::TooNew { own }.into());
         }
         let decode = || decode_limited(versions.body, body, budget);
-        catch(DECODING, decode).map_err(Objection::Panicked)?.map_err(|error| match error {
-            PayloadError::Exceeded(limit) => Objection::NotAdmitted(limit.to_string()),
-            // A command or query that a newer version has added is an unknown variant here.
-            _ if versions.client > own => ProtocolError::TooNew { own }.into(),
-            error => ProtocolError::Body(error.to_string()).into(),
+        catch(DECODING, decode).map_err(Objection::Panicked)?.map_err(|error| {
+            if let PayloadError::Exceeded(limit) = error {
+                Objection::NotAdmitted(limit.to_string())
+            } else if versions.client > own {
+                // A command or query that a newer version has added is an unknown variant here.
+                ProtocolError::TooNew { own }.into()
+            } else {
+                ProtocolError::Body(error.to_string()).into()
+            }
         })
     }
 }

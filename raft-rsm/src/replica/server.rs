@@ -124,7 +124,7 @@ impl Server {
                 )?
             }
             Kind::Change => {
-                let change = protocol::read::<MembershipChange>(FIRST, body)?;
+                let change = protocol::read_request::<MembershipChange>(body)?;
                 Request::Change { change, respond: Responder::remote(reply.take()) }
             }
             Kind::Rejoin => {
@@ -141,7 +141,7 @@ impl Server {
             }
             Kind::Snapshot => Request::Snapshot(Responder::remote(reply.take())),
             Kind::Backup => {
-                self.backups.serve(protocol::read(FIRST, body)?, reply.take(), &self.handle);
+                self.backups.serve(protocol::read_request(body)?, reply.take(), &self.handle);
                 return Ok(());
             }
             Kind::Status => {

@@ -7,7 +7,8 @@ use crate::error::with_causes;
 
 /// The remedy if the directory no longer shows what the node has voted for or acknowledged.
 pub(super) const JOIN_AGAIN: &str = "replace the data directory by an empty one, and let the node \
-    join again (`Begin::Join`); if no other node has the data, restore a backup";
+    join again (`Begin::Join`); if the other nodes lack a majority, recover the cluster from one of them; if no other \
+    node has the data, restore a backup";
 
 /// The remedy for damage that a running node finds.
 const RESTART: &str = "restart the node (`Begin::Again`), which repairs the damage or says what \

@@ -188,13 +188,22 @@ impl DataDir {
 
     /// Opens the data directory of any node, even if its recovery was interrupted.
     pub(super) fn open_any(fs: &dyn FileSystem, path: &Path) -> Result<DataDir, StorageError> {
+        DataDir::open_or_advise(fs, path, JOIN_AGAIN)
+    }
+
+    /// `advice` is the remedy for a damaged identity.
+    pub(super) fn open_or_advise(
+        fs: &dyn FileSystem,
+        path: &Path,
+        advice: &str,
+    ) -> Result<DataDir, StorageError> {
         let names = empty_if_missing(fs.list(path)).map_err(StorageError::io("open", path))?;
         if !names.iter().any(|name| name == IDENTITY) {
             return Err(without_identity(path, &names));
         }
         let lock = take_lock(fs, path)?;
-        let owner = read_identity(fs, &path.join(IDENTITY))
-            .map_err(|error| error.with_advice(JOIN_AGAIN))?;
+        let owner =
+            read_identity(fs, &path.join(IDENTITY)).map_err(|error| error.with_advice(advice))?;
         // The process that wrote the identity may have been killed before the file's name was
         // durable.
         fs.sync_dir(path).map_err(unusable("sync", path))?;

@@ -46,7 +46,7 @@ use self::record::{BYTES_MAX, Change, Sections};
 use self::replay::Replay;
 use self::segments::Segments;
 use self::writer::{Request, Writer};
-use super::data_dir::{DataDir, IDENTITY, LOG, Owner, is_clutter};
+use super::data_dir::{DataDir, IDENTITY, LOG, Owner, check_belongs, is_clutter};
 use super::log_state::LogState;
 use super::wal::SyncMarker;
 use super::{Env, StorageError, file, reserve};
@@ -118,10 +118,16 @@ struct Lease {
 impl SharedLog {
     /// Opens or creates the log. The directory of `env` is that of the host. This function blocks.
     pub(crate) fn open(env: &Env) -> Result<Arc<SharedLog>, StorageError> {
-        let (host, mut env) = (&env.options.dir, env.clone());
-        env.options.dir = host.join(SHARED);
+        let host = &env.options;
+        let mut env = env.clone();
+        env.options.dir = host.dir.join(SHARED);
         env.options.segment_bytes = env.options.segment_bytes.clamp(1, BYTES_MAX as u64);
-        let dir = Arc::new(if is_new(host, &env)? { create(&env)? } else { DataDir::open(&env)? });
+        let dir = Arc::new(match is_new(&host.dir, &env)? {
+            true => create(&env)?,
+            false => DataDir::open_or_advise(&*env.fs, &env.options.dir, DISK_IS_LOST)?,
+        });
+        // Its remedies concern the whole directory of the host.
+        check_belongs(dir.owner.identity, host)?;
         let (identity, folder) = (dir.owner.identity, dir.path.join(LOG));
         let read = || {
             let marker = SyncMarker::read(&*env.fs, &folder, identity.incarnation)?;

@@ -3,5 +3,7 @@
 mod departures;
 mod library_version;
 mod panics;
+mod second_wipe;
 mod site;
+mod stops;
 mod values;

@@ -39,8 +39,9 @@ impl File {
         if read as u64 > FILE_BYTES_MAX {
             return Err(format!("{name} has more than {FILE_BYTES_MAX} bytes; check --config"));
         }
+        let line_ends = Vec::from_iter(text.match_indices('\n').map(|(offset, _)| offset));
         let place = |offset: usize| {
-            let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
+            let line = line_ends.partition_point(|end| *end < offset) + 1;
             format!("{name}, line {line}")
         };
         let table = DeTable::parse(&text).map_err(|error| {

@@ -23,7 +23,14 @@ const CONFIG_VARIABLE: &str = "RAFT_CONFIG";
 pub(super) const COMMON: [&str; 4] = ["cluster", "cluster-id", "tls", "timeout"];
 
 /// The options of other commands that have the same meaning as in `node`.
-const AS_IN_NODE: [(&str, &str); 2] = [("leave", "id"), ("inspect", "data")];
+const AS_IN_NODE: [(&str, &str); 6] = [
+    ("leave", "id"),
+    ("leave", "advertise"),
+    ("leave", "listen"),
+    ("leave", "cluster"),
+    ("leave", "cluster-id"),
+    ("inspect", "data"),
+];
 
 /// The options that confirm a single act. A variable or a file would repeat the act at each run.
 pub(super) const ONLY_FLAGS: [&str; 6] = ["init", "join", "rejoin", "yes", "force", "accept-loss"];

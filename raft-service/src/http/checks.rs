@@ -1,7 +1,7 @@
 //! The checks that every request passes.
 
 use std::convert::Infallible;
-use std::panic::AssertUnwindSafe;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -88,7 +88,10 @@ pub(super) fn checked<F: Future<Output = Response> + Unpin>(
         .port
         .admit(&peer, &request, rule, is_browser)
         .map(|principal| Context::new(Arc::clone(node), peer, principal, request.headers()))
-        .map(|context| (handle(Arc::clone(&context), request), context));
+        .and_then(|context| {
+            let response = catch_unwind(AssertUnwindSafe(|| handle(Arc::clone(&context), request)));
+            Ok((response.map_err(|_| HttpError::panicked("the handler"))?, context))
+        });
     let mut handling = handling.map_err(Box::new);
     async move {
         let response = match &mut handling {

@@ -13,7 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use raft_rsm::transport::{ConnectionBudget, Counted};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 
@@ -24,6 +24,7 @@ use super::guard::{Guard, Peer, Stream};
 use super::held::Held;
 use super::limits::{HEAD_BYTES_MAX, HEAD_TIMEOUT, HEADERS_MAX, STOP_TIMEOUT};
 use super::lingering::{Arrival, linger};
+use super::listener::Listener;
 
 /// The pause after a failed accept. If the process has run out of file descriptors, an immediate
 /// retry would fail again.
@@ -116,7 +117,7 @@ impl Connections {
     /// Accepts and serves connections until the server stops.
     pub(super) async fn accept(
         self: Arc<Connections>,
-        listener: TcpListener,
+        mut listener: Listener,
         dispatcher: Dispatcher,
         mut stopping: watch::Receiver<bool>,
     ) {
@@ -130,7 +131,7 @@ impl Connections {
                 _ = stopping.changed() => return,
                 accepted = listener.accept() => accepted,
             };
-            let Ok((stream, _)) = accepted else {
+            let Ok(stream) = accepted else {
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             };

@@ -2,25 +2,30 @@
 //!
 //! The large futures of rare cases are boxed, because they would enlarge the future of each request.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Extensions, HeaderMap, StatusCode};
 use futures::StreamExt;
 use raft_rsm::{Principal, ProposeError, QueryError, Status};
+use serde::de::DeserializeOwned;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::HttpError;
 use super::guard::Peer;
-use super::memory_budget::Budget;
+use super::memory_budget::{Budget, Reservation};
 use super::server::Node;
-use super::{body, head};
+use super::{body, head, json};
 
 /// How long a command waits at a node that knows no leader. The time covers most elections. After it,
 /// the node may be cut off, and the client should try another one.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// A decoded value up to this size does not count against the memory budget. The limit on connections bounds the
+/// memory of such values.
+const UNCOUNTED_BYTES_MAX: usize = 64 * 1024;
 
 /// A request that has passed the checks of the server.
 pub struct Context {
@@ -32,6 +37,8 @@ pub struct Context {
     /// Whether a command of this request has taken effect or may take effect. All later errors of the
     /// request must say so.
     may_take_effect: AtomicBool,
+    /// The share of the memory budget that the decoded body holds, if it is large.
+    decoded: OnceLock<Reservation>,
 }
 
 impl Context {
@@ -43,7 +50,14 @@ impl Context {
     ) -> Arc<Context> {
         let idempotency_key = head::idempotency_key(headers).map(|key| key.map(<[u8]>::to_vec));
         let may_take_effect = AtomicBool::new(false);
-        Arc::new(Context { node, peer, principal, idempotency_key, may_take_effect })
+        Arc::new(Context {
+            node,
+            peer,
+            principal,
+            idempotency_key,
+            may_take_effect,
+            decoded: OnceLock::new(),
+        })
     }
 
     pub(super) fn of(extensions: &Extensions) -> Result<Arc<Context>, HttpError> {
@@ -60,6 +74,16 @@ impl Context {
         bytes_max: usize,
     ) -> Result<body::Read, HttpError> {
         body::read(&self.node.bodies, headers, body, bytes_max).await
+    }
+
+    /// Parses the JSON of the request. A large value counts against the memory budget until the request ends.
+    pub(super) fn parse<T: DeserializeOwned>(&self, text: &[u8]) -> Result<T, HttpError> {
+        let (value, bytes) = json::parse_with_size(text)?;
+        if bytes > UNCOUNTED_BYTES_MAX {
+            let reservation = self.node.bodies.take(bytes)?;
+            self.decoded.get_or_init(|| reservation);
+        }
+        Ok(value)
     }
 
     /// Returns the memory budget for responses.

@@ -124,9 +124,9 @@ impl HttpError {
         HttpError::new(StatusCode::UNPROCESSABLE_ENTITY, "failed", message)
     }
 
-    /// Logs a panic outside of the replica, and returns its error.
+    /// Logs and counts a panic outside of the replica, and returns its error.
     pub(super) fn panicked(what: &str) -> HttpError {
-        tracing::error!("a request has failed: {what} has panicked");
+        super::metrics::note_panic(what);
         HttpError::failed(format!("{what} has panicked"))
     }
 

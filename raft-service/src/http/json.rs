@@ -18,6 +18,7 @@ use super::body;
 use super::context::Context;
 use super::error::HttpError;
 use super::held::holding;
+use super::metrics::note_panic;
 use crate::json::{JsonError, Parsed};
 
 /// The shortest time between two warnings about unknown fields.
@@ -44,7 +45,7 @@ impl<T: DeserializeOwned, S: Sync> FromRequest<S> for Json<T> {
 
     async fn from_request(request: Request, _: &S) -> Result<Json<T>, HttpError> {
         let context = Context::of(request.extensions())?;
-        parse(&read(&context, request, usize::MAX).await?.bytes).map(Json)
+        context.parse(&read(&context, request, usize::MAX).await?.bytes).map(Json)
     }
 }
 
@@ -87,7 +88,7 @@ fn warn_of_dropped(names: &str) {
 
 fn refusal(text: &[u8], error: JsonError) -> HttpError {
     match error {
-        JsonError::Invalid(error) => bad_json(text, &error),
+        JsonError::Invalid(error) | JsonError::RepeatedKey(error) => bad_json(text, &error),
         JsonError::Exceeded(_) => HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", error),
         JsonError::UnknownFields(_) => HttpError::bad("bad-json", error),
         JsonError::Panicked => HttpError::panicked("decoding the request"),
@@ -116,15 +117,15 @@ fn shorten(mut message: String) -> String {
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        unfinished(to_json(&self.0))
+        unfinished(to_json(&self.0).map(String::into_bytes))
     }
 }
 
 /// Serializes a value of the user. A panic becomes an error.
-pub(super) fn to_json(value: &impl Serialize) -> serde_json::Result<Vec<u8>> {
-    let json = catch_unwind(AssertUnwindSafe(|| serde_json::to_vec(value)));
+pub(super) fn to_json(value: &impl Serialize) -> serde_json::Result<String> {
+    let json = catch_unwind(AssertUnwindSafe(|| crate::json::write(value)));
     json.unwrap_or_else(|_| {
-        tracing::error!("a request has failed: encoding its result has panicked");
+        note_panic("encoding its result");
         Err(serde::ser::Error::custom("its `Serialize` has panicked"))
     })
 }

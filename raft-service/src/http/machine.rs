@@ -12,13 +12,12 @@ use serde::de::DeserializeOwned;
 use super::caller::Caller;
 use super::context::Context;
 use super::error::HttpError;
-use super::json::{self, Json, NoParameters, parameters, parse_with_size};
-use super::memory_budget::Reservation;
+use super::json::{self, Json, NoParameters, parameters};
 use super::routes::Routes;
 use super::subscriptions::{self, subscribe};
 
-/// The limit of a query as JSON. A query may wait for long. It counts against the memory budget
-/// meanwhile only if its decoded value is larger than this.
+/// The limit of a query as JSON. A query may wait for long, and its text does not count against the memory
+/// budget meanwhile.
 const QUERY_BYTES_MAX: usize = 64 * 1024;
 
 const COMMANDS: &str = "/v1/commands";
@@ -43,7 +42,7 @@ async fn command<M: StateMachine>(
     let NoParameters {} = parameters(request.uri())?;
     // The body keeps its share of the memory budget while the command waits.
     let body = json::read(caller.context(), request, usize::MAX).await?;
-    let command = json::parse(&body.bytes)?;
+    let command = caller.context().parse(&body.bytes)?;
     caller.propose(command).await.map(Json)
 }
 
@@ -52,7 +51,7 @@ async fn query<M: StateMachine>(
     request: Request,
 ) -> Result<Json<M::Answer>, HttpError> {
     let QueryParameters { query, consistency } = parameters(request.uri())?;
-    let (query, _memory) = query_of(caller.context(), query, request).await?;
+    let query = query_of(caller.context(), query, request).await?;
     caller.query_with(query, consistency.into()).await.map(Json)
 }
 
@@ -69,19 +68,15 @@ pub(super) async fn query_of<Q: DeserializeOwned>(
     context: &Context,
     parameter: Option<String>,
     request: Request,
-) -> Result<(Q, Option<Reservation>), HttpError> {
-    let (query, bytes) = match (request.method() == Method::POST, parameter) {
-        (true, None) => {
-            parse_with_size(&json::read(context, request, QUERY_BYTES_MAX).await?.bytes)
-        }
+) -> Result<Q, HttpError> {
+    match (request.method() == Method::POST, parameter) {
+        (true, None) => context.parse(&json::read(context, request, QUERY_BYTES_MAX).await?.bytes),
         (true, Some(_)) => Err(HttpError::bad(
             "bad-query",
             "a POST has its query in the body; only a GET takes the parameter query",
         )),
-        (false, text) => parse_with_size(text.unwrap_or_default().as_bytes()),
-    }?;
-    let memory = (bytes > QUERY_BYTES_MAX).then(|| context.node.bodies.take(bytes));
-    Ok((query, memory.transpose()?))
+        (false, text) => context.parse(text.unwrap_or_default().as_bytes()),
+    }
 }
 
 /// The consistency of a read, as it is written on the command line and in URLs.

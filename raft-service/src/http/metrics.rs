@@ -20,6 +20,16 @@ use super::server::Node;
 /// only the other metrics, because operators need them most while a node is overloaded.
 const ADD_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The panics of the user's code in the HTTP servers of this process. JSON is parsed and written without
+/// knowledge of its server.
+static PANICS: AtomicU64 = AtomicU64::new(0);
+
+/// Logs and counts a panic in `what`.
+pub(super) fn note_panic(what: &str) {
+    tracing::error!("a request has failed: {what} has panicked");
+    PANICS.fetch_add(1, Ordering::Relaxed);
+}
+
 /// A function of the user that adds metrics: see [`super::Routes::metrics`].
 pub(super) type AddMetrics = Box<dyn Fn(Exporter) -> BoxFuture<'static, Exporter> + Send + Sync>;
 
@@ -124,6 +134,8 @@ fn of_http(text: &mut Exporter, node: &Node) {
     let refused = node.port.metrics.idempotency_keys_refused.load(Ordering::Relaxed);
     let help = "Writes refused because the cluster remembers too many idempotency keys.";
     text.single(&name("idempotency_keys_refused_total"), "counter", help, refused);
+    let help = "Requests at which a handler, a `Deserialize` or a `Serialize` has panicked.";
+    text.single(&name("panics_total"), "counter", help, PANICS.load(Ordering::Relaxed));
     let open = (node.streams_max - node.streams.available_permits()) as u64;
     text.single(&name(streams), "gauge", &format!("Open {streams}."), open);
 }

@@ -35,12 +35,11 @@ use super::connections::{Connections, Policy};
 use super::dispatch::Dispatcher;
 use super::guard::Guard;
 use super::host::{self, Served};
-#[cfg(target_os = "linux")]
-use super::limits::WRITE_TIMEOUT;
 use super::limits::{
     BODIES_BYTES_MAX, CONNECTIONS_MAX, RESPONSES_BYTES_MAX, STOP_TIMEOUT, STREAMS_MAX,
     json_bytes_max,
 };
+use super::listener::Listener;
 use super::memory_budget::Budget;
 use super::metrics::AddMetrics;
 use super::origins::{Origin, Origins};
@@ -158,7 +157,7 @@ pub enum StartError {
 /// so that a wrong address leaves no data directory behind.
 #[derive(Debug)]
 pub struct Server {
-    listener: TcpListener,
+    listener: Listener,
     address: SocketAddr,
     advertised: String,
     budget: ConnectionBudget,
@@ -223,16 +222,11 @@ impl Server {
         name: Option<String>,
         options: Options,
     ) -> Result<Server, StartError> {
-        // The writes of a stream fit into the socket's buffer for a long time, so they do not reveal
-        // that the client has vanished. Accepted connections inherit the option.
-        #[cfg(target_os = "linux")]
-        if let Ok(millis) = u32::try_from(WRITE_TIMEOUT.as_millis()) {
-            let _ = rustix::net::sockopt::set_tcp_user_timeout(&listener, millis);
-        }
         let address = listener.local_addr().map_err(|error| options.cannot_bind(error))?;
         let advertised = options.advertise.clone().or(name).unwrap_or_else(|| address.to_string());
         let guard = Guard::new(options.tls.clone(), options.tokens.clone())
             .map_err(|problem| StartError::Tokens { problem })?;
+        let listener = Listener::new(listener, options.listen.clone());
         let budget = ConnectionBudget::new();
         Ok(Server { listener, address, advertised, budget, guard, options })
     }

@@ -13,7 +13,7 @@ use axum::response::Response;
 use axum::response::sse::Event;
 use futures::stream::{self, BoxStream, StreamExt};
 use raft_rsm::{LogIndex, StateMachine, SubscriptionError};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
@@ -22,6 +22,7 @@ use super::context::Context;
 use super::error::HttpError;
 use super::events::{self, KEEP_ALIVE, LAST_EVENT_ID, RETRY};
 use super::head::only;
+use super::json::to_json;
 use super::json::{Parameters, SMALL_BYTES, not_json};
 use super::machine::query_of;
 use super::memory_budget::Reservation;
@@ -49,22 +50,18 @@ pub(super) async fn subscribe<M: StateMachine>(
     request: Request,
 ) -> Result<Response, HttpError> {
     let after = LogIndex(last_event_id(&headers)?.or(after).unwrap_or(0));
-    let (query, _memory) = query_of::<M::Query>(caller.context(), query, request).await?;
+    let query = query_of::<M::Query>(caller.context(), query, request).await?;
     let answers = caller
         .raft()
         .subscribe(&query)
         .after(after)
-        .map(|update| update.map(|update| (update.index, text_of(&update.answer))));
+        .map(|update| update.map(|update| (update.index, to_json(&update.answer))));
     // The subscription itself would wait for a leader until its time is up.
     let removals = caller.raft().status_changes().filter(|status| ready(status.is_removed()));
     let reason = || "the cluster has removed this node".to_owned();
     let removals = removals.map(move |_| Err(SubscriptionError::Interrupted { reason: reason() }));
     respond(caller.context(), stream::select(answers, removals).boxed())
         .or_else(|error| events::refuse(&headers, error))
-}
-
-fn text_of(answer: &impl Serialize) -> serde_json::Result<String> {
-    String::from_utf8(super::json::to_json(answer)?).map_err(serde::ser::Error::custom)
 }
 
 /// An `EventSource` reconnects to its first URL, so this header takes precedence over `after`.

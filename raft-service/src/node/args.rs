@@ -123,7 +123,7 @@ pub struct NodeArgs {
     idempotency_keys_max: Option<u64>,
     /// Offer the cluster at most this version of the state machine, so that the nodes can return to an
     /// older program after an upgrade: see docs/upgrades.md. With 0, they can return to release
-    /// 0.1.0. The active version, which `status --json` shows, never decreases [default: the newest
+    /// 0.1.0. Any value also holds back the version of the library. The active version, which `status --json` shows, never decreases [default: the newest
     /// version]
     #[arg(long, value_name = "N")]
     version_max: Option<u32>,

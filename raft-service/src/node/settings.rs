@@ -138,7 +138,10 @@ impl Settings {
 
     fn start_failure(&self, error: &ServeError) -> Failure {
         let mut text = with_causes(error);
-        if let ServeError::Storage(StorageError::Damaged { .. }) = error {
+        // A recovery needs the identity too.
+        if let ServeError::Storage(StorageError::Damaged { path, .. }) = error
+            && !path.ends_with("identity")
+        {
             text.push_str(&format!(". While the other nodes have a leader, `Begin::Join` with an empty directory replaces this node. If no other node has the data, see `{} recover --accept-loss`", program()));
         } else if let ServeError::Start(_) = error {
             text = format!("{}: {text}", self.data.display());

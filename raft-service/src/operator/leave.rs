@@ -31,27 +31,40 @@ The exit code is 1 if the cluster refused the change, for example because the no
 pub(super) struct LeaveArgs {
     #[command(flatten)]
     client: ClientArgs,
-    /// The id of the node [default: the member with the host name of this machine]
+    /// The id of the node [default: the member with the address of --advertise or --listen, or else with the
+    /// host name of this machine]
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
+    /// The option --advertise of the node
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise: Option<String>,
+    /// The option --listen of the node
+    #[arg(long, value_name = "HOST:PORT")]
+    listen: Option<String>,
     /// Print the resulting members as a JSON object
     #[arg(long)]
     json: bool,
 }
 
 pub(super) async fn leave(args: LeaveArgs) -> Result<(), Failure> {
-    let LeaveArgs { client: args, id, json } = args;
+    let LeaveArgs { client: args, id, advertise, listen, json } = args;
     let hosts = host_names();
-    let own = |cluster: &Cluster| local_member(&hosts, cluster);
+    let own = |cluster: &Cluster| {
+        let listed = |own: &String| cluster.addresses().find(|(_, address)| address == own);
+        // A node may listen on another address than its listed one, but it advertises only its own.
+        let by_host = || local_member(&hosts, cluster).filter(|_| advertise.is_none());
+        advertise.iter().chain(&listen).find_map(listed).map(|(id, _)| id).or_else(by_host)
+    };
     let id = id.map(NodeId).or_else(|| own(args.target.cluster.cluster()?));
     let (list, ends_at) = (&args.target.cluster, Instant::now() + args.timeout);
     let client: Client = args.connect()?;
     let view = view_within(&client, list, args.timeout).await?;
     let id = id.or_else(|| own(&addresses(&view.configuration)?)).ok_or_else(|| {
         let host = hosts.first().map_or("", String::as_str);
-        Failure::environment(format!(
-            "no member has the host name {host:?} of this machine; use --id"
-        ))
+        Failure::environment(match &advertise {
+            Some(address) => format!("no member has the address {address}; use --id"),
+            None => format!("no member has the host name {host:?} of this machine; use --id"),
+        })
     })?;
     let changed = change_in_turn(&client, &MembershipChange::Remove(id), ends_at).await;
     let configuration = changed.map_err(|error| change_failure(list, &error))?;

@@ -242,7 +242,7 @@ fn notification_waits_for_room_in_the_queue_of_systemd() {
 }
 
 #[test]
-fn leave_takes_the_id_from_the_table_of_the_node() {
+fn leave_takes_its_node_from_the_table_of_the_node() {
     let site = Site::new(3);
     let start = |id| {
         let line = format!("node --auto --id {id} --data node{id} --cluster {}", site.list(3));
@@ -254,6 +254,9 @@ fn leave_takes_the_id_from_the_table_of_the_node() {
     fs::write(site.path("node.toml"), file).unwrap();
     let mut leave = site.raftctl("leave --json --config node.toml --timeout 60s");
     assert_eq!(voters(&site.json(leave.env("HOSTNAME", "db-1"))), [2, 3]);
+    let file = format!("[node]\ncluster = '{}'\nadvertise = '{}'", site.list(3), site.addresses[2]);
+    fs::write(site.path("node.toml"), file).unwrap();
+    assert_eq!(voters(&site.json(&mut leave)), [2]);
 }
 
 #[test]

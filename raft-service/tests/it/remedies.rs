@@ -123,12 +123,23 @@ fn node_with_unusable_data_returns() {
 }
 
 #[test]
-fn founder_that_lost_its_disk_does_not_serve_a_second_cluster() {
+fn automatic_founder_does_not_serve_a_second_cluster() {
+    found_a_second_cluster("--auto");
+}
+
+#[test]
+fn founder_with_init_does_not_serve_a_second_cluster() {
+    found_a_second_cluster("--init");
+}
+
+/// The founder of a grown cluster loses its disk, and starts with `flag` and its first list.
+fn found_a_second_cluster(flag: &str) {
     let site = Site::new(3);
-    let start = |id: usize, listed| {
-        let line = format!("node --auto --id {id} --data node{id} --cluster {}", site.list(listed));
+    let start_with = |flag: &str, id: usize, listed| {
+        let line = format!("node {flag} --id {id} --data node{id} --cluster {}", site.list(listed));
         site.start(&format!("node{id}"), &mut site.service(&line))
     };
+    let start = |id, listed| start_with("--auto", id, listed);
     let wipe = |node: Process| {
         drop(node);
         fs::remove_dir_all(site.path("node1")).unwrap();
@@ -141,7 +152,7 @@ fn founder_that_lost_its_disk_does_not_serve_a_second_cluster() {
     site.json(&mut client("add --all --json"));
     assert_eq!(site.json(&mut client("propose 5 --idempotency-key k")), 5);
     wipe(founder);
-    let alone = start(1, 1);
+    let alone = start_with(flag, 1, 1);
     site.wait_for("node1.log", "empty its directory, and list all members");
     wipe(alone);
     let _founder = start(1, 3);

@@ -122,7 +122,8 @@ impl Arguments {
     pub(super) fn html(&self) -> Result<Option<&Path>, String> {
         let Some(file) = &self.html else { return Ok(None) };
         let folder = file.parent().filter(|folder| !folder.as_os_str().is_empty());
-        if file.is_dir() || folder.is_some_and(|folder| !folder.is_dir()) {
+        if file == Path::new("-") || file.is_dir() || folder.is_some_and(|folder| !folder.is_dir())
+        {
             return Err(format!(
                 "--html {}: expected a file in a folder that exists",
                 file.display()

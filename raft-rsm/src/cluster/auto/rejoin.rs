@@ -10,7 +10,8 @@ use futures::future::select;
 use raft_core::{Configuration, Member};
 use tracing::Instrument;
 
-use super::decision::{Own, founding_id};
+use super::claims::Claim;
+use super::decision::Own;
 use super::round::{Asker, request};
 use super::{ASK_AGAIN, Automatic};
 use crate::codec::protocol::{Failure, Kind};
@@ -18,10 +19,7 @@ use crate::transport::request::identify;
 use crate::{Identity, MembershipError, Raft, StateMachine, Status};
 
 /// How often a node checks that it is still a member, while it is one and has a leader.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
-
-/// How long a sole founder stays unready after the last dial of another cluster. A peer dials more often.
-const CLAIM_LASTS: Duration = Duration::from_secs(30);
+pub(super) const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 const ADMISSION: &str = "the leader to send its log and to admit this node";
 
@@ -56,8 +54,7 @@ impl Automatic {
         let mut asker = Asker::new(self, own.id);
         // The last index of the log at the time when the configuration first named this incarnation.
         let mut placed_at = None;
-        // The reason why this sole founder is not ready, and until when it holds.
-        let mut claim = None;
+        let mut claim = Claim::default();
         loop {
             let status = raft.status();
             let is_placed = has_place(&status.configuration, &own);
@@ -65,13 +62,8 @@ impl Automatic {
             let last = status.last.index;
             placed_at = is_placed.then(|| placed_at.map_or(last, |index| last.min(index)));
             let is_committed = placed_at.is_some_and(|index| index <= status.commit);
-            let now = self.runtime.now();
-            if let Some(text) = claim_of_other_cluster(raft, &status, identity) {
-                claim = Some((text, now.saturating_add(CLAIM_LASTS)));
-            }
-            claim.take_if(|(_, until)| *until <= now);
             if is_committed {
-                raft.set_waits_for(claim.as_ref().map(|(text, _)| text.clone()));
+                raft.set_waits_for(claim.check(raft, identity, self.runtime.now()));
             }
             if !is_placed || status.leader.is_none() {
                 let text = self.ask_for_place(&own, &status, &mut asker).await;
@@ -128,27 +120,7 @@ impl Automatic {
     }
 }
 
-/// A cluster may have grown from this node alone, whose list still names only itself. After the loss of its disk,
-/// the node then founds a second cluster, which lacks all data. A recovered node is dialled by its former
-/// peers too, but the id of its cluster does not follow from its configuration.
-fn claim_of_other_cluster<M: StateMachine>(
-    raft: &Raft<M>,
-    status: &Status,
-    own: Identity,
-) -> Option<String> {
-    let (cluster, peer) = raft.take_foreign_peer()?;
-    let members = &status.configuration;
-    let is_sole_founder = all_members(members).count() == 1 && founding_id(members) == own.cluster;
-    is_sole_founder.then(|| {
-        format!(
-            "an operator: this node has founded a cluster alone, but node {peer} of cluster {cluster} has it as a \
-             member; to return to that cluster, stop this node, empty its directory, and list all members; to \
-             stay alone, remove this node there"
-        )
-    })
-}
-
-fn all_members(configuration: &Configuration) -> impl Iterator<Item = &Member> {
+pub(super) fn all_members(configuration: &Configuration) -> impl Iterator<Item = &Member> {
     configuration.voters().iter().chain(configuration.outgoing()).chain(configuration.learners())
 }
 

@@ -155,6 +155,7 @@ impl Duties {
         let check_at = self.storage_check.run(state);
         let peers_at = self.peers.as_mut().map_or(NEVER, |peers| peers.run(state));
         self.versions_at = self.versions.run(state);
+        let was_removed = self.warnings.is_removed;
         let deadlines = [
             self.disk_space.run(state),
             self.membership.run(state, callers, &self.versions),
@@ -172,7 +173,7 @@ impl Duties {
             let successor = self.successor(state);
             state.node.prefer_successor(successor);
         }
-        if std::mem::take(&mut self.warnings.is_just_removed) {
+        if self.warnings.is_removed && !was_removed {
             callers.queries.send_elsewhere();
         }
         let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
@@ -201,6 +202,12 @@ impl Duties {
             healthy.max_by_key(|peer| peer.matched).map(|peer| peer.id)
         };
         self.priorities.successor(state, stays).or_else(by_log)
+    }
+
+    /// Returns whether the node knows that its removal is committed. Its former leader then sends it no more entries,
+    /// although it still sends heartbeats for some time.
+    pub(super) fn is_removed(&self) -> bool {
+        self.warnings.is_removed
     }
 
     /// Updates the routes. This follows each drain of the core, because a drain can append a
@@ -269,6 +276,7 @@ impl Duties {
 
     /// Updates the fields of the status that the duties own.
     pub(super) fn publish(&self, status: &mut Status, state: &State) {
+        status.knows_removal = self.is_removed();
         status.diverged = self.divergence.found();
         status.disk_full = self.disk_space.is_full();
         status.version_waits_for = self.versions.awaited(state);

@@ -133,6 +133,7 @@ impl Driver {
         self.published_role = Some((node.role(), node.term()));
         self.io.handle().published.change(|status| {
             let (before, diverged) = ((status.role, status.term, status.leader), status.diverged);
+            let knew_removal = status.knows_removal;
             (status.role, status.term, status.leader) = (node.role(), node.term(), node.leader());
             (status.commit, status.applied) = (node.commit(), state.applied);
             (status.last, status.durable, status.lost) = (node.last(), node.durable(), node.lost());
@@ -159,7 +160,10 @@ impl Driver {
                     leader = status.leader.map(|leader| leader.0), "changed"
                 );
             }
-            changed || members_changed || diverged != status.diverged
+            changed
+                || members_changed
+                || diverged != status.diverged
+                || knew_removal != status.knows_removal
         });
         let leadership = state.leadership();
         if std::mem::replace(&mut self.published_leadership, leadership) != leadership {

@@ -167,6 +167,9 @@ impl Driver {
         if queries.is_empty() {
             return;
         }
+        if self.duties.is_removed() {
+            return self.callers.queries.fail(queries, &QueryError::NotLeader { leader: None });
+        }
         let is_blocked = self.duties.disk_space.blocks_write(state);
         let node = &mut state.node;
         let error = match node.read_index() {

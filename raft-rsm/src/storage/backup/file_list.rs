@@ -9,6 +9,7 @@
 //! checksum 8359696f
 //! ```
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -155,13 +156,19 @@ pub(in super::super) fn damage(
 
 fn verify(fs: &dyn FileSystem, dir: &Path) -> Result<(), StorageError> {
     let list = read(fs, &dir.join(FILE_LIST))?;
-    list.iter().try_for_each(|listed| listed.verify(fs, dir))?;
+    let mut listed_names = BTreeSet::new();
+    for listed in &list {
+        if !listed_names.insert(&listed.name) {
+            return Err(StorageError::damaged(&dir.join(FILE_LIST), 0, "it names a file twice"));
+        }
+        listed.verify(fs, dir)?;
+    }
     // An unlisted file, such as the snapshot of another backup, is damage: a node would use it.
     for (folder, suffix) in [(LOG, ".log"), (SNAPSHOTS, ".snapshot")] {
         let names = fs.list(&dir.join(folder)).unwrap_or_default();
         let data = names.iter().filter(|name| name.ends_with(suffix) && !name.starts_with('.'));
         for name in data.map(|name| format!("{folder}/{name}")) {
-            if !list.iter().any(|listed| listed.name == name) {
+            if !listed_names.contains(&name) {
                 let problem = format!("the file '{FILE_LIST}' does not name it");
                 return Err(StorageError::damaged(&dir.join(name), 0, &problem));
             }

@@ -11,6 +11,7 @@ use super::errors::of_webpki;
 use super::x509::Fields;
 use super::{Roles, unsupported};
 use crate::Principal;
+use crate::panics::catch;
 use crate::transport::net::security::{Cause, Denial};
 
 /// The verified certificate of a client: see [`super::Tls::roles`].
@@ -117,7 +118,8 @@ pub(super) fn client(
     }
     certificate.principal =
         claims.iter().find_map(|claim| Some(Principal::new(claim.name, claim.role.parse().ok()?)));
-    roles(&certificate).ok_or_else(|| {
+    let principal = catch("the function for roles", || roles(&certificate));
+    principal.map_err(|problem| Denial::new(Cause::Role, problem))?.ok_or_else(|| {
         let reason = format!(
             "{} has no role here; by default, the URI raft://CLUSTER/ROLE/NAME grants one",
             describe(chain)

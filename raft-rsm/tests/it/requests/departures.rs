@@ -1,11 +1,15 @@
 //! A leader departs as planned, while its followers forward commands.
 
+use std::future::ready;
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
-use raft_rsm::{Context, MembershipChange, Options, Raft, SnapshotView, StateMachine, block_on};
+use futures::StreamExt;
+use raft_rsm::{
+    Context, MembershipChange, Options, QueryError, Raft, SnapshotView, StateMachine, block_on,
+};
 use test_support::{eventually, short_or_long};
 
 use super::site::{Kind, Site, on_both};
@@ -49,11 +53,20 @@ fn patient(options: &mut Options) {
 }
 
 /// The commands have no names, so the nodes cannot repeat one whose outcome is in doubt.
-fn leaves_nothing_in_doubt(kind: Kind, depart: impl Fn(&Raft<Count>)) {
-    (0..short_or_long(1, 100)).for_each(|_| depart_once(kind, &depart));
+fn leaves_nothing_in_doubt(kind: Kind, depart: Departure) {
+    // The long form has 100 departures. They overlap, because a new cluster waits seconds for its first election.
+    let count = short_or_long(1, 10);
+    thread::scope(|scope| {
+        for _ in 0..count {
+            scope.spawn(move || (0..count).for_each(|_| depart_once(kind, depart)));
+        }
+    });
 }
 
-fn depart_once(kind: Kind, depart: &dyn Fn(&Raft<Count>)) {
+/// Lets this leader of the site depart.
+type Departure = fn(&Site<Count>, &Raft<Count>);
+
+fn depart_once(kind: Kind, depart: Departure) {
     let site = Site::<Count>::with(kind, patient);
     let leader = site.leader();
     let before = leader.status();
@@ -78,7 +91,7 @@ fn depart_once(kind: Kind, depart: &dyn Fn(&Raft<Count>)) {
             eventually("more commands", || is_over().then_some(()));
         };
         goes_on();
-        depart(leader);
+        depart(&site, leader);
         goes_on();
         must_stop.store(true, Relaxed);
     });
@@ -87,19 +100,26 @@ fn depart_once(kind: Kind, depart: &dyn Fn(&Raft<Count>)) {
 }
 
 fn removal_leaves_nothing_in_doubt(kind: Kind) {
-    leaves_nothing_in_doubt(kind, |leader| {
+    leaves_nothing_in_doubt(kind, |_, leader| {
         block_on(leader.change_membership(MembershipChange::Remove(leader.status().id))).unwrap();
     });
 }
 
 fn transfer_leaves_nothing_in_doubt(kind: Kind) {
-    leaves_nothing_in_doubt(kind, |leader| {
+    leaves_nothing_in_doubt(kind, |_, leader| {
         block_on(leader.transfer_leadership(None)).unwrap();
     });
 }
 
 fn shutdown_leaves_nothing_in_doubt(kind: Kind) {
-    leaves_nothing_in_doubt(kind, |leader| block_on(leader.shutdown()));
+    leaves_nothing_in_doubt(kind, |_, leader| block_on(leader.shutdown()));
+}
+
+#[test]
+fn drain_leaves_nothing_in_doubt() {
+    leaves_nothing_in_doubt(Kind::Hosts, |site, leader| {
+        block_on(site.of_hosts.drain(&[leader.status().id])).unwrap();
+    });
 }
 
 /// The node that departs forwards the commands itself. Each is answered or definitely refused.
@@ -129,7 +149,20 @@ fn removed_leader_refuses_at_once(kind: Kind) {
     assert!(block_on(leader.forwarding().propose(())).is_err_and(|error| !error.may_take_effect()));
 }
 
+fn removed_follower_refuses_while_it_still_has_a_leader(kind: Kind) {
+    let site = Site::<Count>::with(kind, patient);
+    let follower = site.follower();
+    let mut changes = follower.status_changes();
+    block_on(site.leader().change_membership(MembershipChange::Remove(follower.status().id)))
+        .unwrap();
+    let removed = block_on(changes.by_ref().filter(|it| ready(it.is_removed())).next()).unwrap();
+    assert!(removed.leader.is_some());
+    block_on(site.leader().propose(())).unwrap();
+    assert_eq!(block_on(follower.query(())), Err(QueryError::NotLeader { leader: None }));
+}
+
 on_both! {
+    removed_follower_refuses_while_it_still_has_a_leader
     departing_node_leaves_nothing_in_doubt
     removed_leader_refuses_at_once
     removal_leaves_nothing_in_doubt

@@ -110,6 +110,15 @@ fn value_arrives_once_by_each_way(kind: Kind) {
     }
 }
 
+fn map_is_applied_while_the_version_is_held_back(kind: Kind) {
+    let site = Site::<Latest>::with(kind, |options| options.version_max = 1);
+    eventually("the version of the machine", || {
+        (site.leader().status().version == 1).then_some(())
+    });
+    let map = Rich::Set([1, 2].into());
+    assert_eq!(block_on(site.client.propose_once(b"name", &map)), Ok(1));
+}
+
 #[track_caller]
 fn assert_names<T>(result: Result<T, impl Display>, limit: &str) {
     let text = result.err().expect("the request has succeeded").to_string();
@@ -139,4 +148,5 @@ fn request_beyond_a_limit_names_it(kind: Kind) {
 on_both! {
     value_arrives_once_by_each_way
     request_beyond_a_limit_names_it
+    map_is_applied_while_the_version_is_held_back
 }

@@ -5,13 +5,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 
 use super::*;
+use crate::http::limits::WRITE_TIMEOUT;
 
 #[tokio::test]
 async fn stream_with_unacknowledged_data_is_closed() {
     let Server { listener, address, budget, guard, .. } =
         Server::bind(Options::new("127.0.0.1:0")).await.unwrap();
-    assert_eq!(u128::from(tcp_user_timeout(&listener).unwrap()), WRITE_TIMEOUT.as_millis());
-    set_tcp_user_timeout(&listener, 300).unwrap();
+    assert_eq!(u128::from(tcp_user_timeout(&listener.socket).unwrap()), WRITE_TIMEOUT.as_millis());
+    set_tcp_user_timeout(&listener.socket, 300).unwrap();
     let (page, connections) =
         (Page::new(""), Arc::new(Connections::new(1, Policy::ReplaceIdle, budget, guard)));
     let (_stop, stopping) = watch::channel(false);

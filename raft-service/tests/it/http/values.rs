@@ -70,7 +70,10 @@ impl StateMachine for Commands {
     }
 
     fn admission(&self) -> Admission<Rich> {
-        Arc::new(|command| Ok(drop(command.clone().checked())))
+        Arc::new(|command| {
+            command.clone().checked();
+            Ok(())
+        })
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
@@ -116,9 +119,20 @@ fn request_beyond_a_limit_is_refused() {
     for path in ["/v1/commands", "/v1/queries"] {
         assert!(node.post(path, &deep).refused(400, "bad-json").contains("recursion limit"));
         node.post(path, r#"{"Floats":[1,1e39]}"#).refused(400, "bad-json");
+        let twice = r#"{"Map":{"a":"Nothing","a":{"Text":""}}}"#;
+        assert!(node.post(path, twice).refused(400, "bad-json").contains("twice"));
     }
     assert!(node.post("/v1/commands", &many).refused(413, "too-large").contains("more memory"));
     assert_eq!(node.insist("/v1/queries", "null").json(200), json!(null));
+}
+
+#[test]
+fn result_that_json_cannot_express_is_an_error() {
+    let service = start();
+    let client = service.cluster.client();
+    service.cluster.wait_for("a response", client.propose(&Rich::Floats(f64::NAN, 0.0))).unwrap();
+    let node = service.at(service.follower());
+    assert!(node.insist("/v1/queries", "null").refused(500, "not-json").contains("NaN"));
 }
 
 #[test]

@@ -105,6 +105,11 @@ impl Versions {
         state.leads_up_to_date() && (!is_ahead(state.program(), state) || !may_change)
     }
 
+    fn is_proposing(&self, state: &State) -> bool {
+        self.proposed
+            .is_some_and(|entry| entry.term == state.node.term() && entry.index > state.applied)
+    }
+
     /// Lets the entry of a named command have its fingerprint, if all members can read it.
     pub(super) fn admit_fingerprint(
         &self,
@@ -113,7 +118,7 @@ impl Versions {
     ) -> Result<(), ProposeError> {
         if state.library_version >= LIBRARY_WITH_FINGERPRINTS {
             draft.write_fingerprint();
-        } else if draft.has_fingerprint() && (!state.leads_up_to_date() || self.proposed.is_some())
+        } else if draft.has_fingerprint() && (!state.leads_up_to_date() || self.is_proposing(state))
         {
             // The version may be in force already. The command may then be a repetition, which would be
             // refused without its fingerprint.

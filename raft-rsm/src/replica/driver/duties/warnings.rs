@@ -15,8 +15,8 @@ pub(super) struct Warnings {
     /// Whether a configuration in this node's log has contained the node, and the node has not been
     /// reported as removed since.
     was_member: bool,
-    /// Whether the node has just learned that its removal is committed. The reader resets it.
-    pub(super) is_just_removed: bool,
+    /// Whether the node knows that its removal is committed, and has not been added again.
+    pub(super) is_removed: bool,
     /// The nodes that the core has named as forgetful in the latest round.
     forgetful: Vec<NodeId>,
     /// The value of [`crate::Status::forgetful`].
@@ -30,8 +30,9 @@ impl Warnings {
         if self.was_member && !is_member && node.configuration_is_committed() {
             tracing::warn!(node = %id, "the cluster has removed this node; stop it");
             self.was_member = false;
-            self.is_just_removed = true;
+            self.is_removed = true;
         }
+        self.is_removed &= !is_member;
         self.was_member |= is_member;
 
         if node.forgetful().eq(self.forgetful.iter().copied()) {
