@@ -172,5 +172,9 @@ fn node_refuses_missing_log_or_missing_database() {
         rename(from, to);
     }
     let reason = block_on(nodes.start(1, Begin::Again).unwrap().stopped());
-    assert!(reason.to_string().contains("missing or older"), "{reason}");
+    assert!(reason.to_string().contains("missing or older; use that database"), "{reason}");
+    rename("database", "1.redb");
+    let raft = nodes.start(1, Begin::Again).unwrap();
+    wait_for_blobs(&raft, 15);
+    block_on(raft.shutdown());
 }

@@ -6,5 +6,5 @@ pub(crate) mod hub;
 mod own_storage;
 pub(crate) mod pipes;
 mod plug_ins;
-mod site;
+pub(crate) mod site;
 mod streams;

@@ -19,7 +19,7 @@ use test_support::{eventually, free_members};
 
 const CLUSTER: ClusterId = ClusterId(7);
 pub(crate) const ONE: GroupId = GroupId(1);
-const TWO: GroupId = GroupId(2);
+pub(crate) const TWO: GroupId = GroupId(2);
 
 const PANIC: u64 = u64::MAX;
 /// This command waits for [`GATE`].
@@ -32,7 +32,7 @@ static DROP_GATE: RwLock<()> = RwLock::new(());
 
 /// A sum. Each `KIND` is another machine.
 #[derive(Debug)]
-pub(crate) struct Sum<const KIND: usize = 0>(u64);
+pub(crate) struct Sum<const KIND: usize = 0>(pub(crate) u64);
 
 impl<const KIND: usize> Drop for Sum<KIND> {
     fn drop(&mut self) {
@@ -77,8 +77,8 @@ impl<const KIND: usize> StateMachine for Sum<KIND> {
 
 pub(crate) struct Site {
     pub(crate) list: Cluster,
-    hosts: BTreeMap<u64, Host>,
-    client: HostClient,
+    pub(crate) hosts: BTreeMap<u64, Host>,
+    pub(crate) client: HostClient,
     dir: tempfile::TempDir,
 }
 
@@ -100,17 +100,17 @@ impl Site {
         Site { list, hosts: BTreeMap::new(), client, dir: tempfile::tempdir().unwrap() }
     }
 
-    fn new(count: usize) -> Site {
+    pub(crate) fn new(count: usize) -> Site {
         let mut site = Site::stopped(count);
         (1..=count as u64).for_each(|id| site.start(id, |it| it));
         site
     }
 
-    fn path(&self, name: impl ToString) -> PathBuf {
+    pub(crate) fn path(&self, name: impl ToString) -> PathBuf {
         self.dir.path().join(name.to_string())
     }
 
-    fn options(&self, id: u64, list: &Cluster) -> HostOptions {
+    pub(crate) fn options(&self, id: u64, list: &Cluster) -> HostOptions {
         fs::create_dir_all(self.path(id)).unwrap();
         HostOptions::new(CLUSTER, list, NodeId(id), self.path(id))
             .machine(|_| Sum::<0>(0))
@@ -121,7 +121,7 @@ impl Site {
         self.hosts.insert(id, block_on(change(self.options(id, &self.list)).serve()).unwrap());
     }
 
-    fn stop(&mut self, id: u64) {
+    pub(crate) fn stop(&mut self, id: u64) {
         block_on(self.hosts.remove(&id).unwrap().shutdown());
     }
 
@@ -137,16 +137,16 @@ impl Site {
         }
     }
 
-    fn create(&self, group: GroupId, hosts: &[u64]) -> Result<(), GroupError> {
+    pub(crate) fn create(&self, group: GroupId, hosts: &[u64]) -> Result<(), GroupError> {
         block_on(self.client.create::<Sum>(group, &ids(hosts)))
     }
 
-    fn add(&self, group: GroupId, add: u64) -> u64 {
+    pub(crate) fn add(&self, group: GroupId, add: u64) -> u64 {
         block_on(self.client.group::<Sum>(group).session().propose(&add)).unwrap()
     }
 
     #[track_caller]
-    fn wait_for(&self, group: GroupId, host: u64, sum: u64) {
+    pub(crate) fn wait_for(&self, group: GroupId, host: u64, sum: u64) {
         let client = self.client.group::<Sum>(group);
         eventually("the sum", || {
             block_on(client.query_at(NodeId(host), &())).ok().filter(|it| *it == sum)

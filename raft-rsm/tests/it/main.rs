@@ -30,6 +30,7 @@ mod logs;
 mod metrics_table;
 mod plain_addresses;
 mod planted;
+mod remedies;
 mod requests;
 mod restarts;
 mod runtime_ahead;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_rsm::raft_core::Member;
+use raft_rsm::storage::StorageError;
 use raft_rsm::{
     Begin, Cluster, MembershipChange, NodeId, Raft, Role, ServeError, ServeOptions, block_on,
 };
@@ -152,7 +153,14 @@ fn copy_of_a_running_node_is_refused_and_named() {
     assert!(matches!(refused, ServeError::Copied { .. }), "{refused}");
     assert!(refused.to_string().contains(&stand.member(0).address), "{refused}");
     stand.wait_for_line(0, elsewhere.address(stand.ids[0]).unwrap());
+    assert!(refused.to_string().contains("stop it there first"), "{refused}");
     stop([&original]);
+    let others = [1, 2].map(|place| stand.start(place, Begin::Again));
+    let address = elsewhere.address(stand.ids[0]).unwrap();
+    let moved = serve(stand.options(&stand.cluster, "copy", 0, Begin::Again).listen(address));
+    let moved = moved.unwrap();
+    assert_eq!(read(&moved), 1);
+    stop(others.iter().chain([&moved]));
 }
 
 /// The copies look like a cluster that has moved. Node 2 of the copy never runs, so the others keep
@@ -225,7 +233,16 @@ fn sole_voter_that_has_led_on_an_old_copy_stays_out() {
     assert_eq!(write(&others), 3);
     let status = old.status();
     assert_eq!((status.leader, status.configuration.voters().len()), (None, 1));
-    stop(others.iter().chain([&old]));
+
+    let remedy = "empty its directory, and start it with a list of all members";
+    assert!(status.waits_for.unwrap().contains(remedy));
+    stop([&old]);
+    let dir = stand.path("copy", 0);
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::create_dir(&dir).unwrap();
+    let emptied = serve(ServeOptions::auto(&stand.cluster, stand.ids[0], dir)).unwrap();
+    assert_eq!(read(&emptied), 3);
+    stop(others.iter().chain([&emptied]));
 }
 
 #[test]
@@ -252,7 +269,14 @@ fn snapshot_of_another_cluster_is_refused() {
     std::fs::remove_dir_all(snapshots("data")).unwrap();
     copy_dir(&snapshots("other"), &snapshots("data"));
     let error = serve(stand.options(&list, "data", 0, Begin::Again)).unwrap_err();
-    assert!(raft_rsm::with_causes(&error).contains("from another cluster"), "{error}");
+    let ServeError::Storage(StorageError::Refused { path, problem }) = error else {
+        panic!("{error}")
+    };
+    assert!(problem.contains("from another cluster than the log; move it away"), "{problem}");
+    std::fs::remove_file(path).unwrap();
+    let node = stand.start_in(&list, "data", 0, Begin::Again);
+    assert_eq!(read(&node), 1);
+    stop([&node]);
 }
 
 #[test]

@@ -13,6 +13,7 @@ use raft_rsm::{Client, ClientOptions, ClusterId, Options, Raft, block_on, with_c
 use redb::TableDefinition;
 
 use crate::cluster::{Command, Counter};
+use crate::hosts::assert_fails;
 use crate::storage_file::check::append;
 use crate::storage_stand::InlineRuntime;
 
@@ -104,8 +105,8 @@ fn missing_used_or_foreign_database_is_refused() {
     assert!(matches!(open(&path, 1), Err(StorageError::InUse { .. })));
     let identity = storage.identity();
     drop(storage);
-    assert!(create(&path, Configuration::default()).is_err());
-    assert!(with_causes(&open(&path, 2).unwrap_err()).contains("belongs to node 1"));
+    assert_fails(create(&path, Configuration::default()), "(`RedbStorage::open`)");
+    assert_fails(open(&path, 2), "belongs to node 1, not to node 2; check the path and the id");
     assert_eq!(open(&path, 1).unwrap().identity(), identity);
 }
 

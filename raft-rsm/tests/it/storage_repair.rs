@@ -23,6 +23,7 @@ use raft_rsm::transport::{CallError, Connector};
 use raft_rsm::{Begin, Incarnation, ServeError, Status, Storage};
 
 use crate::cluster::Cluster;
+use crate::hosts::assert_fails;
 use crate::storage_disk::TestDisk;
 use crate::storage_stand::{InlineRuntime, create};
 
@@ -163,6 +164,29 @@ fn every_flip_and_cut_is_harmless_repaired_or_named() {
     }
     println!("{outcomes:?}");
     assert!(outcomes[&("flip", "repaired")] > 5 * outcomes[&("flip", "named")]);
+}
+
+/// The disk fails only once, as if the operator had then followed the remedy.
+#[test]
+fn start_succeeds_after_the_remedy_for_a_disk_error() {
+    use std::io::ErrorKind;
+
+    let (disk, peer) = stopped();
+    for (operation, kind, remedy) in [
+        ("sync_dir", ErrorKind::ReadOnlyFilesystem, "mount it for writing, or choose another"),
+        ("sync_dir", ErrorKind::PermissionDenied, "let this user write to the data directory"),
+        ("sync_dir", ErrorKind::Unsupported, "choose a directory on a local disk"),
+        ("sync", ErrorKind::ReadOnlyFilesystem, "mount it for writing, and start the node again"),
+        ("sync", ErrorKind::PermissionDenied, "let this user read and write the data directory"),
+        ("sync", ErrorKind::FileTooLarge, "raise the limit on the size of files"),
+        ("sync", ErrorKind::NotFound, "check the path and the mount"),
+        ("sync", ErrorKind::Other, "check the disk, and start the node again"),
+    ] {
+        disk.fail(operation, kind);
+        assert_fails(start(&disk, &peer), remedy);
+        disk.kill();
+        assert_eq!(check(&start(&disk, &peer).unwrap()), None, "{kind} at {operation}");
+    }
 }
 
 #[test]

@@ -24,4 +24,5 @@ mod hosts;
 mod plain_addresses;
 mod refusals;
 mod reloads;
+mod remedies;
 mod streams;

@@ -21,7 +21,7 @@ use crate::processes::{LINE, Site, exit_after};
 const BROKEN: u64 = (1 << 60) + 1;
 
 /// Adds up the lengths of its commands.
-struct Lengths<const NAME: usize>(usize);
+pub(crate) struct Lengths<const NAME: usize>(usize);
 
 impl<const NAME: usize> StateMachine for Lengths<NAME> {
     type Command = String;
@@ -61,13 +61,13 @@ fn host_main() {
     exit_after(Service::host(move |host| host.machine(|_| Lengths::<0>(0)).machine(other)), &line);
 }
 
-struct Hosts {
-    site: Site,
+pub(crate) struct Hosts {
+    pub(crate) site: Site,
     list: String,
 }
 
 impl Hosts {
-    fn new(count: usize) -> Hosts {
+    pub(crate) fn new(count: usize) -> Hosts {
         let site = Site::new(count);
         let list = site.list(count);
         let file =
@@ -76,13 +76,13 @@ impl Hosts {
         Hosts { site, list }
     }
 
-    fn own(&self, line: &str) -> Command {
+    pub(crate) fn own(&self, line: &str) -> Command {
         let mut command = self.site.program("hosts::host_main", line);
         command.env("RAFT_CONFIG", "hosts.toml").env("RAFT_CLUSTER_ID", "00000000000000aa");
         command
     }
 
-    fn start(&self, id: u64, options: &str) -> (Process, Client) {
+    pub(crate) fn start(&self, id: u64, options: &str) -> (Process, Client) {
         let line = format!("host --id {id} --json --http 127.0.0.1:0{options}");
         let process = self.site.start(&format!("host{id}"), &mut self.own(&line));
         let ready: Value =
@@ -91,7 +91,7 @@ impl Hosts {
         (process, Client::new(address.parse().unwrap()))
     }
 
-    fn json(&self, line: &str) -> Value {
+    pub(crate) fn json(&self, line: &str) -> Value {
         self.site.json(&mut self.site.raftctl(&format!("{line} --config hosts.toml --json")))
     }
 
@@ -105,7 +105,7 @@ impl Hosts {
         eventually(text, || self.json(line).to_string().contains(text).then_some(()));
     }
 
-    fn group(&self, id: u64) -> raft_rsm::Client<Lengths<0>> {
+    pub(crate) fn group(&self, id: u64) -> raft_rsm::Client<Lengths<0>> {
         let options = ConnectOptions::new(self.list.parse::<Cluster>().unwrap());
         options.deadline(TIME_LIMIT).connect_hosts().group(GroupId(id))
     }

@@ -1,27 +1,36 @@
 //! Each test brings a node into a state in which it refuses to start, and follows the advice of the error.
+//!
+//! `raft-rsm` has such tests for the errors that only its library reaches.
+
+mod directories;
+mod hosts;
+mod members;
+mod options;
 
 use std::fs;
 use std::net::TcpListener;
+use std::process::Command;
 
-use test_support::Process;
+use serde_json::Value;
+use test_support::{Process, eventually};
 
 use crate::processes::Site;
 
 /// A cluster with the total 5. Its node 3 does not run.
 struct Cluster {
     site: Site,
-    _others: Vec<Process>,
+    others: Vec<Process>,
 }
 
 impl Cluster {
     fn new() -> Cluster {
         let site = Site::new(3);
-        let mut cluster = Cluster { site, _others: Vec::new() };
+        let mut cluster = Cluster { site, others: Vec::new() };
         let mut nodes = Vec::from([1, 2, 3].map(|id| cluster.start(id, "--auto")));
         (1..=3).for_each(|id| cluster.site.wait_for(&format!("node{id}.out"), "ready"));
         cluster.run("propose 5 --idempotency-key k");
         assert_eq!(nodes.pop().unwrap().terminate(), 0);
-        cluster._others = nodes;
+        cluster.others = nodes;
         cluster
     }
 
@@ -61,8 +70,7 @@ impl Cluster {
     }
 
     fn empty_directory(&self) {
-        fs::remove_dir_all(self.site.path("node3")).unwrap();
-        fs::create_dir(self.site.path("node3")).unwrap();
+        self.site.empty("node3");
     }
 
     fn rename(&self, from: &str, to: &str) {
@@ -70,9 +78,69 @@ impl Cluster {
     }
 }
 
+/// The steps that the tests of this module share.
+impl Site {
+    /// Creates a cluster with the total 5 and the sole voter 1, which does not run afterwards.
+    fn with_sole_voter(addresses: usize) -> Site {
+        let site = Site::new(addresses);
+        let _node = site.ready(1, &format!("--init --cluster {}", site.list(1)));
+        site.operate(1, "propose 5 --idempotency-key k");
+        site
+    }
+
+    fn node(&self, id: usize, options: &str) -> Command {
+        self.service(&format!("node --id {id} --data node{id} {options}"))
+    }
+
+    fn launch(&self, id: usize, options: &str) -> Process {
+        self.start(&format!("node{id}"), &mut self.node(id, options))
+    }
+
+    fn ready(&self, id: usize, options: &str) -> Process {
+        let node = self.launch(id, options);
+        self.wait_for(&format!("node{id}.out"), "ready");
+        node
+    }
+
+    /// Sends a command to the first nodes.
+    #[track_caller]
+    fn operate(&self, nodes: usize, command: &str) -> Value {
+        let line = format!("{command} --timeout 60s --cluster {}", self.list(nodes));
+        self.json(&mut self.service(&line))
+    }
+
+    /// Makes a stopped node the only voter of a new cluster. `options` follows the node in `--members`.
+    #[track_caller]
+    fn recover(&self, id: usize, options: &str) -> Value {
+        let own = format!("{id}={}", self.addresses[id - 1]);
+        let line = format!("recover --data node{id} --yes --json --members {own}{options}");
+        self.json(&mut self.raftctl(&line))
+    }
+
+    /// Waits until the node at `address` has the total 5 in its own state. Options may follow the address.
+    fn wait_for_total(&self, address: &str) {
+        let line = format!("query Total --consistency stale --cluster {address}");
+        let total = || self.run(&mut self.service(&line), "").1;
+        eventually("the total", || (total().trim() == "5").then_some(()));
+    }
+
+    /// Runs `command` as the sole voter until it shows its data.
+    #[track_caller]
+    fn serves(&self, command: &mut Command) {
+        let _node = self.start("sole", command);
+        self.wait_for("sole.out", "ready");
+        assert_eq!(self.operate(1, "query Total"), 5);
+    }
+
+    fn empty(&self, directory: &str) {
+        fs::remove_dir_all(self.path(directory)).unwrap();
+        fs::create_dir(self.path(directory)).unwrap();
+    }
+}
+
 #[test]
 fn node_with_its_data_returns() {
-    let cluster = Cluster::new();
+    let mut cluster = Cluster::new();
     for flag in ["--init", "--join", "--rejoin"] {
         cluster.refuses(flag, "leave out --init");
     }
@@ -89,6 +157,12 @@ fn node_with_its_data_returns() {
     cluster.refuses("--auto", "check the path");
     cluster.rename("moved", "node3");
     cluster.returns("--auto");
+
+    cluster.others.remove(0);
+    let waiting = cluster.start(3, "--verify-start");
+    cluster.site.wait_for("node3.log", "or start this node without verification");
+    drop(waiting);
+    cluster.returns("");
 }
 
 #[test]
@@ -113,7 +187,16 @@ fn node_with_unusable_data_returns() {
     let cluster = Cluster::new();
     fs::write(cluster.site.path("node3/identity"), "damaged").unwrap();
     cluster.refuses("", "by an empty one, and let the node join again (--rejoin)");
+    fs::write(cluster.site.path("node3/identity"), "format 99\n").unwrap();
+    cluster.refuses("", "by an empty one, and let the node join again (--rejoin)");
     cluster.empty_directory();
+    cluster.returns("--rejoin");
+
+    cluster.site.empty("node3/log");
+    cluster.refuses("", "may have lost a vote; replace the data directory by an empty one");
+    cluster.empty_directory();
+    fs::write(cluster.site.path("node3/identity.tmp"), "").unwrap();
+    cluster.refuses("", "or to join one (--rejoin)");
     cluster.returns("--rejoin");
 
     fs::write(cluster.site.path("node3/copy-incomplete"), "").unwrap();
@@ -142,8 +225,7 @@ fn found_a_second_cluster(flag: &str) {
     let start = |id, listed| start_with("--auto", id, listed);
     let wipe = |node: Process| {
         drop(node);
-        fs::remove_dir_all(site.path("node1")).unwrap();
-        fs::create_dir(site.path("node1")).unwrap();
+        site.empty("node1");
     };
     let client = |line| site.service(&format!("{line} --timeout 60s --cluster {}", site.list(3)));
     let founder = start(1, 1);

@@ -42,15 +42,21 @@ fn node_changes_from_files_to_own_storage_but_not_back() {
     assert!(!site.path("1/log").exists());
     site.stop(1);
     site.plug_in = Box::new(on_pipes(&pipes));
-    assert_fails(site.try_start(1), "own_storage");
+    assert_fails(site.try_start(1), "start it with `ServeOptions::own_storage`");
+    site.plug_in = Box::new(on_redb(&pipes));
+    site.start(1);
+    site.add_at(1);
 }
 
 #[test]
 fn node_refuses_to_start_without_its_storage() {
     let mut site = Site::new(1, on_redb(&Pipes::default()));
     site.stop(1);
-    fs::remove_dir_all(site.path("1/storage")).unwrap();
-    assert_fails(site.try_start(1), "its storage has no data");
+    fs::rename(site.path("1/storage"), site.path("unmounted")).unwrap();
+    assert_fails(site.try_start(1), "its storage has no data; check the path and the mount");
+    fs::rename(site.path("unmounted/raft.redb"), site.path("1/storage/raft.redb")).unwrap();
+    site.start(1);
+    site.add_at(1);
 }
 
 #[test]
@@ -62,9 +68,12 @@ fn wrong_begin_names_the_right_one() {
     };
     assert_fails(start(&mut site, Begin::Again), "Begin::Anew");
     start(&mut site, Begin::Anew).unwrap();
+    site.add_at(1);
     site.stop(1);
     assert_fails(start(&mut site, Begin::Anew), "Begin::Again");
     assert_fails(start(&mut site, Begin::Join), "Begin::Again");
+    start(&mut site, Begin::Again).unwrap();
+    site.add_at(1);
 }
 
 #[test]
@@ -103,8 +112,11 @@ fn import_removes_no_files_of_the_user() {
     fs::create_dir(site.path("1/storage")).unwrap();
     fs::write(site.path("1/storage/photo"), "a photo").unwrap();
     site.plug_in = Box::new(on_redb(&pipes));
-    assert_fails(site.try_start(1), "the storage has data too");
+    assert_fails(site.try_start(1), "delete the data of the storage");
     assert!(site.path("1/storage/photo").exists());
+    fs::remove_file(site.path("1/storage/photo")).unwrap();
+    site.start(1);
+    site.add_at(1);
 }
 
 /// The file may have recorded that the log is incomplete.
@@ -113,8 +125,11 @@ fn node_with_a_database_refuses_to_start_without_its_owner() {
     let mut site = Site::new(1, on_redb(&Pipes::default()));
     site.compact();
     site.stop(1);
-    fs::remove_file(site.path("1/own-storage")).unwrap();
+    fs::rename(site.path("1/own-storage"), site.path("owner")).unwrap();
     assert_fails(site.try_start(1), "has lost its file");
+    fs::rename(site.path("owner"), site.path("1/own-storage")).unwrap();
+    site.start(1);
+    site.add_at(1);
 }
 
 #[test]

@@ -16,7 +16,7 @@ use super::pipes::Pipes;
 
 /// A sum in a database that has subfolders.
 #[derive(Default)]
-pub(super) struct Sum {
+pub(crate) struct Sum {
     file: Option<PathBuf>,
     bookmark: Vec<u8>,
     sum: u64,
@@ -51,7 +51,7 @@ impl StateMachine for Sum {
 }
 
 /// The file of [`Sum`] in its folder.
-pub(super) const SUM_FILE: &str = "tables/0/sum";
+pub(crate) const SUM_FILE: &str = "tables/0/sum";
 
 impl Database<(), u64> for Sum {
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>> {
@@ -77,32 +77,32 @@ impl Database<(), u64> for Sum {
     }
 }
 
-pub(super) fn address(id: u64) -> String {
+pub(crate) fn address(id: u64) -> String {
     format!("node {id}")
 }
 
-pub(super) fn members(count: u64) -> Cluster {
+pub(crate) fn members(count: u64) -> Cluster {
     Cluster::new((1..=count).map(|id| (NodeId(id), address(id)))).unwrap()
 }
 
 type PlugIn = Box<dyn Fn(u64, ServeOptions) -> ServeOptions>;
 
-pub(super) fn on_pipes(pipes: &Pipes) -> impl Fn(u64, ServeOptions) -> ServeOptions + use<> {
+pub(crate) fn on_pipes(pipes: &Pipes) -> impl Fn(u64, ServeOptions) -> ServeOptions + use<> {
     let pipes = pipes.clone();
     move |id, options| options.streams(pipes.server(&address(id), None))
 }
 
-pub(super) struct Site {
-    pub(super) cluster: Cluster,
-    pub(super) plug_in: PlugIn,
-    pub(super) nodes: BTreeMap<u64, Raft<Sum>>,
+pub(crate) struct Site {
+    pub(crate) cluster: Cluster,
+    pub(crate) plug_in: PlugIn,
+    pub(crate) nodes: BTreeMap<u64, Raft<Sum>>,
     /// The sum of all commands so far.
     sum: u64,
     dir: tempfile::TempDir,
 }
 
 impl Site {
-    pub(super) fn stopped(
+    pub(crate) fn stopped(
         cluster: Cluster,
         plug_in: impl Fn(u64, ServeOptions) -> ServeOptions + 'static,
     ) -> Site {
@@ -111,7 +111,7 @@ impl Site {
     }
 
     /// Returns when all nodes have applied a first command.
-    pub(super) fn new(
+    pub(crate) fn new(
         count: u64,
         plug_in: impl Fn(u64, ServeOptions) -> ServeOptions + 'static,
     ) -> Site {
@@ -121,11 +121,11 @@ impl Site {
         site
     }
 
-    pub(super) fn path(&self, name: impl ToString) -> PathBuf {
+    pub(crate) fn path(&self, name: impl ToString) -> PathBuf {
         self.dir.path().join(name.to_string())
     }
 
-    pub(super) fn serve(&mut self, id: u64, options: ServeOptions) -> Result<(), ServeError> {
+    pub(crate) fn serve(&mut self, id: u64, options: ServeOptions) -> Result<(), ServeError> {
         let options = options.options(|options| {
             options.core.limits.kept_entries_max = 0;
             options.snapshot_log_bytes = 200;
@@ -135,22 +135,22 @@ impl Site {
         Ok(())
     }
 
-    pub(super) fn try_start(&mut self, id: u64) -> Result<(), ServeError> {
+    pub(crate) fn try_start(&mut self, id: u64) -> Result<(), ServeError> {
         fs::create_dir_all(self.path(id)).unwrap();
         self.serve(id, ServeOptions::auto(&self.cluster, NodeId(id), self.path(id)))
     }
 
-    pub(super) fn start(&mut self, id: u64) {
+    pub(crate) fn start(&mut self, id: u64) {
         self.try_start(id).unwrap();
     }
 
-    pub(super) fn stop(&mut self, id: u64) {
+    pub(crate) fn stop(&mut self, id: u64) {
         block_on(self.nodes.remove(&id).unwrap().shutdown());
     }
 
     /// Proposes a command at this node, and waits until all running nodes have applied it.
     #[track_caller]
-    pub(super) fn add_at(&mut self, id: u64) {
+    pub(crate) fn add_at(&mut self, id: u64) {
         self.sum += 1;
         let (name, node) = (self.sum.to_le_bytes(), self.nodes[&id].forwarding());
         let sum = eventually("a command", || {
@@ -166,7 +166,7 @@ impl Site {
 
     /// Afterwards, each node has the earlier commands only in its database, and neither in its log nor in a
     /// snapshot.
-    pub(super) fn compact(&mut self) {
+    pub(crate) fn compact(&mut self) {
         let statuses = |site: &Site| Vec::from_iter(site.nodes.values().map(Raft::status));
         let last = statuses(self).iter().map(|status| status.last.index).max();
         eventually("a compaction", || {
@@ -176,12 +176,12 @@ impl Site {
         });
     }
 
-    pub(super) fn leader(&self) -> &Raft<Sum> {
+    pub(crate) fn leader(&self) -> &Raft<Sum> {
         eventually("a leader", || self.nodes.values().find(|raft| raft.leadership().is_some()))
     }
 
     /// Waits until this node is a voter with its current data.
-    pub(super) fn wait_for_vote_of(&self, id: u64) {
+    pub(crate) fn wait_for_vote_of(&self, id: u64) {
         eventually("a place as a voter", || {
             let status = self.nodes[&id].status();
             let is_own = |it: &Member| it.is(status.id, status.incarnation);

@@ -46,9 +46,29 @@ fn tls_is_refused_with_addresses_without_a_host_or_with_an_own_transport() {
     let options =
         ServeOptions::auto(&cluster, NodeId(1), harness.data(1)).tls(harness.tls("node/1"));
     let on_streams = options.clone().streams(Pipes::default().dialler(None));
-    for options in [on_streams, options.own_transport(Hub::new(Fault::None))] {
+    for (options, remedy) in [
+        (on_streams, "use HOST:PORT or a URL"),
+        (options.own_transport(Hub::new(Fault::None)), "or use streams"),
+    ] {
         let error = block_on(options.serve(Echo::default())).unwrap_err();
         assert!(matches!(error, ServeError::Unsupported { feature: "tls", .. }), "{error}");
+        assert!(error.to_string().contains(remedy), "{error}");
+    }
+    fs::create_dir(harness.data(1)).unwrap();
+    for address in ["127.0.0.1:1", "pipe://127.0.0.1/1"] {
+        let (cluster, pipes) = (Cluster::new([(NodeId(1), address)]).unwrap(), Pipes::default());
+        let options = ServeOptions::auto(&cluster, NodeId(1), harness.data(1))
+            .limits(|limits| *limits = patient_limits())
+            .tls(harness.tls("node/1"))
+            .streams(pipes.server(address, None));
+        let node = block_on(options.serve(Echo::default())).unwrap();
+        let client = ConnectOptions::new(&cluster)
+            .limits(|limits| *limits = patient_limits())
+            .deadline(PATIENCE)
+            .tls(harness.tls("write"))
+            .streams(pipes.dialler(None));
+        block_on(client.connect::<Echo>().propose_once(b"name", &"hello".to_owned())).unwrap();
+        block_on(node.shutdown());
     }
 }
 
