@@ -7,7 +7,7 @@ use crate::error::with_causes;
 
 /// The remedy if the directory no longer shows what the node has voted for or acknowledged.
 pub(super) const JOIN_AGAIN: &str = "replace the data directory by an empty one, and let the node \
-    join again (`Begin::Join`); if the other nodes lack a majority, recover the cluster from one of them; if no other \
+    join again (`Begin::Join`); if the other nodes lack a majority, first recover the cluster from one of them; if no other \
     node has the data, restore a backup";
 
 /// The remedy for damage that a running node finds.
@@ -17,20 +17,25 @@ const RESTART: &str = "restart the node (`Begin::Again`), which repairs the dama
 impl StorageError {
     /// Adds the remedy to an I/O error that keeps a node from starting.
     pub(crate) fn at_start(self) -> StorageError {
-        self.with_io_remedy("start the node again")
+        self.with_io_remedy("start the node again", JOIN_AGAIN)
+    }
+
+    /// The same for a host. `if_lost` is the remedy for the loss of its data.
+    pub(super) fn at_start_of_host(self, if_lost: &str) -> StorageError {
+        self.with_io_remedy("start the host again", if_lost)
     }
 
     /// Adds the remedy to an error that stops a running node.
     pub(super) fn in_running_node(self) -> StorageError {
-        self.with_io_remedy("restart the node (`Begin::Again`)").with_advice(RESTART)
+        self.with_io_remedy("restart the node (`Begin::Again`)", JOIN_AGAIN).with_advice(RESTART)
     }
 
-    fn with_io_remedy(mut self, start: &str) -> StorageError {
+    fn with_io_remedy(mut self, start: &str, if_lost: &str) -> StorageError {
         // An I/O error with a custom text already names its remedy.
         if let StorageError::Io { source, .. } = &mut self
             && source.get_ref().is_none()
         {
-            *source = with_remedy(source, start);
+            *source = with_remedy(source, start, if_lost);
         }
         self
     }
@@ -40,14 +45,14 @@ impl StorageError {
 pub(super) fn in_snapshot(error: io::Error) -> io::Error {
     match error.downcast::<StorageError>() {
         Ok(damage) => io::Error::new(ErrorKind::InvalidData, damage.in_running_node()),
-        Err(error) => with_remedy(&error, "restart the node (`Begin::Again`)"),
+        Err(error) => with_remedy(&error, "restart the node (`Begin::Again`)", JOIN_AGAIN),
     }
 }
 
 /// Returns an error of the same kind, whose text ends with the remedy. `start` says how to start
 /// the node afterwards.
 #[expect(clippy::wildcard_enum_match_arm, reason = "the other kinds share one remedy")]
-fn with_remedy(error: &io::Error, start: &str) -> io::Error {
+fn with_remedy(error: &io::Error, start: &str, if_lost: &str) -> io::Error {
     let (first, is_lost_otherwise) = match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => ("free some space", false),
         ErrorKind::FileTooLarge => ("raise the limit on the size of files", false),
@@ -64,7 +69,7 @@ fn with_remedy(error: &io::Error, start: &str) -> io::Error {
     };
     let mut text = format!("{}; {first}, and {start}", with_causes(error));
     if is_lost_otherwise {
-        text = format!("{text}; if the data is lost, {JOIN_AGAIN}");
+        text = format!("{text}; if the data is lost, {if_lost}");
     }
     io::Error::new(error.kind(), text)
 }

@@ -70,7 +70,7 @@ impl Damage {
         let Some(end) = scan.log.end_before_damage(fs, &log, &dir.owner)? else {
             return Err(error.with_advice(&format!(
                 "the node may have lost a vote; {JOIN_AGAIN}, or recover a new cluster from this \
-                 directory and accept the loss"
+                 directory and accept the loss, if it still has a snapshot or a part of its log"
             )));
         };
         let last = end.last.max(dir.owner.lost.unwrap_or_default());

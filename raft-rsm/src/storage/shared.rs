@@ -46,7 +46,7 @@ use self::record::{BYTES_MAX, Change, Sections};
 use self::replay::Replay;
 use self::segments::Segments;
 use self::writer::{Request, Writer};
-use super::data_dir::{DataDir, IDENTITY, LOG, Owner, check_belongs, is_clutter};
+use super::data_dir::{DataDir, IDENTITY, LOG, Owner, check_belongs, has_node_files, is_clutter};
 use super::log_state::LogState;
 use super::wal::SyncMarker;
 use super::{Env, StorageError, file, reserve};
@@ -65,7 +65,7 @@ const CHECK_EACH: Duration = Duration::from_millis(500);
 const WRITE_AGAIN: Duration = Duration::from_millis(200);
 
 const DISK_IS_LOST: &str = "the host may have lost votes; start it with an empty directory, and \
-                            `place` its groups again";
+                            `place` its groups again; restore a backup of each group that has no majority without it";
 
 pub(crate) struct SharedLog {
     /// Its directory is the folder [`SHARED`].
@@ -135,7 +135,9 @@ impl SharedLog {
                 Segments::list(Arc::clone(&env.fs), folder.clone(), identity.incarnation)?;
             Ok((Replay::read(&segments, marker.map_or(0, |it| it.sequence))?, segments))
         };
-        let (replay, segments) = read().map_err(|it: StorageError| it.with_advice(DISK_IS_LOST))?;
+        let advise =
+            |error: StorageError| error.at_start_of_host(DISK_IS_LOST).with_advice(DISK_IS_LOST);
+        let (replay, segments) = read().map_err(advise)?;
         let writer = reserve::at_start(&env, || Writer::open(&env, &dir, &segments, &replay))?;
         let log = SharedLog {
             env,
@@ -401,8 +403,14 @@ impl GroupStorage {
 /// Returns whether the host directory `dir` needs a log. Fails if it has other files instead.
 fn is_new(dir: &Path, env: &Env) -> Result<bool, StorageError> {
     let names = env.fs.list(dir).map_err(StorageError::io("open the host's directory", dir))?;
-    if env.fs.list(&env.options.dir).is_ok_and(|names| names.iter().any(|name| name == IDENTITY)) {
+    let shared = env.fs.list(&env.options.dir).unwrap_or_default();
+    if shared.iter().any(|name| name == IDENTITY) {
         return Ok(false);
+    }
+    if has_node_files(&shared) {
+        let problem =
+            format!("its file 'shared/identity' is missing; put it back; otherwise {DISK_IS_LOST}");
+        return Err(StorageError::refused(dir, problem));
     }
     let problem = match names.iter().find(|name| !is_clutter(name) && *name != SHARED) {
         None => return Ok(true),

@@ -31,6 +31,9 @@ const WITHOUT_OWNER: &str = "the storage has data of this node, but this directo
                              `own-storage`; check the path and the mount; to let the node join as a new \
                              one, empty this directory, and delete the data of the storage too";
 
+const OWNER_IS_DAMAGED: &str = "to let the node join as a new one, empty this directory, and delete the \
+                                data of the storage too";
+
 const IN_USE: &str = "it holds the library's own files, but the storage has data too; if the files are \
                       the right ones, as after a restore, delete the data of the storage";
 
@@ -284,7 +287,8 @@ fn lock_and_read(env: &Env) -> Result<Locked, StorageError> {
         let others: Vec<_> = names.iter().filter(|name| !is_ours(name)).cloned().collect();
         refuse_unknown(path, &others, false)?;
     }
-    let owner = has_owner.then(|| read_identity(&*env.fs, &path.join(OWNER))).transpose()?;
+    let owner = has_owner.then(|| read_identity(&*env.fs, &path.join(OWNER))).transpose();
+    let owner = owner.map_err(|error| error.with_advice(OWNER_IS_DAMAGED))?;
     // An earlier process may have been killed before its last rename was durable.
     env.fs.sync_dir(path).map_err(StorageError::io("sync", path))?;
     create_dirs(&*env.fs, &folder(env))?;

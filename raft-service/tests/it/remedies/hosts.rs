@@ -65,9 +65,13 @@ fn host_with_unusable_data_gets_its_groups_again() {
     };
 
     let remedy = "start it with an empty directory, and `place` its groups again";
-    site.empty("node3/shared/log");
+    fs::remove_dir_all(site.path("node3/shared/log")).unwrap();
+    hosts.refuses("--id 3", remedy);
+    fs::create_dir(site.path("node3/shared/log")).unwrap();
     hosts.refuses("--id 3", remedy);
     fs::write(site.path("node3/shared/identity"), "damaged").unwrap();
+    hosts.refuses("--id 3", remedy);
+    fs::remove_file(site.path("node3/shared/identity")).unwrap();
     hosts.refuses("--id 3", remedy);
     fs::rename(site.path("node3/shared"), site.path("node3/other")).unwrap();
     hosts.refuses("--id 3", "or give the host an empty directory");

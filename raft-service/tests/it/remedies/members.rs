@@ -38,7 +38,7 @@ fn one_of_two_voters_returns_after_a_recovery() {
     drop(nodes);
 
     fs::write(site.path("node2/identity"), "damaged").unwrap();
-    let remedy = "if the other nodes lack a majority, recover the cluster from one of them";
+    let remedy = "if the other nodes lack a majority, first recover the cluster from one of them";
     site.fails(&mut site.node(2, &restart), 2, remedy);
     site.empty("node2");
     site.recover(1, "");
