@@ -82,7 +82,11 @@ impl Site {
     }
 
     fn start(&mut self, id: u64) {
-        self.nodes.insert(id, Process::start(&mut self.command(&self.node_line(id))));
+        self.start_with_options(id, "");
+    }
+
+    fn start_with_options(&mut self, id: u64, options: &str) {
+        self.nodes.insert(id, Process::start(&mut self.command(&(self.node_line(id) + options))));
     }
 
     fn stock(&self) -> i64 {

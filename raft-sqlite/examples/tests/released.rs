@@ -76,16 +76,17 @@ fn upgrade_from_0_1_2_and_back_keeps_the_databases_equal() {
     assert_is_complete(&site);
     block_on(propose(&site.client, "stock", receive("bolt", STOCK)));
     let mut shipped = 0;
-    for is_upgrade in [true, false, true] {
+    // The first upgrade holds the version of the library back, which keeps the way back open.
+    for options in [Some(" --version-max 2"), None, Some("")] {
         for id in IDS {
             site.nodes.remove(&id);
             for _ in 0..ORDERS / 100 {
                 block_on(join_all((shipped..shipped + 100).map(|order| ship(&site.client, order))));
                 shipped += 100;
             }
-            match is_upgrade {
-                true => site.start(id),
-                false => start_with(&mut site, id, &old),
+            match options {
+                Some(options) => site.start_with_options(id, options),
+                None => start_with(&mut site, id, &old),
             }
             site.common_dump();
             // This node leads while the next one is down, and sends it the snapshot.
@@ -96,6 +97,8 @@ fn upgrade_from_0_1_2_and_back_keeps_the_databases_equal() {
     }
     assert_eq!(site.stock(), i64::from(STOCK) - i64::try_from(shipped).unwrap());
     for id in IDS {
-        assert_eq!(block_on(site.client.status(NodeId(id))).unwrap().diverged, None);
+        let status =
+            || block_on(site.client.status(NodeId(id))).ok().filter(|it| it.library_version > 0);
+        assert_eq!(eventually("the version of the library", status).diverged, None);
     }
 }

@@ -21,6 +21,8 @@ struct Hosts {
     members: String,
     /// The keys and values that the store must have.
     expected: BTreeMap<String, String>,
+    /// Further options for each start of a host.
+    options: &'static str,
 }
 
 impl Hosts {
@@ -30,7 +32,13 @@ impl Hosts {
         let keys = fs::read_to_string(dir.path().join("keys.txt")).unwrap();
         let pairs = keys.lines().map(|line| line.split_once(' ').unwrap());
         let expected = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-        let mut hosts = Hosts { running: BTreeMap::new(), dir, members: free_members(3), expected };
+        let mut hosts = Hosts {
+            running: BTreeMap::new(),
+            dir,
+            members: free_members(3),
+            expected,
+            options: "",
+        };
         assert_eq!(hosts.expected.len(), 30);
         IDS.into_iter().for_each(|id| hosts.restart(id, program));
         hosts
@@ -47,7 +55,7 @@ impl Hosts {
     /// Kills a host if it runs, and starts it with `program`.
     fn restart(&mut self, id: u64, program: &Path) {
         self.running.remove(&id);
-        let line = format!("host --id {id} --data n{id}");
+        let line = format!("host --id {id} --data n{id}{}", self.options);
         let host = Process::start(&mut self.command(program, &line));
         assert!(host.becomes_ready(), "{:?}", host.end());
         self.running.insert(id, host);
@@ -122,6 +130,8 @@ fn upgrade_of_hosts_from_0_1_2_and_back_serves_both_clients() {
     let old = &*released::program("host", "0.1.2");
     let new = Path::new(PROGRAM);
     let mut hosts = Hosts::start(old);
+    // Otherwise the version of the library would close the way back, for one group after the other.
+    hosts.options = " --version-max 1";
     let mut group = 10;
     for program in [new, old, new] {
         for id in IDS {
@@ -138,5 +148,11 @@ fn upgrade_of_hosts_from_0_1_2_and_back_serves_both_clients() {
             }
         }
     }
+    hosts.options = "";
+    for id in IDS {
+        hosts.restart(id, new);
+        hosts.wait_until_healthy(old);
+    }
     hosts.assert_is_complete(new);
+    hosts.assert_is_complete(old);
 }
