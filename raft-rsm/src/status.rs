@@ -121,9 +121,10 @@ pub struct Status {
     #[serde(skip)]
     #[doc(alias = "unreachable")]
     pub silent: Vec<NodeId>,
-    /// Whether the node has seen the commit of its removal.
+    /// Whether the node has seen the commit of its own removal: see [`Status::is_removed`]. It is `false` if
+    /// another node has sent this status.
     #[serde(skip)]
-    pub(crate) knows_removal: bool,
+    pub knows_removal: bool,
 }
 
 /// The leader's view of one other member, a voter or a learner: see [`crate::Raft::followers`].

@@ -33,6 +33,9 @@ use crate::transport::{CallError, Connector, DENIED, TOO_LONG};
 /// How often a node that shuts down looks whether its proposals have ended.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
 
+/// A leader that has not answered after this time is not waited for, however long the election timeout is.
+const FINISH_MAX: Duration = Duration::from_secs(2);
+
 /// The settings and the load that all forwarded proposals of a replica share.
 pub(crate) struct Forwarder {
     /// The connector that the replica was started with. The driver owns it.
@@ -90,9 +93,9 @@ impl Forwarder {
     }
 
     /// Waits for the proposals in progress, because a stop would leave them in doubt. Waits at most one election
-    /// timeout.
+    /// timeout, and [`FINISH_MAX`].
     pub(crate) async fn finish(&self, runtime: &dyn Runtime) {
-        let until = runtime.now().saturating_add(self.election_timeout);
+        let until = runtime.now().saturating_add(self.election_timeout.min(FINISH_MAX));
         while self.is_busy() && runtime.now() < until {
             runtime.sleep(LOOK_AGAIN).await;
         }

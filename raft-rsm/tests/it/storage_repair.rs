@@ -52,8 +52,8 @@ pub(crate) struct Peer(Status);
 #[async_trait]
 impl Connector for Peer {
     async fn call(&self, _: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
-        // A successful response in the form of version 3: see docs/formats.md.
-        Ok(postcard::to_extend(&self.0, vec![1, 3, 3, 0, 0, 0]).unwrap().into())
+        // A successful response in the form of version 4: see docs/formats.md.
+        Ok(postcard::to_extend(&self.0, vec![1, 3, 4, 0, 0, 0]).unwrap().into())
     }
 
     fn nodes(&self) -> Vec<NodeId> {

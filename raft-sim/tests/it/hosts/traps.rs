@@ -1,5 +1,6 @@
 //! Situations in which other systems with many groups have failed. `docs/testing.md` lists all of them.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -18,8 +19,9 @@ use raft_sim::hosts::{BEATS, PLANNED_PANIC, Setup, World};
 pub(super) const ONE: NodeId = NodeId(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
-/// Counts its commands. The query `true` panics.
-pub(super) struct Count(u64);
+/// Counts its commands. After the query `true`, it panics at its next snapshot.
+#[derive(Default)]
+pub(super) struct Count(u64, Cell<bool>);
 
 impl StateMachine for Count {
     type Command = String;
@@ -37,11 +39,12 @@ impl StateMachine for Count {
     }
 
     fn query(&self, panics: bool) -> u64 {
-        assert!(!panics, "{PLANNED_PANIC}");
+        self.1.set(self.1.get() || panics);
         self.0
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
+        assert!(!self.1.get(), "{PLANNED_PANIC}");
         raft_rsm::snapshot_of(&self.0)
     }
 
@@ -58,8 +61,10 @@ pub(super) fn with_groups(hosts: u64, count: u64, story: Story) {
 pub(super) type Story = for<'a> fn(&'a World, &'a [GroupId]) -> BoxFuture<'a, ()>;
 
 pub(super) fn with_groups_in(setup: Setup, count: u64, story: Story) {
-    let run =
-        World::run(setup, Box::new(|host, _, _| host.machine(|_| Count(0))), |world| async move {
+    let run = World::run(
+        setup,
+        Box::new(|host, _, _| host.machine(|_| Count::default())),
+        |world| async move {
             let (client, groups) =
                 (world.patient_client(), Vec::from_iter((0..count).map(GroupId)));
             world.sleep(SECOND).await;
@@ -70,7 +75,8 @@ pub(super) fn with_groups_in(setup: Setup, count: u64, story: Story) {
             world.settle(&groups, &[]).await;
             world.await_no_packets(&groups).await;
             story(&world, &groups).await;
-        });
+        },
+    );
     run.unwrap_or_else(|problem| panic!("{problem}"));
 }
 
@@ -96,7 +102,8 @@ pub(super) fn leads(world: &World, groups: &[GroupId], host: NodeId) -> bool {
 
 async fn panic_at(world: &World, group: GroupId, host: NodeId) {
     let replica = world.host(host).unwrap().group::<Count>(group).unwrap();
-    replica.query_with(true, raft_rsm::Consistency::Stale).await.unwrap_err();
+    replica.query_with(true, raft_rsm::Consistency::Stale).await.unwrap();
+    replica.snapshot().await.unwrap_err();
     replica.stopped().await;
 }
 
