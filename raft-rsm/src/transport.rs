@@ -159,6 +159,9 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Stops delivery and closes all connections. Returns when all tasks of the transport have
     /// ended. The transport sends nothing afterwards. A second call does nothing.
+    ///
+    /// It should first refuse new calls, and give the open ones a moment to end. The service answers
+    /// them at once. Otherwise a planned stop leaves their commands in doubt.
     async fn shutdown(&self);
 }
 

@@ -112,6 +112,8 @@ struct Life {
     process: ProcessId,
     /// Receives packets and requests. `None` until the transport is started.
     endpoint: Option<Endpoint>,
+    /// Whether the transport shuts down, and so refuses new calls.
+    is_leaving: bool,
 }
 
 #[derive(Clone)]
@@ -172,7 +174,7 @@ impl Network {
         let entry = state.nodes.entry(node).or_insert_with(Node::new);
         let was_silent = entry.absence == Absence::Silent;
         entry.absence = Absence::Refused;
-        entry.life = Some(Life { id, process, endpoint: None });
+        entry.life = Some(Life { id, process, endpoint: None, is_leaving: false });
         if was_silent {
             // The machine lost power without closing its connections. Now that it runs again, it
             // rejects packets on the old connections, and so the other nodes learn that these are

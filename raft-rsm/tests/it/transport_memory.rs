@@ -207,3 +207,17 @@ fn partitioned_client_cannot_reach_other_nodes() {
     let call = |to| block_on(connector.call(to, Bytes::from("x"), Duration::from_secs(30)));
     assert_eq!(call(TWO), Ok(Bytes::from("x")));
 }
+
+#[test]
+fn shutdown_answers_the_calls_in_transit() {
+    let Memory { network, .. } = Memory::new(false);
+    let delay = Duration::from_millis(5)..Duration::from_millis(6);
+    network.set_faults(Faults { delay, ..Faults::none() });
+    let (node, service) = (network.transport(ONE), Arc::new(Terms::default()));
+    node.start(Arc::clone(&service) as _, service);
+    let connector = network.connector();
+    let call = || connector.call(ONE, Bytes::from_static(b"x"), Duration::from_secs(60));
+    let (before, (), after) = block_on(futures::future::join3(call(), node.shutdown(), call()));
+    assert_eq!(before.unwrap(), "x");
+    assert!(matches!(after, Err(CallError::NotSent { .. })), "{after:?}");
+}

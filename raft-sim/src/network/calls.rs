@@ -22,6 +22,10 @@ use crate::event::{CallId, CallOutcome, Digest, Event, ParcelId, RequestKind, Si
 /// The share of calls to an unreachable node that fail before their deadline.
 const NOTICE_CHANCE: f64 = 0.5;
 
+/// How long a transport that shuts down waits for its open calls, as the TCP transport does.
+const FINISH_WITHIN: Duration = Duration::from_secs(1);
+const FINISH_POLL: Duration = Duration::from_millis(1);
+
 /// The connector of one client.
 pub(super) struct ClientConnector {
     network: Network,
@@ -170,7 +174,7 @@ impl Network {
         }
         let reached = state.nodes.get(&to).and_then(|node| node.life.as_ref());
         let reached = reached.filter(|life| life.endpoint.is_some() && !self.is_dead(life));
-        let reached = reached.map(|life| life.id);
+        let reached = reached.filter(|life| !life.is_leaving).map(|life| life.id);
         let is_silent = state.nodes.get(&to).is_some_and(|node| node.absence == Absence::Silent);
         if is_silent || state.topology.is_cut(way.0, way.1) {
             let cause = if is_silent { Cause::Absent } else { Cause::Cut };
@@ -269,6 +273,21 @@ impl Network {
         };
         drop(state);
         let _ = call.end.send(end);
+    }
+
+    /// Refuses new calls to this life of a node, and waits a moment for the open ones.
+    pub(super) async fn finish_calls(&self, node: NodeId, life: u64) {
+        let has_open_calls = || {
+            let mut state = self.lock();
+            let current = state.nodes.get_mut(&node).and_then(|node| node.life.as_mut());
+            let Some(current) = current.filter(|current| current.id == life) else { return false };
+            current.is_leaving = true;
+            state.calls.values().any(|call| call.to == node)
+        };
+        let ends_at = self.now() + FINISH_WITHIN;
+        while has_open_calls() && self.now() < ends_at {
+            self.shared.executor.sleep(FINISH_POLL).await;
+        }
     }
 
     /// Reports to all clients with an open call to this node, after a delay, that the connection

@@ -74,6 +74,7 @@ impl Transport for NodeTransport {
     }
 
     async fn shutdown(&self) {
+        self.network.finish_calls(self.node, self.life).await;
         self.network.end(self.node, Some(self.life), Crash::Killed);
     }
 }

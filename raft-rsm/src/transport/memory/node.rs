@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::BytesMut;
@@ -14,6 +16,10 @@ use crate::codec::packet_codec::{decode_packet, encode_packet, packet_bytes};
 use crate::sync::lock;
 use crate::transport::net::frame::HEADER_BYTES;
 use crate::transport::{Connector, Inbox, Packet, Service, Transport};
+
+/// How long a shutdown waits for the open calls to its node.
+const FINISH_WITHIN: Duration = Duration::from_secs(1);
+const FINISH_POLL: Duration = Duration::from_millis(1);
 
 /// The transport of one node in a [`MemoryNetwork`](super::MemoryNetwork).
 pub struct MemoryTransport {
@@ -31,9 +37,15 @@ pub(super) struct RunningNode {
     /// Whether packets and requests are delivered. The shutdown sets this to false. Both a delivery
     /// and the shutdown lock this mutex, so no delivery can happen after the shutdown.
     is_open: Mutex<bool>,
+    is_leaving: AtomicBool,
 }
 
 impl RunningNode {
+    /// Returns false once the shutdown has begun.
+    pub(super) fn takes_calls(&self) -> bool {
+        !self.is_leaving.load(Ordering::Relaxed)
+    }
+
     pub(super) fn if_open(&self, deliver: impl FnOnce()) {
         let is_open = lock(&self.is_open);
         if *is_open {
@@ -46,13 +58,27 @@ impl RunningNode {
     }
 }
 
+impl MemoryTransport {
+    /// Refuses new calls to this node, and waits a moment for the open ones.
+    async fn finish_calls(&self) {
+        let Some(node) = lock(&self.running).clone() else { return };
+        node.is_leaving.store(true, Ordering::Relaxed);
+        let Shared { runtime, state, .. } = &*self.shared;
+        let has_open_calls = || lock(state).calls.values().any(|call| call.to == self.id);
+        let ends_at = runtime.now().saturating_add(FINISH_WITHIN);
+        while has_open_calls() && runtime.now() < ends_at {
+            runtime.sleep(FINISH_POLL).await;
+        }
+    }
+}
+
 #[async_trait]
 impl Transport for MemoryTransport {
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
         let mut state = lock(&self.shared.state);
         state.last_start += 1;
-        let (start, is_open) = (state.last_start, Mutex::new(true));
-        let node = Arc::new(RunningNode { start, inbox, service, is_open });
+        let (start, is_open, is_leaving) = (state.last_start, Mutex::new(true), false.into());
+        let node = Arc::new(RunningNode { start, inbox, service, is_open, is_leaving });
         state.nodes.insert(self.id, Arc::clone(&node));
         drop(state);
         *lock(&self.running) = Some(node);
@@ -72,6 +98,7 @@ impl Transport for MemoryTransport {
     }
 
     async fn shutdown(&self) {
+        self.finish_calls().await;
         let Some(node) = lock(&self.running).take() else { return };
         *lock(&node.is_open) = false;
         let mut state = lock(&self.shared.state);

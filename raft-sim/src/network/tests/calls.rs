@@ -13,6 +13,12 @@ fn lossy(requests: f64, responses: f64) -> Conditions {
     conditions
 }
 
+fn shut_down(harness: &Harness, node: NodeId) {
+    let transport = Arc::clone(&harness.lives[&node].transport);
+    harness.executor.spawn(WORLD, "shutdown", async move { transport.shutdown().await }.boxed());
+    harness.executor.step();
+}
+
 #[track_caller]
 fn assert_maybe(answer: &Result<Bytes, CallError>, why: &str) {
     let Err(MaybeSent { reason, .. }) = answer else { panic!("{answer:?}") };
@@ -173,20 +179,32 @@ fn pending_calls_to_powerless_node_wait_for_deadline() {
 }
 
 #[test]
+fn shutdown_answers_open_calls_and_refuses_new_ones() {
+    let harness = Harness::new(1);
+    let open = harness.call(ONE, "x", SECOND);
+    harness.executor.step();
+    shut_down(&harness, ONE);
+    let new = harness.call(ONE, "y", SECOND);
+    harness.run();
+    assert_eq!(ended(&open).1, Ok(answer_of(ONE, b"x")));
+    assert!(matches!(ended(&new).1, Err(NotSent { .. })));
+}
+
+#[test]
 fn pending_calls_end_at_shutdown_or_closed_connection() {
     let harness = Harness::new(1);
     for node in [ONE, TWO] {
         harness.notes(node).answering = Answering::Hold;
     }
-    let calls = [harness.call(ONE, "x", SECOND), harness.call(TWO, "x", SECOND)];
+    let calls = [harness.call(ONE, "x", 2 * SECOND), harness.call(TWO, "x", SECOND)];
     harness.run_for(ROUND_TRIP);
-    harness.lives[&ONE].transport.shutdown().now_or_never().expect("it is done at once");
+    shut_down(&harness, ONE);
     harness.network.close_connection(CLIENT, B);
     harness.run();
-    for end in calls {
-        let (at, answer) = ended(&end);
+    for (end, waits) in calls.iter().zip([SECOND, Duration::ZERO]) {
+        let (at, answer) = ended(end);
         assert_maybe(&answer, "the connection was closed");
-        assert!(at < ROUND_TRIP * 2);
+        assert!(at < waits + ROUND_TRIP * 2);
     }
 }
 
