@@ -115,6 +115,11 @@ impl Attempts {
                 return Err(uncertain.unwrap_or(error));
             }
             self.cluster.sleep(RETRY_PAUSE).await;
+            // During a change of the members, the list may hold only the node that departs.
+            let members = current_members(&self.cluster);
+            if departs && !self.may_fail && !members.is_empty() {
+                self.nodes = members;
+            }
         }
     }
 
