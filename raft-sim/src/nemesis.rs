@@ -116,7 +116,7 @@ impl<M: StateMachine> Nemesis<M> {
 
     /// Ends all faults: every node runs the newest program, every disk works, and the network is
     /// reliable.
-    pub(crate) fn heal(&self) {
+    pub(crate) async fn heal(&self) {
         let cluster = &self.cluster;
         *self.active() = Active::default();
         cluster.network().heal();
@@ -125,6 +125,10 @@ impl<M: StateMachine> Nemesis<M> {
             cluster.disk(id).heal();
             cluster.resume(id);
         }
+        // A node that a fault has stopped may still wait for its open calls.
+        let is_stopping = |id| cluster.status(id).is_some_and(|status| !status.running);
+        let have_stopped = || (!cluster.ids().into_iter().any(is_stopping)).then_some(());
+        self.when(cluster.now() + SHUTDOWN_TIMEOUT, have_stopped).await;
         cluster.end_rot();
         cluster.install_newest();
         cluster.start_all();

@@ -61,7 +61,7 @@ fn run_with(
             }
             ended.await;
             assert!(cluster.now() <= until);
-            nemesis.heal();
+            nemesis.heal().await;
             cluster.sleep(MS * 5000).await;
             nemesis.recover(MS * 20_000).await;
             assert!(nemesis.committed().is_some() && cluster.running().len() == 3 + spares);
@@ -316,7 +316,7 @@ fn node_shut_down_as_non_member_starts_once_added() {
             let listener = Arc::new(Events::default()) as Arc<dyn Listener>;
             let nemesis = Named::new(cluster.clone(), listener, Conditions::reliable());
             cluster.sleep(MS * 2000).await;
-            nemesis.heal();
+            nemesis.heal().await;
             nemesis.shut_down_others(MS * 100).await;
             assert!(
                 !cluster.running().contains(&NodeId(4)),
@@ -354,7 +354,7 @@ where
             async move {
                 cluster.sleep(MS * 3000).await;
                 story.await;
-                nemesis.heal();
+                nemesis.heal().await;
                 cluster.sleep(MS * 2000).await;
                 nemesis.recover(MS * 20_000).await;
                 cluster.sleep(MS * 3000).await;

@@ -306,7 +306,7 @@ async fn story<M: StateMachine>(
         }
     };
     join(nemesis.schedule(&plan.faults, plan.duration), work).await;
-    nemesis.heal();
+    nemesis.heal().await;
     join(cluster.sleep(LEADER_WITHIN), nemesis.shut_down_others(LEADER_WITHIN)).await;
     nemesis.recover(RECOVERED_WITHIN).await;
     cluster.requested_snapshots_end().await;

@@ -59,7 +59,7 @@ pub(super) async fn story<M: StateMachine, W: Workload<Machine = M>>(
     let clients = join_all(clients.into_iter().map(|client| spawn(&cluster, client)));
     let sleep = cluster.sleep(plan.duration);
     let (sessions, (), ()) = futures::join!(clients, sleep, faults);
-    nemesis.heal();
+    nemesis.heal().await;
     let sleep = cluster.sleep(checkers::LEADER_WITHIN);
     futures::join!(sleep, nemesis.shut_down_others(checkers::LEADER_WITHIN));
     nemesis.recover(RECOVERED_WITHIN).await;
