@@ -202,6 +202,10 @@ impl StartCheck {
         // After the wait, a known witness may get new terms and entries. This node cannot have
         // forgotten those, so they do not raise the vote limit.
         let before = self.witnesses.get(peer).filter(|_| !self.is_waiting());
+        // A wiped node at the address of a witness says nothing about the entries of that witness.
+        if before.is_some_and(|before| before.incarnation != status.incarnation) {
+            return None;
+        }
         let before = before.map(|before| before.reached);
         let Status { incarnation, configuration, commit, last, .. } = status;
         let reached = last.max(status.lost.unwrap_or_default());

@@ -107,6 +107,17 @@ fn verified_start_forgets_entry_that_its_holder_has_lost() {
 }
 
 #[test]
+fn verified_start_keeps_its_limit_when_a_wiped_node_answers_for_a_witness() {
+    let mut check = check(three(), true);
+    answer(&mut check, at(20, &three(), 9, entry(2, 9)));
+    answer(&mut check, at(30, &three(), 5, entry(1, 5)));
+    assert_eq!(check.vote_limit(), (entry(2, 9), LogIndex(9)));
+    let wiped = Status { incarnation: Incarnation(99), ..at(20, &three(), 0, EntryId::ZERO) };
+    answer(&mut check, wiped);
+    assert_eq!(check.vote_limit(), (entry(2, 9), LogIndex(9)));
+}
+
+#[test]
 fn verified_start_of_sole_voter_waits_for_its_list() {
     let mut check = check(members(&[10], &[]), true);
     answer(&mut check, at(20, &members(&[], &[]), 0, entry(0, 0)));
