@@ -443,7 +443,8 @@ impl<M: StateMachine> Raft<M> {
     }
 
     pub(crate) fn begin_shutdown(&self) {
-        let (handle, intake) = (Arc::clone(&self.handle), Arc::clone(&self.handle.intake));
+        let handle = Arc::clone(&self.handle);
+        let intake = Arc::clone(&handle.intake);
         let stop = OnDrop(move || intake.complete(Completion::Stop(StopReason::Shutdown)));
         if let Some(runtime) = handle.forwarder.close().then(|| handle.runtime()).flatten() {
             let clock = Arc::clone(&runtime);

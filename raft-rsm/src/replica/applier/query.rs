@@ -33,7 +33,7 @@ impl Encode for PollResult {
     }
 }
 
-/// What a panic in a query tells about the machine's database.
+/// Decides whether a panic in a query means that the machine's database is damaged.
 #[derive(Copy, Clone)]
 pub(super) enum PanicRule {
     NoDatabase,

@@ -77,8 +77,13 @@ impl Transport for MemoryTransport {
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
         let mut state = lock(&self.shared.state);
         state.last_start += 1;
-        let (start, is_open, is_leaving) = (state.last_start, Mutex::new(true), false.into());
-        let node = Arc::new(RunningNode { start, inbox, service, is_open, is_leaving });
+        let node = Arc::new(RunningNode {
+            start: state.last_start,
+            inbox,
+            service,
+            is_open: Mutex::new(true),
+            is_leaving: AtomicBool::new(false),
+        });
         state.nodes.insert(self.id, Arc::clone(&node));
         drop(state);
         *lock(&self.running) = Some(node);

@@ -240,7 +240,8 @@ mod tests {
 
     #[test]
     fn lowest_version_is_proposed_once_all_members_have_answered() {
-        let (mut versions, mut state) = (Versions::default(), leader());
+        let mut versions = Versions::default();
+        let mut state = leader();
         state.own_version = 3;
         assert_eq!(versions.run(&mut state), state.after(ASK_AGAIN));
         assert_eq!(
@@ -258,7 +259,8 @@ mod tests {
 
     #[test]
     fn library_version_waits_for_old_and_for_held_back_members() {
-        let (mut versions, mut state) = (Versions::default(), leader());
+        let mut versions = Versions::default();
+        let mut state = leader();
         (state.own_version, state.active_version) = (1, 1);
         let own = state.program();
         versions.run(&mut state);
@@ -276,7 +278,8 @@ mod tests {
 
     #[test]
     fn new_command_is_refused_for_good_only_after_the_questions() {
-        let (mut versions, mut state) = (Versions::default(), leader());
+        let mut versions = Versions::default();
+        let mut state = leader();
         state.own_version = 2;
         assert_eq!(versions.admit(1, &state), Ok(()));
         assert_eq!(versions.admit(2, &state), Err(ProposeError::Busy));
