@@ -142,11 +142,12 @@ pub enum ChangeError {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeFailed {
-    /// A new voter did not catch up in time. The caller may ask for the change again.
+    /// A new voter did not catch up in time, or a voter without which the new voters could not commit
+    /// ([`crate::Node::change_membership_checked`]). The caller may ask for the change again.
     ///
-    /// The node stays a learner in `configuration`. But if a new incarnation was to replace a voter
+    /// A new voter stays a learner in `configuration`. But if a new incarnation was to replace a voter
     /// with the same id, the new incarnation was removed again, and the former one stays the voter.
-    #[error("node {id} did not catch up; it may be made a voter later")]
+    #[error("node {id} did not catch up in time, so the voters have not changed")]
     NotCaughtUp {
         /// The node that did not catch up.
         id: NodeId,

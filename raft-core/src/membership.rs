@@ -12,7 +12,7 @@
 //! If a new leader finds a joint configuration in its log, it completes the change. So a change
 //! does not stop half-way when the leader fails.
 //!
-//! `membership/check.rs` refuses a change if too few voters answer to form a majority.
+//! `membership/check.rs` refuses a change if too few voters answer and keep up to form a majority.
 
 mod check;
 
@@ -251,7 +251,7 @@ impl Node {
         }
     }
 
-    /// Ends the change because node `id` has not caught up. The node stays a learner. If it was to
+    /// Ends the change because node `id` has not caught up. A new voter stays a learner. If it was to
     /// replace a voter with the same id, it is removed instead.
     fn give_up_catching_up(&mut self, id: NodeId) {
         if let Some(leader) = self.leader_state() {
@@ -302,7 +302,8 @@ impl Node {
                 let joining = joining(configuration, &change.target);
                 // The leader ignores a replaced voter as soon as its successor is a learner. So the
                 // leader must check for a majority before it adds the learners, too.
-                if let Some(step) = self.check_majority(&mut change.check, &change.target, &joining)
+                if let Some(step) =
+                    self.check_majority(&mut change.check, &change.target, &joining, deadline)
                 {
                     return step;
                 }
@@ -344,7 +345,7 @@ impl Node {
                 if waits {
                     return Step::Stay;
                 }
-                let step = self.check_majority(&mut change.check, &change.target, &[]);
+                let step = self.check_majority(&mut change.check, &change.target, &[], *deadline);
                 step.unwrap_or_else(|| self.enter(change))
             }
         }
@@ -485,7 +486,7 @@ enum Step {
     NoMajority(Vec<NodeId>),
     /// This voter did not respond in time, so the leader does not know its incarnation.
     NotHeard(NodeId),
-    /// This new voter did not catch up in time.
+    /// This voter of the target did not catch up in time.
     NotCaughtUp(NodeId),
     End(crate::ChangeOutcome),
 }

@@ -243,12 +243,14 @@ pub enum MembershipError {
         /// The reason.
         problem: String,
     },
-    /// *Not yet*: a new voter did not catch up in time ([`raft_core::Options::catch_up_max`]). The
-    /// node stays a learner. But if it was to replace an earlier incarnation of itself
+    /// *Not yet*: a new voter did not catch up in time ([`raft_core::Options::catch_up_max`]), or a
+    /// voter without which the new voters could not commit.
+    ///
+    /// A new voter stays a learner. But if it was to replace an earlier incarnation of itself
     /// ([`crate::Incarnation`]), that incarnation stays the voter. Request the change again later.
-    #[error("node {id} did not catch up in time; it may be made a voter later")]
+    #[error("node {id} did not catch up in time, so the voters have not changed")]
     NotCaughtUp {
-        /// The new voter.
+        /// The node that did not catch up.
         id: NodeId,
         /// The configuration in force.
         configuration: Configuration,

@@ -9,7 +9,7 @@ use core::time::Duration;
 use super::{Change, Phase, Step};
 use crate::node::RoleState;
 use crate::quorum::Tally;
-use crate::{ChangeError, Configuration, Incarnation, Member, Node, NodeId};
+use crate::{ChangeError, Configuration, Incarnation, LogIndex, Member, Node, NodeId};
 
 /// The number of election timeouts in which a voter must answer. A voter that has just restarted
 /// needs two round trips.
@@ -20,10 +20,21 @@ const ANSWER_TIMEOUTS: u32 = 2;
 #[cfg_attr(feature = "model", derive(Hash))]
 pub(super) struct Check {
     needs_majority: bool,
-    /// The heartbeat round that the voters must answer, and the deadline for their answers.
-    asked: Option<(u64, Duration)>,
+    asked: Option<Asked>,
     /// See [`Node::hold_change`].
     pub(super) is_held: bool,
+}
+
+/// What the voters must do to count for a majority.
+#[derive(Copy, Clone, Debug)]
+#[cfg_attr(feature = "model", derive(Hash))]
+struct Asked {
+    /// They must answer this heartbeat round,
+    round: u64,
+    /// and store the entries that were committed when it began,
+    commit: LogIndex,
+    /// before this time.
+    until: Duration,
 }
 
 impl Node {
@@ -34,6 +45,10 @@ impl Node {
     /// voters and a majority of the new voters must answer within two election timeouts. Replaced
     /// incarnations and [forgetful](Node::forgetful) nodes do not count. Otherwise the change ends
     /// with [`crate::ChangeFailed::NoMajority`].
+    ///
+    /// If such a majority needs a voter that lags, the change waits for it, because every commit
+    /// would have to wait otherwise. After [`crate::Options::catch_up_max`], the change ends with
+    /// [`crate::ChangeFailed::NotCaughtUp`].
     ///
     /// # Errors
     /// Returns an error if the change was not started. It has no effect later either.
@@ -123,40 +138,55 @@ impl Node {
     }
 
     /// Returns `None` if the change to `target` may go on, because majorities of the old and the new
-    /// voters have just answered. The voters in `presumed` count without an answer.
+    /// voters have just answered, and do not lag. The voters in `presumed` count without an answer.
+    /// Voters that lag have time until `deadline`.
     pub(super) fn check_majority(
         &self,
         check: &mut Check,
         target: &Configuration,
         presumed: &[&Member],
+        deadline: Duration,
     ) -> Option<Step> {
         let RoleState::Leader(leader) = &self.role else { return Some(Step::Stay) };
         if !check.needs_majority || self.configuration().has_voters_of(target) {
             return None;
         }
-        if let Some((round, deadline)) = check.asked {
-            let answers = |voter: &Member| {
-                let peer = leader.progress(voter.id).filter(|peer| peer.counts_as(voter));
-                self.configurations.is_own(voter)
-                    || presumed.contains(&voter)
-                    || peer.is_some_and(|peer| peer.answered >= Some(round))
+        if let Some(Asked { round, commit, until }) = check.asked {
+            let is_presumed =
+                |voter: &Member| self.configurations.is_own(voter) || presumed.contains(&voter);
+            let answer = |voter: &Member| {
+                let peer = leader.progress(voter.id);
+                peer.filter(|peer| peer.counts_as(voter) && peer.answered >= Some(round))
+            };
+            let answers = |voter: &Member| is_presumed(voter) || answer(voter).is_some();
+            let lags = |voter: &Member| {
+                !is_presumed(voter)
+                    && answer(voter).is_some_and(|it| it.matched < commit || it.awaits_snapshot())
             };
             let joint = self.configuration().towards(target);
-            let has_majority = joint.tally(|voter| Some(answers(voter))) == Tally::Won;
-            match (has_majority, self.now() < deadline) {
-                (true, true) => {
-                    check.asked = None;
-                    return None;
+            let can_commit = joint.tally(|it| Some(answers(it) && !lags(it))) == Tally::Won;
+            if self.now() < until {
+                if !can_commit {
+                    return Some(Step::Stay);
                 }
-                (false, true) => return Some(Step::Stay),
-                (false, false) => return Some(Step::NoMajority(silent(&joint, answers))),
-                // Ask again, because the answers may be old, for example if this process was
-                // paused.
-                (true, false) => {}
+                check.asked = None;
+                return None;
             }
+            if joint.tally(|voter| Some(answers(voter))) != Tally::Won {
+                return Some(Step::NoMajority(silent(&joint, answers)));
+            }
+            let lagging = joint.voters().iter().chain(joint.outgoing()).find(|voter| lags(voter));
+            if let Some(voter) = lagging.filter(|_| !can_commit && self.now() >= deadline) {
+                return Some(Step::NotCaughtUp(voter.id));
+            }
+            // Ask again. A voter still lags, or the answers are old, because this process was paused.
         }
         let within = self.options.election_timeout.saturating_mul(ANSWER_TIMEOUTS);
-        check.asked = Some((leader.round.wrapping_add(1), self.now().saturating_add(within)));
+        check.asked = Some(Asked {
+            round: leader.round.wrapping_add(1),
+            commit: self.commit(),
+            until: self.now().saturating_add(within),
+        });
         Some(Step::StartRound)
     }
 }

@@ -1,4 +1,6 @@
-//! A checked membership change is refused if too few voters would answer to form a majority.
+//! A checked membership change is refused if too few voters would answer and keep up to form a majority.
+
+use std::time::Duration;
 
 use raft_core::{ChangeFailed, ChangeOutcome, Configuration, Incarnation, Member, NodeId, Options};
 
@@ -169,4 +171,49 @@ fn cancelled_change_leaves_a_silent_learner_unnamed() {
     assert_eq!(cluster.at(1).peer(2), voter, "the leader forgets only the learner");
     cluster.run(500);
     assert_eq!(cluster.at(2).node.configuration().learners(), [Member::new(NodeId(9), "")]);
+}
+
+/// Lets time pass while node 3 answers, but its disk completes no write.
+fn run_with_stalled_disk(cluster: &mut Cluster, time: Duration) {
+    for _ in 0..time.as_millis() / 50 {
+        (1..=3).for_each(|id| cluster.at(id).tick(50));
+        while cluster.at(1).persist() || cluster.at(2).persist() || cluster.deliver() > 0 {}
+    }
+}
+
+/// Returns a cluster that has been asked for `target` while node 3 lags, and that still commits.
+fn change_while_voter_lags(target: &str) -> Cluster {
+    let mut cluster = cluster(3, &[]);
+    cluster.at(1).propose("before");
+    run_with_stalled_disk(&mut cluster, ms(100));
+    begin(&mut cluster, &configuration(target));
+    run_with_stalled_disk(&mut cluster, ms(1_500));
+    let command = cluster.at(1).propose("meanwhile");
+    run_with_stalled_disk(&mut cluster, ms(100));
+    assert_eq!(cluster.at(1).node.commit(), command.index, "{target}");
+    cluster
+}
+
+#[test]
+fn change_waits_for_a_lagging_voter_that_its_majority_needs() {
+    for target in ["2 3", "1 3", "1 3 +2"] {
+        let mut cluster = change_while_voter_lags(target);
+        assert_eq!(cluster.at(1).changes, []);
+        assert_eq!(outcome(&mut cluster), Ok(configuration(target)));
+    }
+}
+
+#[test]
+fn change_fails_if_the_needed_voter_lags_for_too_long() {
+    let mut cluster = change_while_voter_lags("2 3");
+    let catch_up_max = cluster.at(1).options.catch_up_max;
+    run_with_stalled_disk(&mut cluster, catch_up_max);
+    let failed = ChangeFailed::NotCaughtUp { id: NodeId(3), configuration: voters(3) };
+    assert_eq!(cluster.at(1).changes, [Err(failed)]);
+}
+
+#[test]
+fn lagging_voter_is_removed_at_once() {
+    let mut cluster = change_while_voter_lags("1 2");
+    assert_eq!(cluster.at(1).changes, [Ok(voters(2))]);
 }

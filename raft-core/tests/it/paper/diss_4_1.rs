@@ -121,7 +121,7 @@ fn unavailable_new_voter_stays_a_learner_after_a_timeout() {
     cluster.run(59_000);
     assert!(cluster.at(1).changes.is_empty());
     cluster.run(2_000);
-    let failed = "node 4 did not catch up; it may be made a voter later";
+    let failed = "node 4 did not catch up in time, so the voters have not changed";
     assert_eq!(cluster.at(1).outcomes(), [Err(failed.to_owned())]);
     assert_eq!(cluster.in_force(1), "1 2 3 +4");
     // The cluster still serves requests.
