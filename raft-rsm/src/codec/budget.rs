@@ -182,6 +182,16 @@ impl Budget {
         }
     }
 
+    /// Fails if the announced items of a collection cannot fit. This saves the time to decode them.
+    #[inline]
+    fn expect<E: Error>(&self, count: Option<usize>, item_bytes: usize) -> Result<(), E> {
+        let bytes = count.unwrap_or(0).saturating_mul(item_bytes);
+        match bytes > self.bytes_max.saturating_sub(self.bytes.get()) {
+            true => Err(self.fail(Exceeded::Memory(self.bytes_max))),
+            false => Ok(()),
+        }
+    }
+
     /// Begins to decode the parts of a value with this size.
     #[inline]
     fn enter<E: Error>(&self, value_bytes: usize) -> Result<(), E> {
@@ -400,6 +410,9 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Limited<'_, A> {
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
         let items = self.next_item();
+        if let Items::First(_) = items {
+            self.budget.expect(self.inner.size_hint(), size_of::<S::Value>())?;
+        }
         self.inner.next_element_seed(self.budget.wrap(seed, items))
     }
 
@@ -422,8 +435,10 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<'_, A> {
     #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
         let items = self.next_item();
-        if items == Items::Collected {
-            self.budget.has_map.set(true);
+        match items {
+            Items::First(_) => self.budget.expect(self.inner.size_hint(), size_of::<S::Value>())?,
+            Items::Collected => self.budget.has_map.set(true),
+            Items::Inline | Items::Name => {}
         }
         self.inner.next_value_seed(self.budget.wrap(seed, items))
     }
@@ -510,6 +525,15 @@ mod tests {
         let many = zeroes(40_000);
         assert!(matches!(limit_of::<Vec<Large>>(&many), Some(Exceeded::Memory(_))));
         assert!(matches!(limit_of::<Vec<Box<Boxed>>>(&many), Some(Exceeded::Memory(_))));
+    }
+
+    #[test]
+    fn collection_that_cannot_fit_is_refused_before_its_items_are_decoded() {
+        let many = zeroes(4_000_000);
+        let budget = Budget::for_request(many.len());
+        assert!(decode_limited::<Vec<Option<String>>>(1, &many, &budget).is_err());
+        assert!(matches!(budget.exceeded(), Some(Exceeded::Memory(_))));
+        assert!(budget.used_bytes() < 1024, "{}", budget.used_bytes());
     }
 
     #[test]
