@@ -142,7 +142,9 @@ pub trait Transport: Send + Sync + 'static {
     }
 
     /// Returns a peer of another cluster that has dialled this node as one of its members, since the last call.
-    #[doc(hidden)]
+    ///
+    /// A node that has founded a cluster alone uses this to notice that it has lost its disk, and becomes unready.
+    /// With the default, it stays ready.
     fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
         None
     }
@@ -238,8 +240,9 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// Returns a short answer that reports `problem`, for a request whose answer the transport cannot carry.
-    /// Without one, the client would repeat its request.
-    #[doc(hidden)]
+    ///
+    /// A transport with a limit on the length of answers should send it in place of a longer one. If it sends no
+    /// answer, the client repeats its request. A service that wraps another one must forward this method.
     fn instead_of_long_answer(&self, _problem: String) -> Option<Bytes> {
         None
     }
