@@ -9,6 +9,7 @@
 //! | `watch.rs`, `ports.rs` | check the safety of Raft in each group |
 //! | `liveness.rs` | checks that groups recover without requests |
 //! | `story.rs`, `chain.rs` | the clients, the operators and the machine of `raft-sim hosts` |
+//! | `story/departure.rs` | checks that a planned departure leaves no command in doubt |
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 mod chain;

@@ -215,7 +215,7 @@ impl World {
         self.executor.spawn(life.process, "deliver", tell.boxed());
     }
 
-    fn shut_down(&self, id: NodeId) {
+    pub(super) fn shut_down(&self, id: NodeId) {
         if let Some((life, host)) = self.life(id).zip(self.host(id)) {
             self.executor.spawn(
                 life.process,

@@ -1,5 +1,7 @@
 //! The run of one seed. First clients and operators work under faults. Then faults hit the sleeping groups.
 
+mod departure;
+
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
@@ -100,6 +102,7 @@ impl Story<'_> {
             world.await_no_packets(&groups).await;
             world.count("runs that end without any packet of a group");
         }
+        self.departure(&groups).await;
     }
 
     /// Takes one or two hosts out. The groups that keep a majority must recover without them.

@@ -1,0 +1,105 @@
+//! Lets the leader of a group depart as planned, after all faults have ended. No command may be left in doubt.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+use futures::future::{join_all, join3};
+use raft_rsm::NodeId;
+use raft_rsm::host::GroupId;
+
+use super::{Machine, Story};
+use crate::Random;
+use crate::hosts::chain::State;
+
+/// How many commands each writer sends while the leader departs.
+const COMMANDS: u64 = 10;
+
+/// The writers have numbers from here on, so that their commands differ from all earlier ones.
+const FIRST_WRITER: u64 = 100;
+
+/// How a leader departs.
+#[derive(Copy, Clone, Debug)]
+enum Kind {
+    Transfer,
+    Shutdown,
+    Removal,
+    Drain,
+}
+
+impl Story<'_> {
+    /// The writers are a client of the hosts, and each replica that stays.
+    pub(super) async fn departure(&self, groups: &[GroupId]) {
+        let (world, random) = (self.world, &mut self.world.random("departure"));
+        let mut groups = groups.to_vec();
+        random.shuffle(&mut groups);
+        let id = groups.into_iter().find(|id| self.hosts_of(*id, "last").len() > 2);
+        let Some(id) = id else { return };
+        let leader = world.leader(id).unwrap().id;
+        let mut others = self.hosts_of(id, "last");
+        others.retain(|host| *host != leader);
+
+        let group = &self.client.group::<Machine>(id);
+        let through_client = self.write(id, 0, |command| async move {
+            group.propose(&command).await.map_err(|error| (error.may_take_effect(), error))
+        });
+        let through_replicas = join_all(others.iter().map(|host| {
+            self.write(id, host.0, move |command| async move {
+                let raft = world.host(*host).unwrap().group::<Machine>(id).unwrap();
+                let result = raft.forwarding().propose(command).await;
+                result.map_err(|error| (error.may_take_effect(), error))
+            })
+        }));
+        join3(through_client, through_replicas, self.depart(id, leader, &others, random)).await;
+    }
+
+    async fn depart(&self, id: GroupId, leader: NodeId, others: &[NodeId], random: &mut Random) {
+        let Story { world, client, .. } = self;
+        let kind = *random.choose(&[Kind::Transfer, Kind::Shutdown, Kind::Removal, Kind::Drain]);
+        world.pause(random, 50).await;
+        world.trace(format_args!("departure of host {leader} from group {id}: {kind:?}"));
+        match kind {
+            Kind::Transfer => {
+                client.group::<Machine>(id).transfer_leadership(None).await.unwrap();
+            }
+            Kind::Shutdown => {
+                world.shut_down(leader);
+                let has_successor = || match world.leader(id) {
+                    Some(status) if status.id != leader => Ok(()),
+                    Some(_) | None => Err(format!("no successor leads{}", world.describe(id))),
+                };
+                world.until(Duration::from_secs(10), has_successor).await;
+            }
+            Kind::Removal => client.place(id, others).await.unwrap(),
+            Kind::Drain => {
+                // A drain fails for each group that has a voter on every host.
+                let drained = client.drain(&[leader]).await;
+                world.trace(format_args!("drain of host {leader}: {drained:?}"));
+                if others.len() + 1 == world.ids.len() {
+                    return;
+                }
+                assert!(!world.replicas(id).contains_key(&leader), "{drained:?}");
+            }
+        }
+        world.count("departures");
+    }
+
+    /// `propose` also returns whether its error leaves the command in doubt.
+    async fn write<E: Display, F: Future<Output = Result<State, (bool, E)>>>(
+        &self,
+        id: GroupId,
+        writer: u64,
+        propose: impl Fn(u64) -> F,
+    ) {
+        let Story { world, checks, .. } = self;
+        let random = &mut world.random(&format!("writer {writer}"));
+        for command in (0..COMMANDS).map(|number| ((FIRST_WRITER + writer) << 32) + number) {
+            world.pause(random, 10).await;
+            let before = checks.acknowledged(id);
+            let result = propose(command).await.map_err(|(is_in_doubt, error)| {
+                assert!(!is_in_doubt, "a departure leaves a command in doubt: {error}");
+                false
+            });
+            checks.proposed(id, before, command, result);
+        }
+    }
+}
