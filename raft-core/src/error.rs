@@ -142,8 +142,8 @@ pub enum ChangeError {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeFailed {
-    /// A new voter did not catch up in time, or a voter without which the new voters could not commit
-    /// ([`crate::Node::change_membership_checked`]). The caller may ask for the change again.
+    /// A node did not catch up in time. It is a new voter, or a voter that the change needs for a
+    /// majority ([`crate::Node::change_membership_checked`]). The caller may ask for the change again.
     ///
     /// A new voter stays a learner in `configuration`. But if a new incarnation was to replace a voter
     /// with the same id, the new incarnation was removed again, and the former one stays the voter.

@@ -486,7 +486,7 @@ enum Step {
     NoMajority(Vec<NodeId>),
     /// This voter did not respond in time, so the leader does not know its incarnation.
     NotHeard(NodeId),
-    /// This voter of the target did not catch up in time.
+    /// This new or current voter did not catch up in time.
     NotCaughtUp(NodeId),
     End(crate::ChangeOutcome),
 }

@@ -43,8 +43,8 @@ pub struct Options {
     /// Leases need `check_quorum`. All nodes must use leases, with the same election timeout. Do
     /// not call [`crate::Node::read_by_lease`] on any node before all nodes run with these options.
     pub lease: Option<Lease>,
-    /// How long a new voter may take to catch up as a learner. After this time the change of
-    /// membership fails. Default: 60 s.
+    /// How long a new voter may take to catch up as a learner, or a lagging voter that a checked
+    /// change needs. After this time the change of membership fails. Default: 60 s.
     pub catch_up_max: Duration,
     /// The seed of the node's random numbers. Default: the node's id.
     ///

@@ -243,8 +243,8 @@ pub enum MembershipError {
         /// The reason.
         problem: String,
     },
-    /// *Not yet*: a new voter did not catch up in time ([`raft_core::Options::catch_up_max`]), or a
-    /// voter without which the new voters could not commit.
+    /// *Not yet*: a node did not catch up in time ([`raft_core::Options::catch_up_max`]). It is a new
+    /// voter, or a voter that the change needs for a majority.
     ///
     /// A new voter stays a learner. But if it was to replace an earlier incarnation of itself
     /// ([`crate::Incarnation`]), that incarnation stays the voter. Request the change again later.

@@ -141,10 +141,10 @@ pub trait Transport: Send + Sync + 'static {
         None
     }
 
-    /// Returns a peer of another cluster that has dialled this node as one of its members, since the last call.
+    /// Returns the cluster and the id of a refused peer that has dialled this node since the last call. The peer
+    /// belongs to another cluster, and has named this node's id as the receiver.
     ///
-    /// A node that has founded a cluster alone uses this to notice that it has lost its disk, and becomes unready.
-    /// With the default, it stays ready.
+    /// A node that has founded a cluster alone then becomes unready, because it has probably lost its disk.
     fn take_foreign_peer(&self) -> Option<(ClusterId, NodeId)> {
         None
     }

@@ -25,15 +25,14 @@ pub(super) struct Check {
     pub(super) is_held: bool,
 }
 
-/// What the voters must do to count for a majority.
+/// A heartbeat round that asks the voters whether they run and keep up.
 #[derive(Copy, Clone, Debug)]
 #[cfg_attr(feature = "model", derive(Hash))]
 struct Asked {
-    /// They must answer this heartbeat round,
     round: u64,
-    /// and store the entries that were committed when it began,
+    /// The commit index when the round began. A voter lags until it has stored this entry.
     commit: LogIndex,
-    /// before this time.
+    /// The deadline for the answers.
     until: Duration,
 }
 
@@ -152,16 +151,22 @@ impl Node {
             return None;
         }
         if let Some(Asked { round, commit, until }) = check.asked {
-            let is_presumed =
-                |voter: &Member| self.configurations.is_own(voter) || presumed.contains(&voter);
             let answer = |voter: &Member| {
                 let peer = leader.progress(voter.id);
                 peer.filter(|peer| peer.counts_as(voter) && peer.answered >= Some(round))
             };
-            let answers = |voter: &Member| is_presumed(voter) || answer(voter).is_some();
-            let lags = |voter: &Member| {
-                !is_presumed(voter)
-                    && answer(voter).is_some_and(|it| it.matched < commit || it.awaits_snapshot())
+            let answers = |voter: &Member| {
+                self.configurations.is_own(voter)
+                    || presumed.contains(&voter)
+                    || answer(voter).is_some()
+            };
+            let lags = |voter: &Member| match self.configurations.is_own(voter) {
+                true => self.disk.durable() < commit,
+                false if presumed.contains(&voter) => false,
+                // A voter may need another snapshot, because the leader has compacted its log meanwhile.
+                false => {
+                    answer(voter).is_some_and(|it| it.matched < commit || it.awaits_snapshot())
+                }
             };
             let joint = self.configuration().towards(target);
             let can_commit = joint.tally(|it| Some(answers(it) && !lags(it))) == Tally::Won;
@@ -179,7 +184,8 @@ impl Node {
             if let Some(voter) = lagging.filter(|_| !can_commit && self.now() >= deadline) {
                 return Some(Step::NotCaughtUp(voter.id));
             }
-            // Ask again. A voter still lags, or the answers are old, because this process was paused.
+            // Ask again, because a voter still lags, or because the answers may be old. For example, this
+            // process may have been paused.
         }
         let within = self.options.election_timeout.saturating_mul(ANSWER_TIMEOUTS);
         check.asked = Some(Asked {

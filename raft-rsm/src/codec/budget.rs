@@ -182,16 +182,6 @@ impl Budget {
         }
     }
 
-    /// Fails if the announced items of a collection cannot fit. This saves the time to decode them.
-    #[inline]
-    fn expect<E: Error>(&self, count: Option<usize>, item_bytes: usize) -> Result<(), E> {
-        let bytes = count.unwrap_or(0).saturating_mul(item_bytes);
-        match bytes > self.bytes_max.saturating_sub(self.bytes.get()) {
-            true => Err(self.fail(Exceeded::Memory(self.bytes_max))),
-            false => Ok(()),
-        }
-    }
-
     /// Begins to decode the parts of a value with this size.
     #[inline]
     fn enter<E: Error>(&self, value_bytes: usize) -> Result<(), E> {
@@ -396,6 +386,21 @@ impl<T> Limited<'_, T> {
         }
     }
 
+    /// Fails if a large value has no room for the `count` further items of this collection. This saves the time to
+    /// decode them. It assumes that they all have the type `Item`.
+    #[inline]
+    fn check_rest<Item, E: Error>(&self, count: impl FnOnce() -> Option<usize>) -> Result<(), E> {
+        let Budget { bytes, bytes_max, .. } = self.budget;
+        if bytes.get() <= LARGE_BYTES || self.items != Items::Collected {
+            return Ok(());
+        }
+        let rest_bytes = count().unwrap_or(0).saturating_mul(size_of::<Item>());
+        match bytes.get().saturating_add(rest_bytes) > *bytes_max {
+            true => Err(self.budget.fail(Exceeded::Memory(*bytes_max))),
+            false => Ok(()),
+        }
+    }
+
     fn hint(&self, len: Option<usize>) -> Option<usize> {
         len.filter(|_| self.budget.depth.get() <= HINTS_DEPTH_MAX)
     }
@@ -409,10 +414,8 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Limited<'_, A> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
+        self.check_rest::<S::Value, _>(|| self.inner.size_hint())?;
         let items = self.next_item();
-        if let Items::First(_) = items {
-            self.budget.expect(self.inner.size_hint(), size_of::<S::Value>())?;
-        }
         self.inner.next_element_seed(self.budget.wrap(seed, items))
     }
 
@@ -429,16 +432,16 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Limited<'_, A> {
         &mut self,
         seed: S,
     ) -> Result<Option<S::Value>, A::Error> {
+        self.check_rest::<S::Value, _>(|| self.inner.size_hint())?;
         self.inner.next_key_seed(self.budget.wrap(seed, self.items))
     }
 
     #[inline]
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
+        self.check_rest::<S::Value, _>(|| self.inner.size_hint())?;
         let items = self.next_item();
-        match items {
-            Items::First(_) => self.budget.expect(self.inner.size_hint(), size_of::<S::Value>())?,
-            Items::Collected => self.budget.has_map.set(true),
-            Items::Inline | Items::Name => {}
+        if items == Items::Collected {
+            self.budget.has_map.set(true);
         }
         self.inner.next_value_seed(self.budget.wrap(seed, items))
     }
@@ -481,6 +484,8 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Limited<'_, A> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use serde::Deserialize;
     use serde::de::DeserializeOwned;
 
@@ -528,17 +533,22 @@ mod tests {
     }
 
     #[test]
-    fn collection_that_cannot_fit_is_refused_before_its_items_are_decoded() {
-        let many = zeroes(4_000_000);
-        let budget = Budget::for_request(many.len());
-        assert!(decode_limited::<Vec<Option<String>>>(1, &many, &budget).is_err());
-        assert!(matches!(budget.exceeded(), Some(Exceeded::Memory(_))));
-        assert!(budget.used_bytes() < 1024, "{}", budget.used_bytes());
+    fn collection_that_cannot_fit_is_refused_before_most_items_are_decoded() {
+        fn used_bytes<T: DeserializeOwned>() -> usize {
+            let many = zeroes(4_000_000);
+            let budget = Budget::for_request(many.len());
+            assert!(decode_limited::<T>(1, &many, &budget).is_err());
+            assert!(matches!(budget.exceeded(), Some(Exceeded::Memory(_))));
+            budget.used_bytes()
+        }
+        assert!(used_bytes::<Vec<Option<String>>>() < 2 * LARGE_BYTES);
+        assert!(used_bytes::<BTreeMap<String, ()>>() < 2 * LARGE_BYTES);
+        assert!(used_bytes::<BTreeMap<u8, String>>() < 2 * LARGE_BYTES);
     }
 
     #[test]
     fn short_maps_count_with_their_first_allocation() {
-        type Maps = Vec<std::collections::BTreeMap<String, String>>;
+        type Maps = Vec<BTreeMap<String, String>>;
         let maps =
             |count: usize| [postcard::to_stdvec(&count).unwrap(), [1, 0, 0].repeat(count)].concat();
         assert_eq!(limit_of::<Maps>(&maps(10_000)), None);

@@ -174,12 +174,6 @@ pub(super) fn change_failure(cluster: &Addresses, error: &ClientError) -> Failur
         return error.clone().into();
     };
     match membership {
-        MembershipError::NotCaughtUp { id, configuration } if configuration.is_voter(*id) => {
-            Failure::refused(format!(
-                "{error}: in force are {}; run this command again when `{program} members --cluster {cluster}` shows that it has caught up",
-                in_words(configuration)
-            ))
-        }
         MembershipError::NotCaughtUp { id, configuration } => Failure::refused(format!(
             "{error}: in force are {}; `{program} members --cluster {cluster}` shows its progress: run this command again when it has caught up, or run `{program} remove --cluster {cluster} --id {id}`",
             in_words(configuration)

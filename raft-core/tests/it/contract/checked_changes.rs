@@ -173,47 +173,57 @@ fn cancelled_change_leaves_a_silent_learner_unnamed() {
     assert_eq!(cluster.at(2).node.configuration().learners(), [Member::new(NodeId(9), "")]);
 }
 
-/// Lets time pass while node 3 answers, but its disk completes no write.
-fn run_with_stalled_disk(cluster: &mut Cluster, time: Duration) {
+/// Lets time pass while node `slow` answers, but its disk completes no write.
+fn run_with_stalled_disk(cluster: &mut Cluster, slow: u64, time: Duration) {
+    let ids = [1, 2, 3, 9];
     for _ in 0..time.as_millis() / 50 {
-        (1..=3).for_each(|id| cluster.at(id).tick(50));
-        while cluster.at(1).persist() || cluster.at(2).persist() || cluster.deliver() > 0 {}
+        ids.iter().for_each(|id| cluster.at(*id).tick(50));
+        while ids.iter().any(|id| *id != slow && cluster.at(*id).persist()) || cluster.deliver() > 0
+        {
+            cluster.at(1).read_all();
+        }
     }
 }
 
-/// Returns a cluster that has been asked for `target` while node 3 lags, and that still commits.
-fn change_while_voter_lags(target: &str) -> Cluster {
+/// Returns a cluster that has been asked for `target` while node `slow` lags, and that still commits.
+fn change_while_voter_lags(slow: u64, target: &str, time: Duration) -> Cluster {
     let mut cluster = cluster(3, &[]);
     cluster.at(1).propose("before");
-    run_with_stalled_disk(&mut cluster, ms(100));
+    run_with_stalled_disk(&mut cluster, slow, ms(50));
     begin(&mut cluster, &configuration(target));
-    run_with_stalled_disk(&mut cluster, ms(1_500));
+    run_with_stalled_disk(&mut cluster, slow, time);
     let command = cluster.at(1).propose("meanwhile");
-    run_with_stalled_disk(&mut cluster, ms(100));
+    run_with_stalled_disk(&mut cluster, slow, ms(50));
     assert_eq!(cluster.at(1).node.commit(), command.index, "{target}");
     cluster
 }
 
 #[test]
 fn change_waits_for_a_lagging_voter_that_its_majority_needs() {
-    for target in ["2 3", "1 3", "1 3 +2"] {
-        let mut cluster = change_while_voter_lags(target);
+    for target in ["2 3", "1 3", "1 3 +2", "3 9"] {
+        let mut cluster = change_while_voter_lags(3, target, ms(1_500));
         assert_eq!(cluster.at(1).changes, []);
         assert_eq!(outcome(&mut cluster), Ok(configuration(target)));
     }
 }
 
 #[test]
+fn change_waits_for_the_leaders_own_disk() {
+    let mut cluster = change_while_voter_lags(1, "1 2", ms(100));
+    assert_eq!(cluster.at(1).changes, []);
+    assert_eq!(outcome(&mut cluster), Ok(voters(2)));
+}
+
+#[test]
 fn change_fails_if_the_needed_voter_lags_for_too_long() {
-    let mut cluster = change_while_voter_lags("2 3");
-    let catch_up_max = cluster.at(1).options.catch_up_max;
-    run_with_stalled_disk(&mut cluster, catch_up_max);
+    let time = Options::new(NodeId(1)).catch_up_max + ms(1_500);
+    let mut cluster = change_while_voter_lags(3, "2 3", time);
     let failed = ChangeFailed::NotCaughtUp { id: NodeId(3), configuration: voters(3) };
     assert_eq!(cluster.at(1).changes, [Err(failed)]);
 }
 
 #[test]
 fn lagging_voter_is_removed_at_once() {
-    let mut cluster = change_while_voter_lags("1 2");
+    let mut cluster = change_while_voter_lags(3, "1 2", ms(100));
     assert_eq!(cluster.at(1).changes, [Ok(voters(2))]);
 }

@@ -1,6 +1,7 @@
 //! Lets the leader of a group depart as planned, after all faults have ended. No command may be left in doubt.
 
 use std::fmt::Display;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{join_all, join3};
@@ -10,9 +11,6 @@ use raft_rsm::host::GroupId;
 use super::{Machine, Story};
 use crate::Random;
 use crate::hosts::chain::State;
-
-/// How many commands each writer sends while the leader departs.
-const COMMANDS: u64 = 10;
 
 /// The writers have numbers from here on, so that their commands differ from all earlier ones.
 const FIRST_WRITER: u64 = 100;
@@ -38,18 +36,23 @@ impl Story<'_> {
         let mut others = self.hosts_of(id, "last");
         others.retain(|host| *host != leader);
 
+        let has_departed = &AtomicBool::new(false);
         let group = &self.client.group::<Machine>(id);
-        let through_client = self.write(id, 0, |command| async move {
+        let through_client = self.write(id, 0, has_departed, |command| async move {
             group.propose(&command).await.map_err(|error| (error.may_take_effect(), error))
         });
         let through_replicas = join_all(others.iter().map(|host| {
-            self.write(id, host.0, move |command| async move {
+            self.write(id, host.0, has_departed, move |command| async move {
                 let raft = world.host(*host).unwrap().group::<Machine>(id).unwrap();
                 let result = raft.forwarding().propose(command).await;
                 result.map_err(|error| (error.may_take_effect(), error))
             })
         }));
-        join3(through_client, through_replicas, self.depart(id, leader, &others, random)).await;
+        let departure = async {
+            self.depart(id, leader, &others, random).await;
+            has_departed.store(true, Ordering::Relaxed);
+        };
+        join3(through_client, through_replicas, departure).await;
     }
 
     async fn depart(&self, id: GroupId, leader: NodeId, others: &[NodeId], random: &mut Random) {
@@ -88,12 +91,15 @@ impl Story<'_> {
         &self,
         id: GroupId,
         writer: u64,
+        has_departed: &AtomicBool,
         propose: impl Fn(u64) -> F,
     ) {
         let Story { world, checks, .. } = self;
         let random = &mut world.random(&format!("writer {writer}"));
-        for command in (0..COMMANDS).map(|number| ((FIRST_WRITER + writer) << 32) + number) {
-            world.pause(random, 10).await;
+        for number in (0..).take_while(|_| !has_departed.load(Ordering::Relaxed)) {
+            // The pauses grow, so that a long drain needs few commands.
+            world.pause(random, 10 + number).await;
+            let command = ((FIRST_WRITER + writer) << 32) + number;
             let before = checks.acknowledged(id);
             let result = propose(command).await.map_err(|(is_in_doubt, error)| {
                 assert!(!is_in_doubt, "a departure leaves a command in doubt: {error}");
