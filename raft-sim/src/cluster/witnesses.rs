@@ -1,8 +1,8 @@
 //! Watches a node that starts from an old copy of its disk without the option `verify_start`.
 //!
-//! The manual promises safety only if all other members answer the node in time. As soon as one
-//! member has missed that time, the simulator drops all packets of the node, and the operator
-//! restarts it with `verify_start`.
+//! The manual promises safety only if all other members answer the node in time, and the node
+//! votes only while it has its vote limit. As soon as one of these conditions fails, the simulator
+//! drops all packets of the node, and the operator restarts it with `verify_start`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -56,6 +56,10 @@ impl Witnesses {
         !self.members.is_subset(&self.answered)
     }
 
+    fn is_careful(&self, now: Duration) -> bool {
+        self.first_answer_at.is_some_and(|at| now <= at + self.careful_for)
+    }
+
     fn is_waited_for(&self, now: Duration) -> bool {
         self.started_at.is_none_or(|at| now < at + WAITS_FOR)
     }
@@ -89,11 +93,13 @@ impl<M: StateMachine> Cluster<M> {
     }
 
     /// Whether this watched node has not got its answers in time, and must be restarted with
-    /// `verify_start`.
-    pub(crate) fn lacks_witnesses(&self, id: NodeId) -> bool {
+    /// `verify_start`. A node that `votes_alone` sends no vote that could be dropped. So it must be
+    /// restarted before its vote limit ends.
+    pub(crate) fn lacks_witnesses(&self, id: NodeId, votes_alone: bool) -> bool {
         self.ports().old_copies.get(&id).is_some_and(|all| {
             let is_late = all.is_one_silent() && !all.is_waited_for(self.now());
-            all.are_too_late || (all.may_lead_alone && is_late)
+            let loses_limit = all.first_answer_at.is_some() && !all.is_careful(self.now());
+            all.are_too_late || (all.may_lead_alone && is_late) || (votes_alone && loses_limit)
         })
     }
 
@@ -105,7 +111,6 @@ impl<M: StateMachine> Cluster<M> {
             envelope.message,
             Message::RequestVote { .. } | Message::VoteResponse { granted: true, .. }
         ));
-        let is_careful = all.first_answer_at.is_some_and(|at| now <= at + all.careful_for);
         if all.is_one_silent()
             && all.is_waited_for(now)
             && !all.has_failed_call
@@ -113,7 +118,7 @@ impl<M: StateMachine> Cluster<M> {
         {
             self.report_unnoticed(format!("node {own} does not wait for its peers at its start"));
         }
-        all.are_too_late |= all.is_one_silent() || (votes && !is_careful);
+        all.are_too_late |= all.is_one_silent() || (votes && !all.is_careful(now));
         !all.are_too_late
     }
 }

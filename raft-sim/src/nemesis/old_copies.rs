@@ -114,7 +114,10 @@ impl<M: StateMachine> Nemesis<M> {
         let (cluster, node) = (&self.cluster, before.id);
         while !self.has_recovered(&before) {
             let is_outside = self.committed().is_some_and(|members| !members.contains(node));
-            if cluster.lacks_witnesses(node) || (is_outside && !self.verifies_start(node)) {
+            let is_alone =
+                cluster.status(node).is_some_and(|it| votes_alone(&it.configuration, node));
+            if cluster.lacks_witnesses(node, is_alone) || (is_outside && !self.verifies_start(node))
+            {
                 let was_running = cluster.life(node).is_some();
                 cluster.crash(node, Crash::Killed);
                 self.verify_start(node, true);
