@@ -105,6 +105,9 @@ impl Story<'_> {
                 assert!(!is_in_doubt, "a departure leaves a command in doubt: {error}");
                 false
             });
+            if result.is_ok() {
+                world.count("answered commands beside departures");
+            }
             checks.proposed(id, before, command, result);
         }
     }
