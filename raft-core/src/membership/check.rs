@@ -151,22 +151,21 @@ impl Node {
             return None;
         }
         if let Some(Asked { round, commit, until }) = check.asked {
-            let answer = |voter: &Member| {
+            let answering_peer = |voter: &Member| {
                 let peer = leader.progress(voter.id);
                 peer.filter(|peer| peer.counts_as(voter) && peer.answered >= Some(round))
             };
             let answers = |voter: &Member| {
                 self.configurations.is_own(voter)
                     || presumed.contains(&voter)
-                    || answer(voter).is_some()
+                    || answering_peer(voter).is_some()
             };
             let lags = |voter: &Member| match self.configurations.is_own(voter) {
                 true => self.disk.durable() < commit,
                 false if presumed.contains(&voter) => false,
                 // A voter may need another snapshot, because the leader has compacted its log meanwhile.
-                false => {
-                    answer(voter).is_some_and(|it| it.matched < commit || it.awaits_snapshot())
-                }
+                false => answering_peer(voter)
+                    .is_some_and(|it| it.matched < commit || it.awaits_snapshot()),
             };
             let joint = self.configuration().towards(target);
             let can_commit = joint.tally(|it| Some(answers(it) && !lags(it))) == Tally::Won;

@@ -27,7 +27,8 @@ enum Kind {
 impl Story<'_> {
     /// The writers are a client of the hosts, and each replica that stays.
     pub(super) async fn departure(&self, groups: &[GroupId]) {
-        let (world, random) = (self.world, &mut self.world.random("departure"));
+        let world = self.world;
+        let random = &mut world.random("departure");
         let mut groups = groups.to_vec();
         random.shuffle(&mut groups);
         let id = groups.into_iter().find(|id| self.hosts_of(*id, "last").len() > 2);
