@@ -19,6 +19,7 @@ mod backup;
 pub(crate) mod begin;
 pub(crate) mod connect;
 pub(crate) mod copy;
+mod imported;
 pub(crate) mod join;
 pub(crate) mod own_storage;
 pub(crate) mod restart;

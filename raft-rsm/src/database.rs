@@ -84,12 +84,52 @@ pub trait Database<Query, Answer> {
     /// The node calls this method once, after [`Database::open`]. By default, queries and commands
     /// take turns.
     ///
-    /// Subscriptions and queries that wait for [`crate::StateMachine::is_ready`] always take turns
-    /// with the commands. So do all queries while the node cannot commit, because its disk is full
+    /// Subscriptions and queries that wait for [`crate::StateMachine::is_ready`] take turns
+    /// with the commands, except in `raft-sqlite`. So do all queries while the node cannot commit, because its disk is full
     /// or stuck.
     fn reader(&self) -> Option<Reader<Query, Answer>> {
         None
     }
+
+    /// Returns whether each query follows its [`crate::ReadScope`], and [`crate::StateMachine::is_ready`] is always
+    /// true. The reader then also answers subscriptions.
+    #[doc(hidden)]
+    fn uses_read_scopes(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the open transaction has become costly. The node asks after each entry, and commits if its
+    /// log allows it.
+    #[doc(hidden)]
+    fn wants_commit(&self) -> bool {
+        false
+    }
+
+    /// Returns the first version of the machine whose migration needs [`crate::Context::date`]. A node that holds the
+    /// version of the library back does not offer it, because the migration would stop all nodes.
+    #[doc(hidden)]
+    fn first_dated_version(&self) -> Option<u32> {
+        None
+    }
+
+    /// A host calls this method before [`Database::open`]. The database is then one of thousands in its process.
+    #[doc(hidden)]
+    fn share_process(&mut self) {}
+
+    /// Returns the conversions for the commands `backup` and `restore`, if the engine has files of its own.
+    #[doc(hidden)]
+    fn plain_files(&self) -> Option<PlainFiles> {
+        None
+    }
+}
+
+/// Converts between a backup and a file that other programs can use. Each function takes its source first.
+#[derive(Copy, Clone, Debug)]
+pub struct PlainFiles {
+    /// Writes a backup with the state in a file.
+    pub import: fn(&Path, &Path) -> io::Result<()>,
+    /// Writes a file with the state in a backup.
+    pub export: fn(&Path, &Path) -> io::Result<()>,
 }
 
 /// A function that answers a query from a read view (a read transaction) of a [`Database`]. The view

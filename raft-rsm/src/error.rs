@@ -498,6 +498,7 @@ fn diverged(index: LogIndex, agreed: Option<LogIndex>, own: u32, majority: u32) 
     format!(
         "this replica has diverged from the majority {place} (its checksum is {own:08x}, that of the majority is \
          {majority:08x}): its state machine is not deterministic, its program differs, or its memory or disk is \
-         damaged; let the node join again with an empty disk"
+         damaged; move its data directory away and keep it, because it may have the only right state; then let the \
+         node join again with an empty disk"
     )
 }

@@ -198,3 +198,5 @@ pub use transport::Transport;
 #[doc(hidden)]
 pub use transport::TransportFactory as Ports;
 pub use versions::{Since, decode_row, encode_row};
+#[doc(hidden)]
+pub use {database::PlainFiles, replica::read_scope::ReadScope, versions::Rules};

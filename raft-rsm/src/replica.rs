@@ -33,6 +33,7 @@ pub(crate) mod leadership;
 mod machine;
 pub(crate) mod metrics;
 pub(crate) mod raft;
+pub(crate) mod read_scope;
 mod request;
 mod responder;
 mod server;

@@ -2,12 +2,13 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raft_core::{LogIndex, Term};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::deduplication::nanos;
 use crate::{Database, Principal, versions};
 
 /// A deterministic state machine that is replicated.
@@ -343,7 +344,7 @@ pub struct Context {
     /// The term of the entry.
     pub term: Term,
     /// The log time: how long the cluster has had a leader so far, measured by the clocks of the
-    /// nodes. It never goes back. It does not depend on wall clocks and says nothing about dates.
+    /// nodes. It never goes back. It does not depend on wall clocks: for dates, see [`Context::date`].
     pub time: Duration,
 }
 
@@ -359,5 +360,21 @@ impl Context {
     #[doc(alias = "active version")]
     pub fn version(&self) -> u32 {
         versions::active()
+    }
+
+    /// Returns the date of this entry, by the wall clock of the leader. It is the same on every node.
+    ///
+    /// The date can go back, because the next leader replaces it by that of its own clock. So one wrong clock does
+    /// not spoil it for ever, but deadlines must use [`Context::time`].
+    ///
+    /// The result is `None` until version 2 of the library is in force ([`crate::Status::library_version`]). This is
+    /// the case in a new cluster until all members have started, and during an upgrade from release 0.1.2. Outside
+    /// of a node, and on other threads, the result is [`Context::time`] after the beginning of 2025.
+    #[must_use]
+    #[doc(alias = "wall clock", alias = "now")]
+    pub fn date(&self) -> Option<SystemTime> {
+        let rules = versions::Rules::current();
+        let date = Duration::from_nanos(nanos(self.time).wrapping_add(rules.date_offset));
+        UNIX_EPOCH.checked_add(date).filter(|_| rules.have_dates())
     }
 }

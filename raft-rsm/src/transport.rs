@@ -257,13 +257,37 @@ pub trait Service: Send + Sync + 'static {
 
 /// Returns an answer to the client of one request. If the reply is dropped unused, the client
 /// learns that there is no answer.
-pub struct Reply(Option<Box<dyn FnOnce(Option<Bytes>) + Send>>);
+pub struct Reply(Option<Box<dyn Recipient>>);
+
+/// The client behind a [`Reply`].
+pub(crate) trait Recipient: Send + 'static {
+    fn send(self: Box<Self>, answer: Option<Bytes>);
+
+    /// Whether an answer can no longer reach the client.
+    fn is_gone(&self) -> bool {
+        false
+    }
+}
+
+impl<F: FnOnce(Option<Bytes>) + Send + 'static> Recipient for F {
+    fn send(self: Box<Self>, answer: Option<Bytes>) {
+        self(answer);
+    }
+}
 
 impl Reply {
     /// Creates a reply that calls `send` once: with the answer, or with `None` if there is none.
     /// `send` must not block.
     pub fn new(send: impl FnOnce(Option<Bytes>) + Send + 'static) -> Reply {
-        Reply(Some(Box::new(send)))
+        Reply::to(send)
+    }
+
+    pub(crate) fn to(recipient: impl Recipient) -> Reply {
+        Reply(Some(Box::new(recipient)))
+    }
+
+    pub(crate) fn is_gone(&self) -> bool {
+        self.0.as_ref().is_none_or(|recipient| recipient.is_gone())
     }
 
     /// Moves the reply out. The remaining value sends nothing.
@@ -273,16 +297,16 @@ impl Reply {
 
     /// Sends the answer to the client.
     pub fn send(mut self, answer: Bytes) {
-        if let Some(send) = self.0.take() {
-            send(Some(answer));
+        if let Some(recipient) = self.0.take() {
+            recipient.send(Some(answer));
         }
     }
 }
 
 impl Drop for Reply {
     fn drop(&mut self) {
-        if let Some(send) = self.0.take() {
-            send(None);
+        if let Some(recipient) = self.0.take() {
+            recipient.send(None);
         }
     }
 }

@@ -24,10 +24,50 @@ pub(crate) const UNKNOWN: u32 = 0;
 
 /// The latest version of this library's own entries, images and rules. Like a version of the state machine,
 /// it comes into force once all members have it. `docs/upgrades.md` lists the versions.
-pub(crate) const LIBRARY: u32 = 1;
+pub(crate) const LIBRARY: u32 = 2;
 
 /// From this version of the library on, an entry may have the fingerprint of its command.
 pub(crate) const LIBRARY_WITH_FINGERPRINTS: u32 = 1;
+
+/// From this version of the library on, an entry may have a date, and `raft-sqlite` has its second rules.
+pub(crate) const LIBRARY_WITH_DATES: u32 = 2;
+
+/// The date at the log time 0 outside of a node: the beginning of 2025, in nanoseconds since 1970.
+const TEST_DATE_NANOS: u64 = 1_735_689_600_000_000_000;
+
+/// The replicated values of the library that hold for a call of the state machine.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Rules {
+    /// The version of the library that is in force.
+    pub library: u32,
+    /// The date minus the log time, in nanoseconds. The difference wraps around.
+    pub date_offset: u64,
+}
+
+impl Rules {
+    /// Returns the rules of the call that this thread is in. Outside of a node, these are the latest ones.
+    #[must_use]
+    pub fn current() -> Rules {
+        RULES.get()
+    }
+
+    /// Returns whether [`crate::Context::date`] has a value.
+    #[must_use]
+    pub fn have_dates(self) -> bool {
+        self.library >= LIBRARY_WITH_DATES
+    }
+
+    /// Calls `work` under these rules.
+    pub fn apply_to<T>(self, work: impl FnOnce() -> T) -> T {
+        let _restore = self.put_in_force();
+        work()
+    }
+
+    #[inline]
+    pub(crate) fn put_in_force(self) -> impl Sized {
+        Restore(&RULES, RULES.replace(self))
+    }
+}
 
 #[derive(Copy, Clone)]
 struct Form {
@@ -46,6 +86,7 @@ thread_local! {
     static FORM: Cell<Form> = const { Cell::new(COMPLETE) };
     /// The version in force, while the state machine is called.
     static IN_FORCE: Cell<u32> = const { Cell::new(u32::MAX) };
+    static RULES: Cell<Rules> = const { Cell::new(Rules { library: LIBRARY, date_offset: TEST_DATE_NANOS }) };
 }
 
 /// Restores the value of a variable of the thread, also after a panic.

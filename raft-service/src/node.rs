@@ -29,7 +29,7 @@ use self::process::{Process, Task};
 use crate::NodeArgs;
 use crate::failure::Failure;
 use crate::http::Routes;
-use crate::operator::VerifiedCopy;
+use crate::operator::DatabaseTools;
 use crate::stdio::finish;
 
 type Change = Box<dyn FnOnce(&mut Options) + Send>;
@@ -94,11 +94,13 @@ impl<M: StateMachine> Node<M> {
         outcome
     }
 
-    /// Gives the state machine to the command `backup`, if it has a database.
-    pub(crate) fn into_verified_copy(self) -> Option<VerifiedCopy> {
+    /// Gives the state machine to the commands `backup` and `restore`, if it has a database.
+    pub(crate) fn into_database_tools(self) -> Option<DatabaseTools> {
         let mut machine = self.machine;
-        machine.database()?;
-        Some(Box::new(move |dir, to| Inspection::back_up_with(&mut machine, dir, to)))
+        let plain = machine.database()?.plain_files();
+        let back_up =
+            Box::new(move |dir: &_, to: &_| Inspection::back_up_with(&mut machine, dir, to));
+        Some(DatabaseTools { back_up, plain })
     }
 
     /// Lets the node report the name and the version of `program`.

@@ -29,7 +29,7 @@ mod view;
 use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
 use raft_rsm::{Addresses, Cluster};
 
-pub(crate) use self::backup::VerifiedCopy;
+pub(crate) use self::backup::DatabaseTools;
 use self::view::View;
 use crate::client::on_current_runtime;
 use crate::failure::Failure;
@@ -76,11 +76,11 @@ impl OperatorCommand {
     /// # Errors
     /// The command has failed. [`Failure::report`] prints the error.
     pub async fn run(self) -> Result<(), Failure> {
-        self.run_with_copy(None).await
+        self.run_with_tools(None).await
     }
 
-    pub(crate) async fn run_with_copy(self, copy: Option<VerifiedCopy>) -> Result<(), Failure> {
-        self.run_with("raft", copy).await
+    pub(crate) async fn run_with_tools(self, tools: Option<DatabaseTools>) -> Result<(), Failure> {
+        self.run_with("raft", tools).await
     }
 
     /// Does the same as [`OperatorCommand::run`]. New bearer tokens begin with `prefix`.
@@ -89,7 +89,7 @@ impl OperatorCommand {
         self.run_with(prefix, None).await
     }
 
-    async fn run_with(self, prefix: &str, copy: Option<VerifiedCopy>) -> Result<(), Failure> {
+    async fn run_with(self, prefix: &str, tools: Option<DatabaseTools>) -> Result<(), Failure> {
         let outcome = match self.0 {
             Action::Status(args) => status::status(args).await,
             Action::Members(args) => members::members(args).await,
@@ -99,8 +99,8 @@ impl OperatorCommand {
             Action::Transfer(args) => members::transfer(args).await,
             Action::Snapshot(args) => members::snapshot(args).await,
             Action::Inspect(args) => inspect::inspect(&args),
-            Action::Backup(args) => backup::backup(&args, copy).await,
-            Action::Restore(args) => recover::restore(args).await,
+            Action::Backup(args) => backup::backup(&args, tools).await,
+            Action::Restore(args) => recover::restore(args, tools.and_then(|it| it.plain)).await,
             Action::Recover(args) => recover::recover(args).await,
             Action::Certs(args) => certs::certs(&args),
             Action::Token(args) => token::token(&args, prefix),

@@ -16,7 +16,7 @@ use crate::command_line::{matches, named, program};
 use crate::failure::Failure;
 use crate::machine_commands::MachineCommand;
 use crate::node::host;
-use crate::operator::VerifiedCopy;
+use crate::operator::DatabaseTools;
 use crate::operator::hosts::HostCommand;
 use crate::output::print_json_error;
 use crate::stdio::{finish, usage};
@@ -116,13 +116,14 @@ impl Service {
         let for_backup = Rc::clone(&node);
         Service::of(
             move |NoArgs {}, _| node.take().ok_or_else(|| Failure::environment("there is no node")),
-            move || for_backup.take()?.into_verified_copy(),
+            move || for_backup.take()?.into_database_tools(),
         )
     }
 
     /// Returns the program whose command `node` has the further options `A`, and runs the result of
     /// `make`. Other commands do not call `make`, so it can open a database or read a secret. For the same
-    /// reason, `backup --data` cannot verify the database of a stopped node, and warns of that.
+    /// reason, `backup --data` cannot verify the database of a stopped node, and warns of that. `backup` and
+    /// `restore` also cannot convert a plain database file.
     ///
     /// ```no_run
     /// # use raft_service::raft_rsm::StateMachine;
@@ -153,7 +154,7 @@ impl Service {
 
     fn of<A: Args, M: StateMachine>(
         make: impl FnOnce(A, &NodeArgs) -> Result<Node<M>, Failure> + 'static,
-        copy: impl FnOnce() -> Option<VerifiedCopy> + 'static,
+        tools: impl FnOnce() -> Option<DatabaseTools> + 'static,
     ) -> Service {
         let command = A::augment_args(NodeArgs::augment_args(Command::new("node")))
             .about("Run one node of a cluster until a signal stops it")
@@ -165,7 +166,8 @@ impl Service {
             Ok(async { node?.run(args).await }.boxed_local())
         };
         let node = Group { commands: vec![command], start: Box::new(start), has_json_errors: true };
-        let operator = group(async |command: OperatorCommand| command.run_with_copy(copy()).await);
+        let operator =
+            group(async |command: OperatorCommand| command.run_with_tools(tools()).await);
         let groups = vec![node, group(MachineCommand::run::<M>), operator];
         Service {
             about: "A replicated service: server and client",

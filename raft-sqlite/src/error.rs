@@ -1,6 +1,7 @@
 //! The error of a command or a query, and the errors that stop a node instead.
 
-use std::io;
+use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use rusqlite::ffi;
 use serde::{Deserialize, Serialize};
@@ -82,4 +83,53 @@ impl From<rusqlite::Error> for SqlError {
 
 pub(crate) fn to_io(error: rusqlite::Error) -> io::Error {
     SqlError::from(error).into_io()
+}
+
+/// Repeats `open` for up to a minute while the process has no free descriptor, as the node does for its log.
+pub(crate) fn wait_for_descriptors<T>(open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    wait_for_descriptors_while(|| true, open)
+}
+
+pub(crate) fn wait_for_descriptors_while<T>(
+    is_wanted: impl Fn() -> bool,
+    open: impl FnMut() -> io::Result<T>,
+) -> io::Result<T> {
+    wait_while(|error| lacks_descriptors(error) && is_wanted(), open)
+}
+
+/// Repeats `open` for up to a minute while its error may pass.
+pub(crate) fn wait_while<T>(
+    may_pass: impl Fn(&io::Error) -> bool,
+    mut open: impl FnMut() -> io::Result<T>,
+) -> io::Result<T> {
+    let mut began = None;
+    loop {
+        match open() {
+            Err(error)
+                if may_pass(&error)
+                    && began.get_or_insert_with(Instant::now).elapsed()
+                        < Duration::from_secs(60) =>
+            {
+                thread::sleep(Duration::from_millis(10));
+            }
+            result => return result,
+        }
+    }
+}
+
+/// SQLite does not tell why it cannot open a file, so each such error counts. [`crate::folder::Folder::open`] finds
+/// the other causes first.
+#[cfg(unix)]
+pub(crate) fn lacks_descriptors(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    let is_lack = |error: &io::Error| {
+        matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+    };
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<SqlError>());
+    is_lack(error) || cause.is_some_and(|cause| cause.primary_code() == ffi::SQLITE_CANTOPEN)
+}
+
+#[cfg(not(unix))]
+pub(crate) fn lacks_descriptors(_: &io::Error) -> bool {
+    false
 }

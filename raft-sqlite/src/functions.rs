@@ -1,9 +1,14 @@
 //! Replaces the SQL functions whose results can differ between nodes.
 //!
-//! A replacement also applies in defaults, triggers and views. In a command it fails if its result would
-//! differ. Otherwise it calls SQLite's own function, on a second connection.
+//! A replacement also applies in defaults, triggers and views. In a command, it puts the date of the entry in the
+//! place of the clock, or else fails if its result would differ. It then calls SQLite's own function, on a second
+//! connection.
+//!
+//! The texts of the errors are a part of the responses, which the nodes compare. So those that a command can get
+//! without a date must stay as in release 0.1.2.
 
 use std::sync::{Arc, Mutex};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{Value, ValueRef};
@@ -11,17 +16,16 @@ use rusqlite::{Connection, Error, params_from_iter};
 
 use crate::guard::Guard;
 use crate::lock;
+use crate::tokens::{Token, calls, tokens};
 
 const CLOCK: &str =
     "it reads the clock or the time zone; use log_time(), or put the time into the command";
+const ZONE: &str = "it reads the time zone; store UTC, and convert it in a query";
 const RANDOM: &str = "it is random; put the random value into the command";
 const LOCAL: &str = "it describes this node's SQLite";
 
 /// The functions that always differ, each with the reason.
-const DIFFERING: [(&str, &str); 10] = [
-    ("current_date", CLOCK),
-    ("current_time", CLOCK),
-    ("current_timestamp", CLOCK),
+const DIFFERING: [(&str, &str); 7] = [
     ("random", RANDOM),
     ("randomblob", RANDOM),
     ("sqlite_compileoption_get", LOCAL),
@@ -31,61 +35,233 @@ const DIFFERING: [(&str, &str); 10] = [
     ("total_changes", LOCAL),
 ];
 
-/// The functions for dates, each with the position of its first time value.
-const DATES: [(&str, usize); 7] = [
-    ("date", 0),
-    ("datetime", 0),
-    ("julianday", 0),
-    ("strftime", 1),
-    ("time", 0),
-    ("timediff", 0),
-    ("unixepoch", 0),
-];
+/// The functions behind the keywords for the present time, each with the date function that it stands for.
+const KEYWORDS: [(&str, &str); 3] =
+    [("current_date", "date"), ("current_time", "time"), ("current_timestamp", "datetime")];
+
+const DATES: [&str; 7] =
+    ["date", "datetime", "julianday", "strftime", "time", "timediff", "unixepoch"];
+
+/// The time values that mean the present. As a modifier, `subsec` only asks for more digits.
+const NOW: [&str; 3] = ["now", "subsec", "subsecond"];
+const ZONES: [&str; 2] = ["localtime", "utc"];
+
+/// A set of the functions in [`DATES`].
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct DateFunctions(u8);
+
+impl DateFunctions {
+    pub(crate) const NONE: DateFunctions = DateFunctions(0);
+
+    fn named(is_named: impl Fn(&str) -> bool) -> DateFunctions {
+        DateFunctions(DATES.into_iter().position(is_named).map_or(0, |at| 1 << at))
+    }
+
+    pub(crate) fn called_in(tokens: &[Token<'_>]) -> DateFunctions {
+        let called = calls(tokens).map(|(name, _)| DateFunctions::named(|it| name.is_named(it)));
+        called.fold(DateFunctions::NONE, DateFunctions::with)
+    }
+
+    pub(crate) fn with(self, other: DateFunctions) -> DateFunctions {
+        DateFunctions(self.0 | other.0)
+    }
+
+    pub(crate) fn overlaps(self, other: DateFunctions) -> bool {
+        self.0 & other.0 != 0
+    }
+}
+
+/// Returns why no command may call the function `name`. `is_with_zone` tells whether it gets a time zone.
+pub(crate) fn refusal(name: &str, is_with_zone: bool) -> Option<String> {
+    let differing = DIFFERING.into_iter().find(|(own, _)| own.eq_ignore_ascii_case(name));
+    let zone = (is_with_zone && DATES.contains(&name)).then_some(ZONE);
+    differing.map(|(_, reason)| reason).or(zone).map(|reason| differs(name, reason))
+}
+
+/// Returns whether a call of the function `name` in `statement` may need the date. `is_with_now` tells whether a text
+/// in its program means the present.
+pub(crate) fn may_read_clock(name: &str, is_with_now: bool, statement: &str) -> bool {
+    let is_unsteady = || has_unsteady_call(&Vec::from_iter(tokens(statement)));
+    KEYWORDS.iter().any(|(keyword, _)| *keyword == name)
+        || (DATES.contains(&name) && (is_with_now || is_unsteady()))
+}
+
+/// Returns whether a date function gets the modifier `'utc'` for another time than the present.
+pub(crate) fn converts_to_utc(tokens: &[Token<'_>]) -> bool {
+    let is_conversion = |it: &[Token<'_>]| {
+        !it[0].is_named("now")
+            && matches!(it[2], Token::Quoted(word) if word.eq_ignore_ascii_case("utc"))
+    };
+    calls(tokens).any(|(name, arguments)| {
+        DATES.iter().any(|it| name.is_named(it)) && arguments.windows(3).any(is_conversion)
+    })
+}
+
+/// Returns whether an expression has a call whose result would differ if SQLite used its own function.
+pub(crate) fn has_unsteady_call(tokens: &[Token<'_>]) -> bool {
+    let is_clock = |token: &Token<'_>| NOW.iter().chain(&ZONES).any(|word| token.is_named(word));
+    let has_keyword = tokens.iter().any(|it| KEYWORDS.iter().any(|(word, _)| it.is_keyword(word)));
+    has_keyword
+        || calls(tokens).any(|(name, arguments)| {
+            let is_date = DATES.iter().any(|date| name.is_named(date));
+            let lacks_time = arguments.len() <= usize::from(name.is_named("strftime"));
+            DIFFERING.iter().any(|(own, _)| name.is_named(own))
+                || (is_date && (lacks_time || arguments.iter().any(is_clock)))
+        })
+}
+
+fn differs(name: &str, reason: &str) -> String {
+    format!("{name}() differs between nodes: {reason}")
+}
+
+fn refuse<T>(problem: String) -> rusqlite::Result<T> {
+    Err(Error::UserFunctionError(problem.into()))
+}
 
 pub(crate) fn replace(connection: &Connection, guard: &Arc<Guard>) -> rusqlite::Result<()> {
-    let original = Arc::new(Mutex::new(None));
-    let differing = DIFFERING.map(|(name, reason)| (name, reason, None));
-    let dates = DATES.map(|(name, first)| (name, CLOCK, Some(first)));
-    for (name, reason, first_time) in differing.into_iter().chain(dates) {
+    let originals = Arc::<Originals>::default();
+    let names = DIFFERING.iter().chain(&KEYWORDS).map(|(name, _)| *name);
+    for name in names.chain(DATES) {
         let mut flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
         // Only deterministic functions can be a part of an index or a generated column.
-        flags.set(FunctionFlags::SQLITE_DETERMINISTIC, first_time.is_some());
-        let (guard, original) = (Arc::clone(guard), Arc::clone(&original));
+        flags.set(FunctionFlags::SQLITE_DETERMINISTIC, DATES.contains(&name));
+        let guard = Arc::clone(guard);
+        let originals = Arc::clone(&originals);
         connection.create_scalar_function(name, -1, flags, move |call| {
-            if guard.is_command() && first_time.is_none_or(|first| reads_clock(name, call, first)) {
-                let problem = format!("{name}() differs between nodes: {reason}");
-                return Err(Error::UserFunctionError(problem.into()));
+            let mut call = Call::of(name, call);
+            if guard.is_command() {
+                call.make_steady(&guard)?;
             }
-            call_original(&mut lock(&original), name, call)
+            originals.call(&call)
         })?;
     }
     Ok(())
 }
 
-fn reads_clock(name: &str, call: &Context<'_>, first_time: usize) -> bool {
-    let is_among = |at: usize, words: &[&str]| {
-        let (ValueRef::Text(text) | ValueRef::Blob(text)) = call.get_raw(at) else { return false };
+/// A call of one of SQLite's own functions.
+struct Call<'a> {
+    name: &'static str,
+    arguments: Vec<Argument<'a>>,
+}
+
+#[derive(Copy, Clone)]
+enum Argument<'a> {
+    Given(ValueRef<'a>),
+    Date(SystemTime),
+}
+
+impl Argument<'_> {
+    fn is_among(self, words: &[&str]) -> bool {
+        let Argument::Given(ValueRef::Text(text) | ValueRef::Blob(text)) = self else {
+            return false;
+        };
         // SQLite reads the argument as a C string.
         let text = text.split(|byte| *byte == 0).next().unwrap_or(text);
         words.iter().any(|word| word.as_bytes().eq_ignore_ascii_case(text))
-    };
-    // As a modifier, `subsec` only asks for more digits.
-    let mut times = first_time..call.len().min(first_time + 1 + usize::from(name == "timediff"));
-    times.is_empty()
-        || times.any(|at| is_among(at, &["subsec", "subsecond"]))
-        || (first_time..call.len()).any(|at| is_among(at, &["now", "localtime", "utc"]))
+    }
 }
 
-fn call_original(
-    original: &mut Option<Connection>,
-    name: &str,
-    call: &Context<'_>,
-) -> rusqlite::Result<Value> {
-    let connection = match original {
-        Some(connection) => connection,
-        None => original.insert(Connection::open_in_memory()?),
-    };
-    let sql = format!("SELECT \"{name}\"({})", vec!["?"; call.len()].join(","));
-    let arguments = params_from_iter((0..call.len()).map(|at| call.get_raw(at)));
-    connection.prepare_cached(&sql)?.query_one(arguments, |row| row.get(0))
+impl<'a> Call<'a> {
+    fn of(name: &'static str, call: &'a Context<'_>) -> Call<'a> {
+        Call {
+            name,
+            arguments: (0..call.len()).map(|at| Argument::Given(call.get_raw(at))).collect(),
+        }
+    }
+
+    /// Changes the call so that it has the same result on all nodes, or fails.
+    fn make_steady(&mut self, guard: &Guard) -> rusqlite::Result<()> {
+        let name = self.name;
+        if let Some(problem) = refusal(name, false) {
+            return refuse(problem);
+        }
+        let keyword = KEYWORDS.into_iter().find(|(keyword, _)| *keyword == name);
+        if keyword.is_none() && !self.reads_clock() {
+            return Ok(());
+        }
+        let Some(date) = guard.date() else { return refuse(differs(name, CLOCK)) };
+        if let Some((_, function)) = keyword {
+            *self = Call { name: function, arguments: vec![Argument::Date(date)] };
+            return Ok(());
+        }
+        let has_date = self.put_date(date);
+        if self.times_and_modifiers().iter().any(|it| it.is_among(&ZONES)) {
+            return refuse(differs(name, ZONE));
+        }
+        if has_date && !guard.allows_now_in(DateFunctions::named(|it| it == name)) {
+            return refuse(format!(
+                "{name}() cannot read the clock, because an index or a generated column has this function; \
+                 pass CURRENT_TIMESTAMP to it, and store no text 'now'"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the positions of the time values. A single one may be missing.
+    fn times(&self) -> std::ops::Range<usize> {
+        let first = usize::from(self.name == "strftime");
+        first..first + 1 + usize::from(self.name == "timediff")
+    }
+
+    fn times_and_modifiers(&self) -> &[Argument<'a>] {
+        self.arguments.get(self.times().start..).unwrap_or_default()
+    }
+
+    fn reads_clock(&self) -> bool {
+        let all = self.times_and_modifiers();
+        all.is_empty()
+            || all.iter().take(self.times().len()).any(|it| it.is_among(&NOW))
+            || all.iter().any(|it| it.is_among(&["now"]) || it.is_among(&ZONES))
+    }
+
+    /// Puts `date` in the place of each time value that means the present. Returns whether there was one.
+    fn put_date(&mut self, date: SystemTime) -> bool {
+        let times = self.times();
+        let takes_modifiers = times.len() == 1;
+        if takes_modifiers && self.arguments.len() == times.start {
+            self.arguments.push(Argument::Date(date));
+            return true;
+        }
+        let is_now = |at: &usize| self.arguments.get(*at).is_some_and(|it| it.is_among(&NOW));
+        let present = Vec::from_iter(times.filter(is_now));
+        for &at in &present {
+            let given = std::mem::replace(&mut self.arguments[at], Argument::Date(date));
+            // The present is in UTC already.
+            if takes_modifiers && self.arguments.get(at + 1).is_some_and(|it| it.is_among(&["utc"]))
+            {
+                self.arguments.remove(at + 1);
+            }
+            if takes_modifiers && !given.is_among(&["now"]) {
+                self.arguments.insert(at + 1, given);
+            }
+        }
+        !present.is_empty()
+    }
+}
+
+/// A connection that still has SQLite's own functions. It is opened at the first call.
+#[derive(Default)]
+struct Originals(Mutex<Option<Connection>>);
+
+impl Originals {
+    fn call(&self, Call { name, arguments }: &Call<'_>) -> rusqlite::Result<Value> {
+        let connection = &mut *lock(&self.0);
+        let connection = match connection {
+            Some(connection) => connection,
+            None => connection.insert(Connection::open_in_memory()?),
+        };
+        let places = arguments.iter().map(|argument| match argument {
+            Argument::Given(_) => "?",
+            Argument::Date(_) => "datetime(? / 1000.0, 'unixepoch', 'subsec')",
+        });
+        let values = arguments.iter().map(|argument| match *argument {
+            Argument::Given(value) => value,
+            Argument::Date(date) => {
+                let millis = date.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+                ValueRef::Integer(millis.try_into().unwrap_or(i64::MAX))
+            }
+        });
+        let sql = format!("SELECT \"{name}\"({})", Vec::from_iter(places).join(","));
+        connection.prepare_cached(&sql)?.query_one(params_from_iter(values), |row| row.get(0))
+    }
 }

@@ -2,15 +2,20 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use raft_rsm::ReadScope;
 use rusqlite::functions::FunctionFlags;
-use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
+use rusqlite::trace::{TraceEvent, TraceEventCodes};
 use rusqlite::{CachedStatement, Connection, ffi};
 
-use crate::{SqlError, lock};
+use crate::functions::{DateFunctions, has_unsteady_call};
+use crate::schema::Schema;
+use crate::tokens::{calls, tokens};
+use crate::{SqlError, lock, shadows};
 
 /// The tables and the savepoint of this crate begin with this prefix.
 pub(crate) const PREFIX: &str = "_raft_";
@@ -47,101 +52,271 @@ pub(crate) fn prepare_own<'c>(
     connection.prepare_cached(&[&COMMENT, sql].concat())
 }
 
+/// A running query looks for its caller after this many steps of SQLite.
+const STEPS_PER_CHECK: i32 = 10_000;
+
+pub(crate) const LAST_ROWID: &str =
+    "the rowid 9223372036854775807 is refused, because SQLite would pick later ones at random";
+const SHADOW_TABLE: &str =
+    "a shadow table has the data of a virtual table, so only a migration may change it";
+const ADDED_CHECK: &str = "SQLite would check the old rows with this node's own clock or random numbers; \
+                           leave that function out of the added constraint";
+
+/// The times of an entry.
+#[derive(Copy, Clone, Debug, Default)]
+pub(crate) struct Clock {
+    pub(crate) log_time: Duration,
+    /// Without a date, version 2 of the library is not in force. Members may then run release 0.1.2, so a command
+    /// must have the same result as there.
+    pub(crate) date: Option<SystemTime>,
+}
+
+/// The kind of the user's code that runs.
+#[derive(Clone, Debug)]
+pub(crate) enum Role {
+    Query(Option<ReadScope>),
+    /// A command or a digest, which must be deterministic. It begins in this schema.
+    Command(Arc<Schema>),
+    /// The same for a command that is known to change the schema.
+    SchemaCommand(Arc<Schema>),
+    Migration,
+}
+
+/// What the statements of one call have done.
+#[derive(Debug, Default)]
+pub(crate) struct Seen {
+    /// Whether a statement was prepared that creates or alters a table or a view.
+    pub(crate) has_prepared_table: bool,
+    /// Whether a statement has run that changes the schema in any way.
+    pub(crate) has_changed_schema: bool,
+    /// The shadow tables that such statements have created.
+    new_shadow_tables: Vec<String>,
+    /// Whether a statement has rolled back the whole transaction, and whether another one has run after it.
+    pub(crate) has_rolled_back: bool,
+    pub(crate) has_run_after_rollback: bool,
+    /// Whether a function has asked for the date, and those that have got or were refused `'now'`.
+    pub(crate) has_asked_date: bool,
+    pub(crate) now_in: DateFunctions,
+    /// Why the call must fail, even if it has handled all errors.
+    pub(crate) fault: Option<&'static str>,
+    /// Why the latest statement was refused.
+    refusal: Option<&'static str>,
+}
+
+/// A call of the user's code.
+struct Call {
+    role: Role,
+    clock: Clock,
+    seen: Seen,
+}
+
 /// The state that the hooks of one connection share.
 #[derive(Default)]
 pub(crate) struct Guard {
-    /// Whether code of the user runs.
-    is_user: AtomicBool,
-    /// Whether that code changes the database, and so must be deterministic.
+    call: Mutex<Option<Call>>,
+    /// Whether there is a call that must be deterministic.
     is_command: AtomicBool,
-    log_time_millis: AtomicI64,
-    /// Whether a statement has created or altered a table or a view.
-    pub(crate) has_changed_schema: AtomicBool,
-    /// Whether a row has got the greatest rowid. SQLite picks later rowids at random.
-    pub(crate) has_used_last_rowid: AtomicBool,
-    /// Why the latest statement was refused.
-    refusal: Mutex<Option<&'static str>>,
 }
 
 impl Guard {
+    /// Adds the hooks that each connection needs.
     pub(crate) fn install(connection: &mut Connection) -> rusqlite::Result<Arc<Guard>> {
         let guard = Arc::<Guard>::default();
-        let [for_actions, for_commits, for_rows, for_time] = [(); 4].map(|()| Arc::clone(&guard));
+        let [for_actions, for_steps, for_time] = [(); 3].map(|()| Arc::clone(&guard));
         connection
             .authorizer(Some(move |action: AuthContext<'_>| for_actions.authorize(&action)))?;
-        // After `OR ROLLBACK` has ended the transaction, a further statement would commit by itself.
-        connection.commit_hook(Some(move || for_commits.is_command()))?;
-        connection.update_hook(Some(move |_, _: &str, _: &str, rowid| {
-            for_rows.has_used_last_rowid.fetch_or(rowid == i64::MAX, Ordering::Relaxed);
-        }))?;
+        connection.progress_handler(STEPS_PER_CHECK, Some(move || for_steps.is_abandoned()))?;
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
         connection.create_scalar_function("log_time", 0, flags, move |_| {
-            Ok(for_time.log_time_millis.load(Ordering::Relaxed))
+            let time = for_time.in_call(|call| call.clock.log_time).unwrap_or_default();
+            Ok(i64::try_from(time.as_millis()).unwrap_or(i64::MAX))
         })?;
         Ok(guard)
     }
 
-    /// Runs code of the user at this log time.
-    pub(crate) fn run<T>(
-        &self,
-        time: Duration,
-        is_command: bool,
-        work: impl FnOnce() -> Result<T, SqlError>,
-    ) -> Result<T, SqlError> {
-        let millis = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-        self.log_time_millis.store(millis, Ordering::Relaxed);
-        self.is_command.store(is_command, Ordering::Relaxed);
-        self.is_user.store(true, Ordering::Relaxed);
-        let result = catch_unwind(AssertUnwindSafe(work));
-        self.is_user.store(false, Ordering::Relaxed);
-        self.is_command.store(false, Ordering::Relaxed);
-        let refusal = lock(&self.refusal).take();
-        let result = result.unwrap_or_else(|panic| resume_unwind(panic));
-        result.map_err(|error| match refusal.filter(|_| error.primary_code() == ffi::SQLITE_AUTH) {
-            Some(reason) => SqlError { message: reason.to_owned(), ..error },
-            None => error,
-        })
+    /// Adds the hooks for a connection that writes. [`Guard::release`] must precede its end.
+    pub(crate) fn watch_writes(
+        self: &Arc<Guard>,
+        connection: &mut Connection,
+    ) -> rusqlite::Result<()> {
+        let [for_commits, for_rollbacks, for_rows, for_statements] =
+            [(); 4].map(|()| Arc::clone(self));
+        // After `OR ROLLBACK` has ended the transaction, a further statement would commit by itself.
+        connection.commit_hook(Some(move || for_commits.is_command()))?;
+        connection.rollback_hook(Some(move || {
+            _ = for_rollbacks.in_call(|call| call.seen.has_rolled_back = true)
+        }))?;
+        connection.update_hook(Some(move |_, _: &str, _: &str, rowid| {
+            if rowid == i64::MAX {
+                for_rows.in_call(|call| call.seen.fault = Some(LAST_ROWID));
+            }
+        }))?;
+        let trace = move |event: TraceEvent<'_>| {
+            if let TraceEvent::Stmt(statement, sql) = event {
+                let is_nested = sql.starts_with("--") && statement.sql() != sql;
+                for_statements.in_call(|call| call.begins(sql, is_nested));
+            }
+        };
+        connection.trace_v2(TraceEventCodes::SQLITE_TRACE_STMT, Some(trace))
     }
 
-    /// Runs a statement of this crate within [`Guard::run`].
-    pub(crate) fn exempt<T>(&self, work: impl FnOnce() -> T) -> T {
-        self.is_user.store(false, Ordering::Relaxed);
-        let result = work();
-        self.is_user.store(true, Ordering::Relaxed);
-        result
+    /// When a connection closes, rusqlite 0.44 frees its hooks before SQLite rolls its transaction back.
+    pub(crate) fn release(connection: &mut Connection) {
+        let _ = connection.rollback_hook(None::<fn()>);
+        let _ = connection.trace_v2(TraceEventCodes::empty(), None::<fn(TraceEvent<'_>)>);
+    }
+
+    /// Runs code of the user.
+    pub(crate) fn run<T>(
+        &self,
+        role: Role,
+        clock: Clock,
+        work: impl FnOnce() -> Result<T, SqlError>,
+    ) -> (Result<T, SqlError>, Seen) {
+        self.is_command.store(!matches!(role, Role::Query(_)), Ordering::Relaxed);
+        *lock(&self.call) = Some(Call { role, clock, seen: Seen::default() });
+        let result = catch_unwind(AssertUnwindSafe(work));
+        self.is_command.store(false, Ordering::Relaxed);
+        let seen = lock(&self.call).take().map(|call| call.seen).unwrap_or_default();
+        let result = result.unwrap_or_else(|panic| resume_unwind(panic));
+        let explain = |error: SqlError| match seen
+            .refusal
+            .filter(|_| error.primary_code() == ffi::SQLITE_AUTH)
+        {
+            Some(reason) => SqlError { message: reason.to_owned(), ..error },
+            None => error,
+        };
+        (result.map_err(explain), seen)
     }
 
     pub(crate) fn is_command(&self) -> bool {
         self.is_command.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn date(&self) -> Option<SystemTime> {
+        self.in_call(|call| {
+            call.seen.has_asked_date = true;
+            call.clock.date
+        })?
+    }
+
+    /// Returns whether `function` may get `'now'`.
+    pub(crate) fn allows_now_in(&self, function: DateFunctions) -> bool {
+        let allows = self.in_call(|call| {
+            call.seen.now_in = call.seen.now_in.with(function);
+            // The rows are checked after a change of the schema, so only other commands are limited here.
+            !matches!(&call.role, Role::Command(schema) if schema.stored_dates.overlaps(function))
+        });
+        allows == Some(true)
+    }
+
+    fn in_call<T>(&self, look: impl FnOnce(&mut Call) -> T) -> Option<T> {
+        lock(&self.call).as_mut().map(look)
+    }
+
+    fn is_abandoned(&self) -> bool {
+        let is_abandoned = |call: &mut Call| matches!(&call.role, Role::Query(Some(scope)) if scope.is_abandoned());
+        self.in_call(is_abandoned) == Some(true)
+    }
+
     fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
-        let is_user = self.is_user.load(Ordering::Relaxed);
-        // The statements in the image of a snapshot must not reach other files either.
-        let is_checked = is_user || matches!(context.action, AuthAction::Attach { .. });
-        if let Some(reason) = refusal(context).filter(|_| is_checked) {
-            *lock(&self.refusal) = Some(reason);
+        self.in_call(|call| call.authorize(context)).unwrap_or_else(|| {
+            // The statements in the image of a snapshot must not reach other files either.
+            match matches!(context.action, AuthAction::Attach { .. }) {
+                true => Authorization::Deny,
+                false => Authorization::Allow,
+            }
+        })
+    }
+}
+
+impl Call {
+    /// Records that a statement begins to run. Unlike the authorizer, this also sees cached statements.
+    fn begins(&mut self, sql: &str, is_nested: bool) {
+        self.seen.has_run_after_rollback |= self.seen.has_rolled_back;
+        // SQLite passes the statements of triggers and of virtual tables as comments, some with several lines.
+        if is_nested {
+            return;
+        }
+        let Some(first) = tokens(sql).next() else { return };
+        let changes_schema = ["ALTER", "CREATE", "DROP"].iter().any(|word| first.is_keyword(word));
+        let shadow_tables = match &self.role {
+            Role::Command(schema) | Role::SchemaCommand(schema) if self.clock.date.is_some() => {
+                Some(&schema.shadow_tables)
+            }
+            Role::Command(_) | Role::SchemaCommand(_) | Role::Query(_) | Role::Migration => None,
+        };
+        let has_shadows = shadow_tables
+            .is_some_and(|old| !old.is_empty() || !self.seen.new_shadow_tables.is_empty());
+        if !changes_schema && !has_shadows {
+            return;
+        }
+        let tokens = Vec::from_iter(tokens(sql));
+        let changes = |tables: &[String]| shadows::is_changed_by(&tokens, tables);
+        if shadow_tables.is_some_and(|old| changes(old) || changes(&self.seen.new_shadow_tables)) {
+            self.seen.fault = Some(SHADOW_TABLE);
+        }
+        self.seen.has_changed_schema |= changes_schema;
+        self.seen.new_shadow_tables.extend(shadows::created_by(&tokens));
+        // SQLite checks the old rows for a new constraint of a table with its own functions, and not with ours.
+        let adds_constraint = first.is_keyword("ALTER")
+            && tokens.windows(2).any(|it| {
+                it[0].is_keyword("ADD")
+                    && (it[1].is_keyword("CHECK") || it[1].is_keyword("CONSTRAINT"))
+            });
+        let is_unsteady = || {
+            calls(&tokens).any(|(word, inner)| word.is_keyword("CHECK") && has_unsteady_call(inner))
+        };
+        if adds_constraint && self.clock.date.is_some() && is_unsteady() {
+            self.seen.fault = Some(ADDED_CHECK);
+        }
+    }
+
+    fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
+        use AuthAction::{AlterTable, CreateTable, CreateView, CreateVtable, Pragma};
+        let action = context.action;
+        let is_migration = matches!(self.role, Role::Migration);
+        if is_migration && has_no_effect_in_migration(action) {
+            return Authorization::Ignore;
+        }
+        // Full-text tables use this pragma too, but they name their database.
+        let reads_data_version = context.database_name.is_none()
+            && matches!(action, Pragma { pragma_name, .. } if pragma_name.eq_ignore_ascii_case("data_version"));
+        let refusal = match refusal(context) {
+            Some(TEMPORARY) if is_migration => None,
+            None if reads_data_version && self.clock.date.is_some() => {
+                Some("this PRAGMA differs between nodes")
+            }
+            refusal => refusal,
+        };
+        if refusal.is_some() {
+            self.seen.refusal = refusal;
             return Authorization::Deny;
         }
-        if is_user
-            && matches!(
-                context.action,
-                AuthAction::CreateTable { .. }
-                    | AuthAction::AlterTable { .. }
-                    | AuthAction::CreateView { .. }
-                    | AuthAction::CreateVtable { .. }
-            )
-        {
-            self.has_changed_schema.store(true, Ordering::Relaxed);
-        }
+        self.seen.has_prepared_table |= matches!(
+            action,
+            CreateTable { .. } | AlterTable { .. } | CreateView { .. } | CreateVtable { .. }
+        );
         Authorization::Allow
     }
 }
 
+/// The migrations of other tools have these statements. Here each migration is a transaction without foreign keys.
+fn has_no_effect_in_migration(action: AuthAction<'_>) -> bool {
+    if let AuthAction::Pragma { pragma_name, .. } = action {
+        return ["foreign_keys", "defer_foreign_keys"]
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(pragma_name));
+    }
+    matches!(action, AuthAction::Transaction { operation } if operation != TransactionOperation::Rollback)
+}
+
+pub(crate) const TEMPORARY: &str =
+    "temporary objects are not replicated; use a normal one, or WITH";
+
 #[expect(clippy::wildcard_enum_match_arm, reason = "all other actions are allowed")]
 fn refusal(context: &AuthContext<'_>) -> Option<&'static str> {
     use AuthAction::*;
-    const TEMPORARY: &str = "temporary objects are not replicated; use a normal one, or WITH";
     let is_temporary = context.database_name == Some("temp");
     let is_among =
         |name: &str, names: &[&str]| names.iter().any(|it| it.eq_ignore_ascii_case(name));

@@ -46,20 +46,42 @@
 // | file | job |
 // |---|---|
 // | `machine.rs` | implements the traits of `raft-rsm` |
+// | `store.rs` | the database of one machine, open or closed |
 // | `writer.rs` | the connection that applies commands, and its transaction |
 // | `guard.rs` | keeps a user's statements from breaking the replication |
 // | `functions.rs` | replaces the SQL functions that differ between nodes |
-// | `image.rs` | the format of a snapshot |
-// | `files.rs` | the files in the node's folder, and the connections that read them |
+// | `schema.rs`, `shadows.rs`, `tokens.rs` | what these rules need to know about the schema |
+// | `migrations.rs` | runs the migrations, and checks them at the start |
+// | `bookmark.rs` | the table of the node |
+// | `views.rs` | the connections that read |
+// | `image.rs` | the formats of a snapshot |
+// | `folder.rs` | the files in the node's folder |
 // | `checkpoints.rs` | moves the write-ahead log into the database, beside the commands |
+// | `pages.rs`, `checksums.rs` | checks the pages against their checksums, and stores these |
+// | `wal.rs`, `raw.rs` | reads SQLite's files directly |
+// | `upkeep.rs` | the thread that scans the pages, and closes idle databases |
+// | `plain.rs` | imports and exports a plain SQLite file |
 
+mod bookmark;
 mod checkpoints;
+mod checksums;
 mod error;
-mod files;
+mod folder;
 mod functions;
 mod guard;
 mod image;
 mod machine;
+mod migrations;
+mod pages;
+mod plain;
+mod raw;
+mod schema;
+mod shadows;
+mod store;
+mod tokens;
+mod upkeep;
+mod views;
+mod wal;
 mod writer;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -72,6 +94,7 @@ use serde::de::DeserializeOwned;
 
 pub use crate::error::SqlError;
 pub use crate::machine::Sqlite;
+pub use crate::plain::{export, import};
 
 /// The schema, the commands and the queries of a service. [`Sqlite`] makes a
 /// [`StateMachine`](raft_rsm::StateMachine) of it, whose rules for the four types apply here too.
@@ -94,14 +117,16 @@ pub trait SqlMachine: 'static {
     /// works on the old schema: see [`Context::version`], and `PRAGMA user_version` in queries. A new
     /// cluster also has version 1 until all its members have started.
     ///
-    /// A node does not start if a migration fails on an empty database. If one fails on the real data, all
+    /// A node does not start if a migration fails on an empty database, or has a refused function. If one fails on the real data, all
     /// nodes stop. Correct it then, and start them again.
     const MIGRATIONS: &'static [&'static str];
 
     /// Applies a command in its own (nested) transaction. Every node must make the same changes.
     ///
-    /// The SQL function `log_time()` returns [`Context::time`] in milliseconds. Functions whose results
-    /// differ between nodes, such as `random()` and `datetime('now')`, fail.
+    /// `CURRENT_TIMESTAMP` and `'now'` give [`Context::date`], and the SQL function `log_time()` returns
+    /// [`Context::time`] in milliseconds. Functions whose results differ between nodes, such as `random()`, fail.
+    ///
+    /// A node may call this function several times for one command, and keeps only one of the results.
     ///
     /// # Errors
     /// The command changes nothing, and the client gets the error. An error of the disk stops the node
@@ -114,9 +139,21 @@ pub trait SqlMachine: 'static {
 
     /// Answers a query. All statements see the same state, and cannot change it. Commands go on meanwhile.
     ///
+    /// A statement fails once no caller waits for the answer.
+    ///
     /// # Errors
-    /// As for [`SqlMachine::apply`].
+    /// The client gets the error. The node stops only if a page of its database is damaged.
     fn query(view: &Connection, query: Self::Query) -> Result<Self::Answer, SqlError>;
+
+    /// Adds your functions and collations to a new connection. The node calls this for each connection that it opens,
+    /// so indexes and generated columns can use them. They must give the same results on all nodes, and for ever.
+    ///
+    /// # Errors
+    /// The node does not start.
+    fn add_functions(connection: &Connection) -> rusqlite::Result<()> {
+        let _ = connection;
+        Ok(())
+    }
 
     /// See [`raft_rsm::StateMachine::service_name`].
     #[must_use]
@@ -156,6 +193,13 @@ pub trait SqlMachine: 'static {
         let _ = context;
         None
     }
+}
+
+/// The type of [`SqlMachine::add_functions`].
+type AddFunctions = fn(&Connection) -> rusqlite::Result<()>;
+
+fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
 }
 
 /// A panic stops the node, so no later call depends on the data of a poisoned lock.

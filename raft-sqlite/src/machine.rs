@@ -4,77 +4,57 @@ use std::cell::OnceCell;
 use std::marker::PhantomData;
 use std::panic::resume_unwind;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 use std::{fmt, io};
 
 use raft_rsm::testing::while_in_force;
-use raft_rsm::{Admission, Authorization, Context, Database, Reader, SnapshotView, StateMachine};
+use raft_rsm::{
+    Admission, Authorization, Context, Database, PlainFiles, ReadScope, Reader, Rules,
+    SnapshotView, StateMachine,
+};
 use rusqlite::Connection;
 
-use crate::checkpoints::Checkpoints;
-use crate::error::to_io;
-use crate::files::Folder;
-use crate::guard::prepare_own;
-use crate::writer::Writer;
-use crate::{SqlError, SqlMachine, image};
+use crate::folder::Folder;
+use crate::guard::{Clock, Role};
+use crate::image::{self, statements};
+use crate::schema::check_tables;
+use crate::store::{Share, Store};
+use crate::{SqlError, SqlMachine, bookmark, migrations, plain};
+
+const NO_SCHEMA: &str = "the first migration needs the date, which a cluster has once all its members have \
+                         started, and none has a `version_max`";
 
 /// The state machine of `M`. Create it with `Sqlite::<M>::default()`.
 ///
 /// A node keeps the database in the file `state/state.db` of its data directory, which the `sqlite3` shell
 /// can read at any time. Without a data directory, as in a test, the database is in memory.
 pub struct Sqlite<M> {
-    /// The connections close in the order of these fields, and the last one removes the WAL.
-    files: Option<Files>,
     /// Empty until the database is used.
-    writer: OnceCell<Writer>,
+    store: OnceCell<Arc<Store>>,
+    share: Share,
     machine: PhantomData<fn() -> M>,
 }
 
-struct Files {
-    folder: Arc<Folder>,
-    /// `None` between a restore and its save.
-    checkpoints: Option<Checkpoints>,
-}
-
-impl Drop for Files {
-    fn drop(&mut self) {
-        self.folder.close_views();
-    }
-}
-
 impl<M: SqlMachine> Sqlite<M> {
-    fn writer(&self) -> &Writer {
-        self.writer.get_or_init(|| or_stop(None, in_memory::<M>()))
+    fn store(&self) -> &Arc<Store> {
+        self.store.get_or_init(|| {
+            let writer = or_stop(migrations::in_memory::<M>().map_err(SqlError::into_io));
+            let store = Store::in_memory(writer, M::add_functions);
+            or_stop(initialize::<M>(&store));
+            store
+        })
     }
 
-    fn with_writer<T>(
-        &mut self,
-        work: impl FnOnce(&mut Writer) -> Result<T, SqlError>,
-    ) -> Result<T, SqlError> {
-        self.writer();
-        self.writer.get_mut().map_or_else(|| Err(SqlError::new("the database is closed")), work)
-    }
-
-    fn folder(&self) -> Option<&Arc<Folder>> {
-        self.files.as_ref().map(|files| &files.folder)
-    }
-
-    fn write(&mut self, frame: &[u8], is_save: bool) -> io::Result<()> {
-        let committed = self.with_writer(|writer| writer.commit(frame, is_save));
-        let (Some(files), Some(writer)) = (&mut self.files, self.writer.get()) else {
-            return committed.map_err(SqlError::into_io);
-        };
-        committed.map_err(|error| files.folder.remember(error.into_io()))?;
-        // The changes are committed, so no later error may have the kind of a full disk.
-        let Some(checkpoints) = &mut files.checkpoints else {
-            self.writer.take();
-            let opened = files.folder.save_restore().and_then(|()| files.folder.open());
-            let (writer, checkpoints) = opened.map_err(io::Error::other)?;
-            (self.writer, files.checkpoints) = (writer.into(), Some(checkpoints));
-            return Ok(());
-        };
-        checkpoints.committed(&writer.connection, is_save).map_err(io::Error::other)
+    /// Runs the first migration if it has waited for the date. Returns whether the database has a schema.
+    fn ensure_schema(&self, context: &Context) -> bool {
+        let store = self.store();
+        if store.lacks_schema.load(Ordering::Relaxed) && context.date().is_some() {
+            or_stop(store.with_writer(|writer| migrations::run::<M>(writer, clock_of(context), 1)));
+            store.lacks_schema.store(false, Ordering::Relaxed);
+        }
+        !store.lacks_schema.load(Ordering::Relaxed)
     }
 }
 
@@ -89,7 +69,7 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
     }
 
     fn version() -> u32 {
-        u32::try_from(M::MIGRATIONS.len()).unwrap_or(u32::MAX).max(1)
+        migrations::latest::<M>()
     }
 
     fn since(command: &M::Command) -> u32 {
@@ -104,76 +84,97 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
         Arc::new(M::authorize)
     }
 
+    fn advance(&mut self, context: &Context) {
+        self.ensure_schema(context);
+    }
+
     fn apply(&mut self, context: &Context, command: M::Command) -> Self::Response {
-        let (context, version) = (*context, context.version());
+        if !self.ensure_schema(context) {
+            return Err(SqlError::new(NO_SCHEMA));
+        }
+        let context = *context;
+        let version = context.version();
+        let rules = Rules::current();
         let not_serializable = |error: postcard::Error| SqlError::new(error.to_string());
         let bytes = postcard::to_allocvec(&command).map_err(not_serializable)?;
-        let again = Box::new(move |transaction: &Connection| {
+        let again = move |transaction: &Connection| {
             let command = postcard::from_bytes(&bytes).map_err(not_serializable)?;
-            while_in_force(version, || M::apply(transaction, &context, command).map(drop))
-        });
+            rules.apply_to(|| while_in_force(version, || M::apply(transaction, &context, command)))
+        };
         let apply = |transaction: &Connection| M::apply(transaction, &context, command);
-        let result = self.with_writer(|writer| writer.change(context.time, apply, again));
-        or_stop(self.folder(), result)
+        or_stop(self.store().with_writer(|writer| writer.command(clock_of(&context), apply, again)))
     }
 
     fn migrate(&mut self, context: &Context) {
-        let result =
-            self.with_writer(|writer| migrate::<M>(writer, context.time, context.version()));
-        or_stop(self.folder(), result);
+        if !self.ensure_schema(context) {
+            stop(&io::Error::other(NO_SCHEMA));
+        }
+        or_stop(self.store().with_writer(|writer| {
+            migrations::run::<M>(writer, clock_of(context), context.version())
+        }));
     }
 
     fn query(&self, query: M::Query) -> Self::Answer {
         self.query_with_time(query, Duration::ZERO)
     }
 
-    fn query_with_time(&self, query: M::Query, time: Duration) -> Self::Answer {
-        unless_local(self.folder(), self.writer().query(time, false, |view| M::query(view, query)))
+    fn query_with_time(&self, query: M::Query, log_time: Duration) -> Self::Answer {
+        let role = Role::Query(ReadScope::current());
+        let clock = Clock { log_time, date: None };
+        let answer = self
+            .store()
+            .with_writer(|writer| writer.query(role, clock, |view| M::query(view, query)));
+        unless_damaged(self.store(), or_stop(answer))
     }
 
     fn digest(&self, context: &Context) -> Option<u64> {
         let sql = M::digest_sql(context)?;
         let mut rows = Vec::new();
-        let written = self.writer().query(context.time, true, |view| {
-            let written = image::write_rows(view, &sql, &mut rows);
+        let write = |view: &Connection| {
+            let written = statements::write_rows(view, &sql, &mut rows);
             written.map_err(|error| {
                 error.downcast().unwrap_or_else(|it| SqlError::new(it.to_string()))
             })
+        };
+        let written = self.store().with_writer(|writer| {
+            match writer.query(Role::Command(Arc::default()), clock_of(context), write)? {
+                // The other nodes would take the missing digest for a divergence.
+                Err(error) if error.is_local() && !error.is_full() => Err(error),
+                written => Ok(written),
+            }
         });
         // A wrong statement fails on all nodes, and should not stop them.
-        unless_local(self.folder(), written)
+        or_stop(written)
             .inspect_err(|error| tracing::error!(%error, "the statement of digest_sql has failed"))
             .map(|()| crc32fast::hash(&rows).into())
             .ok()
     }
 
     fn snapshot(&self) -> Box<dyn SnapshotView> {
-        let Some(folder) = self.folder().cloned() else {
+        let store = Arc::clone(self.store());
+        let has_pages = Rules::current().have_dates();
+        if store.folder().is_none() {
             // A database in memory has no read views.
             let mut bytes = Vec::new();
-            let written = image::write(&self.writer().connection, &mut bytes);
-            or_stop(None, written.map_err(|error| SqlError::new(error.to_string())));
+            or_stop(or_stop(store.with_writer(|writer| match has_pages {
+                true => Ok(image::write_from_memory(&mut writer.connection, &mut bytes)),
+                false => Ok(statements::write(&writer.connection, &mut bytes)),
+            })));
             return Box::new(move |image: &mut dyn io::Write| image.write_all(&bytes));
-        };
-        let view = or_stop(Some(&folder), folder.view());
+        }
+        let view = or_stop(store.view());
+        let layout = view.layout();
         Box::new(move |image: &mut dyn io::Write| {
-            image::write(&view.connection, image).map_err(|error| folder.remember(error))
+            let written = match has_pages {
+                true => view.write_pages(&layout, image),
+                false => view.write_statements(&layout, image),
+            };
+            written.map_err(|error| store.failure(error))
         })
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
-        let connection = match self.folder() {
-            Some(folder) => folder.begin_restore()?,
-            None => Connection::open_in_memory().map_err(to_io)?,
-        };
-        let writer = Writer::new(connection).map_err(SqlError::into_io)?;
-        image::read(&writer.connection, image)?;
-        writer.set_up().map_err(SqlError::into_io)?;
-        if let Some(files) = &mut self.files {
-            files.checkpoints = None;
-        }
-        self.writer = writer.into();
-        Ok(())
+        self.store().restore(image)
     }
 
     fn database(&mut self) -> Option<&mut dyn Database<M::Query, Self::Answer>> {
@@ -183,40 +184,46 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
 
 impl<M: SqlMachine> Database<M::Query, Result<M::Answer, SqlError>> for Sqlite<M> {
     fn open(&mut self, folder: Option<&Path>) -> io::Result<Vec<u8>> {
-        (self.files, self.writer) = (None, OnceCell::new());
-        let Some(folder) = folder.map(Folder::new).map(Arc::new) else { return Ok(Vec::new()) };
-        // A mistake must show now, and not when it would stop all nodes at once.
-        let mut trial = in_memory::<M>().map_err(io::Error::other)?;
-        let tried =
-            (2..=Self::version()).try_for_each(|to| migrate::<M>(&mut trial, Duration::ZERO, to));
-        tried.map_err(io::Error::other)?;
-        let (mut writer, checkpoints) = folder.open()?;
-        let bookmark = initialize::<M>(&mut writer).and_then(|()| writer.bookmark());
-        (self.files, self.writer) =
-            (Some(Files { folder, checkpoints: Some(checkpoints) }), writer.into());
-        bookmark.map_err(SqlError::into_io)
+        self.close();
+        let Some(path) = folder else { return Ok(Vec::new()) };
+        warn_of_known_fault();
+        migrations::check::<M>(u32::MAX).map_err(io::Error::other)?;
+        let store = Store::open(
+            Folder { path: path.to_owned(), add_functions: M::add_functions },
+            self.share,
+        )?;
+        let store = self.store.get_or_init(|| store);
+        let version = store.with_writer(|writer| writer.version())?;
+        migrations::check::<M>(version).map_err(io::Error::other)?;
+        for version in migrations::find_edited::<M>(path, version) {
+            tracing::warn!(
+                version,
+                "this migration was edited after it had run, so a new node may get another database; undo the edit, or \
+                 delete the file `migrations` in {} if the edit changes no result",
+                path.display()
+            );
+        }
+        initialize::<M>(store)?;
+        store.with_writer(|writer| bookmark::read(&writer.connection))
     }
 
     fn commit(&mut self, addition: &[u8]) -> io::Result<()> {
-        self.write(addition, false)
+        self.store().commit(addition, false)
     }
 
     fn save(&mut self, bookmark: &[u8]) -> io::Result<()> {
-        self.write(bookmark, true)
+        self.store().commit(bookmark, true)
     }
 
     fn verify(&mut self) -> io::Result<()> {
-        let found = self.with_writer(|writer| {
-            // A constraint may use the log's time, so it need not hold any more.
-            writer.connection.execute_batch("PRAGMA ignore_check_constraints = ON")?;
-            let found = prepare_own(&writer.connection, "PRAGMA integrity_check(1)")
-                .and_then(|mut check| check.query_row([], |row| row.get::<_, String>(0)));
-            writer.connection.execute_batch("PRAGMA ignore_check_constraints = OFF")?;
-            Ok(found?)
-        });
-        match found.map_err(SqlError::into_io)?.replace('\n', " ") {
-            found if found == "ok" => Ok(()),
-            problem => Err(io::Error::new(io::ErrorKind::InvalidData, problem)),
+        let store = self.store();
+        let file = store.folder().map(|_| store.open_file()).transpose()?;
+        file.iter().try_for_each(|file| file.pages.check_all())?;
+        // The checksums may be younger than the damage.
+        match store.with_writer(|writer| Ok(check_tables(&writer.connection)))? {
+            Ok(None) => Ok(()),
+            Ok(Some(problem)) => Err(io::Error::new(io::ErrorKind::InvalidData, problem)),
+            Err(error) => Err(error.into_io()),
         }
     }
 
@@ -225,68 +232,110 @@ impl<M: SqlMachine> Database<M::Query, Result<M::Answer, SqlError>> for Sqlite<M
     }
 
     fn reader(&self) -> Option<Reader<M::Query, Result<M::Answer, SqlError>>> {
-        let folder = Arc::clone(self.folder()?);
+        let store = Arc::clone(self.store.get().filter(|store| store.folder().is_some())?);
         Some(Arc::new(move |query, time| {
-            unless_local(Some(&folder), folder.query(time, |view| M::query(view, query)))
+            let scope = ReadScope::current();
+            let view = store.view_for_query(scope.as_ref()).map_err(|error| {
+                error.downcast().unwrap_or_else(|it| SqlError::new(it.to_string()))
+            });
+            unless_damaged(
+                &store,
+                view.and_then(|view| view.query(time, scope, |view| M::query(view, query))),
+            )
         }))
+    }
+
+    fn uses_read_scopes(&self) -> bool {
+        true
+    }
+
+    fn wants_commit(&self) -> bool {
+        self.store.get().is_some_and(|store| store.wants_commit.load(Ordering::Relaxed))
+    }
+
+    fn first_dated_version(&self) -> Option<u32> {
+        migrations::trial::<M>().ok()?.first_dated
+    }
+
+    fn share_process(&mut self) {
+        self.share = Share::Part;
+    }
+
+    fn plain_files(&self) -> Option<PlainFiles> {
+        Some(PlainFiles { import: plain::import::<M>, export: plain::export::<M> })
+    }
+}
+
+impl<M> Sqlite<M> {
+    fn close(&mut self) {
+        // Readers and snapshots may still have the store.
+        self.store.take().inspect(|store| store.end());
+    }
+}
+
+impl<M> Drop for Sqlite<M> {
+    fn drop(&mut self) {
+        self.close();
     }
 }
 
 impl<M> Default for Sqlite<M> {
     fn default() -> Sqlite<M> {
-        Sqlite { files: None, writer: OnceCell::new(), machine: PhantomData }
+        Sqlite { store: OnceCell::new(), share: Share::Whole, machine: PhantomData }
     }
 }
 
 impl<M> fmt::Debug for Sqlite<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let path = self.writer.get().and_then(|writer| writer.connection.path());
-        f.debug_struct("Sqlite").field("path", &path).finish_non_exhaustive()
+        let folder = self.store.get().and_then(|store| store.folder()).map(|folder| &folder.path);
+        f.debug_struct("Sqlite").field("folder", &folder).finish_non_exhaustive()
     }
 }
 
-fn in_memory<M: SqlMachine>() -> Result<Writer, SqlError> {
-    let mut writer = Writer::new(Connection::open_in_memory()?)?;
-    writer.set_up()?;
-    initialize::<M>(&mut writer).map(|()| writer)
+fn clock_of(context: &Context) -> Clock {
+    Clock { log_time: context.time, date: context.date() }
 }
 
-/// Gives a new database the schema of version 1.
-fn initialize<M: SqlMachine>(writer: &mut Writer) -> Result<(), SqlError> {
-    if writer.version()? == 0 {
-        migrate::<M>(writer, Duration::ZERO, 1)?;
-        writer.commit(&[], false)?;
+/// Gives a new database the schema of version 1, unless that needs the date.
+fn initialize<M: SqlMachine>(store: &Arc<Store>) -> io::Result<()> {
+    if store.with_writer(|writer| writer.version())? > 0 {
+        return Ok(());
     }
-    Ok(())
-}
-
-fn migrate<M: SqlMachine>(
-    writer: &mut Writer,
-    time: Duration,
-    version: u32,
-) -> Result<(), SqlError> {
-    let sql = (1..).zip(M::MIGRATIONS).find(|(to, _)| *to == version).map_or("", |(_, sql)| sql);
-    writer.migrate(time, version, sql)
-}
-
-/// Stops the node if `answer` is an error of its own disk.
-fn unless_local<T>(
-    folder: Option<&Arc<Folder>>,
-    answer: Result<T, SqlError>,
-) -> Result<T, SqlError> {
-    match answer {
-        // A query that sorts may fill the disk with temporary files. That harms no state.
-        Err(error) if error.is_local() && !error.is_full() => or_stop(folder, Err(error)),
-        answer => answer,
+    match store.with_writer(|writer| migrations::run::<M>(writer, Clock::default(), 1))? {
+        true => store.commit(&[], false),
+        false => {
+            store.lacks_schema.store(true, Ordering::Relaxed);
+            Ok(())
+        }
     }
 }
 
-fn or_stop<T>(folder: Option<&Arc<Folder>>, result: Result<T, SqlError>) -> T {
-    match (result.map_err(SqlError::into_io), folder) {
-        (Ok(value), _) => value,
-        (Err(error), Some(folder)) => stop(&folder.remember(error)),
-        (Err(error), None) => stop(&error),
+/// Returns the answer of a query, whatever its error. Only damage on this disk stops the node.
+fn unless_damaged<T>(store: &Store, answer: Result<T, SqlError>) -> Result<T, SqlError> {
+    if answer.as_ref().is_err_and(SqlError::is_damage) {
+        store.suspect_damage();
     }
+    or_stop(store.check_intact());
+    answer
+}
+
+/// Up to 3.51.2, a checkpoint beside a commit can damage the database. Two older branches have the correction too.
+fn warn_of_known_fault() {
+    static WARNED: Once = Once::new();
+    let is_corrected = matches!(rusqlite::version_number(), 3_044_006..3_045_000 | 3_050_007..3_051_000 | 3_051_003..);
+    if !is_corrected {
+        WARNED.call_once(|| {
+            tracing::warn!(
+                version = rusqlite::version(),
+                "this SQLite can damage a database if a checkpoint runs beside a commit (the WAL-reset bug); use 3.51.3 \
+                 or later, or the feature `bundled`"
+            );
+        });
+    }
+}
+
+fn or_stop<T>(result: io::Result<T>) -> T {
+    result.unwrap_or_else(|error| stop(&error))
 }
 
 /// The type of the payload tells the node that this panic is no bug in a query. The node reports the text.

@@ -1,19 +1,23 @@
 //! The connection that applies commands.
 //!
-//! All commands between two commits share one transaction, and each has a savepoint. SQLite rolls back the
-//! whole transaction if the disk is full, and for `OR ROLLBACK`. The nodes commit at different entries, so
-//! the writer then repeats the earlier commands of the transaction.
+//! A command must see only the replicated state. But the nodes commit and restart at different entries, and a
+//! connection has more state than its database:
+//!
+//! - All commands between two commits share one transaction, and each has a savepoint. SQLite rolls back the whole
+//!   transaction if the disk is full, and for `OR ROLLBACK`. The writer then repeats the earlier commands.
+//! - A cached statement does not notice a new schema until it runs. So a command that turns out to change the schema
+//!   runs again, without a cache.
+//! - A virtual table keeps changes in memory. The writer lets it store them after each command.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
 use rusqlite::{Connection, ffi};
 
-use crate::guard::{Guard, prepare_own, run_own};
-use crate::{SqlError, functions};
+use crate::guard::{Clock, Guard, Role, Seen, TEMPORARY, prepare_own, run_own};
+use crate::schema::Schema;
+use crate::{AddFunctions, SqlError, bookmark, functions, quoted};
 
 /// A transaction stays in memory, so a full disk shows only at its commit.
 const SETTINGS: &str = "
@@ -24,31 +28,72 @@ const SETTINGS: &str = "
     CREATE TEMP TABLE _raft_reset (unused);
     CREATE TABLE IF NOT EXISTS _raft_bookmark (frame BLOB NOT NULL);";
 
-/// Finds foreign keys that SQLite checks only at a commit. A comment may stand between the two words.
-const DEFERRED: &str = "
+/// Release 0.1.2 takes these tables for ones with a deferred foreign key.
+const SEEMS_DEFERRED: &str = "
     SELECT name FROM sqlite_schema
     WHERE type = 'table' AND sql LIKE '%REFERENCES%DEFERRABLE%INITIALLY%DEFERRED%'";
 
-const LAST_ROWID: &str =
-    "the rowid 9223372036854775807 is refused, because SQLite would pick later ones at random";
+const CACHED_STATEMENTS: usize = 256;
+
+const ROLLED_BACK: &str = "a statement has rolled the command back";
+
+/// After a rollback, the writer asks for short transactions during this many commands.
+const WARY_COMMANDS: u32 = 1000;
+/// The number of commands in such a transaction. To repeat them costs about as much as a commit.
+const SHORT_COMMANDS: usize = 6;
 
 /// Makes the changes of a command or a migration.
-pub(crate) type Change = Box<dyn Fn(&Connection) -> Result<(), SqlError> + Send>;
+type Work = Box<dyn Fn(&Connection) -> Result<(), SqlError> + Send>;
+
+/// A successful change in the open transaction.
+pub(crate) struct Change {
+    clock: Clock,
+    kind: Kind,
+    work: Work,
+}
+
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Kind {
+    /// A command that is not known to change the schema.
+    Rows,
+    /// A command that does.
+    Schema,
+    /// The migration to this version.
+    Migration(u32),
+}
 
 pub(crate) struct Writer {
     pub(crate) connection: Connection,
     guard: Arc<Guard>,
-    /// The successful changes of the open transaction, each with its log time.
-    uncommitted: Vec<(Duration, Change)>,
+    /// `None` if the schema may have changed.
+    schema: Option<Arc<Schema>>,
+    /// Whether the cached statements were prepared under the rules with a date.
+    has_date: bool,
+    uncommitted: Vec<Change>,
+    /// The rest of [`WARY_COMMANDS`].
+    wary_commands: u32,
 }
 
 impl Writer {
     /// Call [`Writer::set_up`] before any other method.
-    pub(crate) fn new(mut connection: Connection) -> Result<Writer, SqlError> {
-        connection.set_prepared_statement_cache_capacity(256);
+    pub(crate) fn new(
+        mut connection: Connection,
+        add_functions: AddFunctions,
+    ) -> Result<Writer, SqlError> {
+        connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
         let guard = Guard::install(&mut connection)?;
-        functions::replace(&connection, &guard)?;
-        Ok(Writer { connection, guard, uncommitted: Vec::new() })
+        let mut writer = Writer {
+            connection,
+            guard,
+            schema: None,
+            has_date: false,
+            uncommitted: Vec::new(),
+            wary_commands: 0,
+        };
+        writer.guard.watch_writes(&mut writer.connection)?;
+        functions::replace(&writer.connection, &writer.guard)?;
+        add_functions(&writer.connection)?;
+        Ok(writer)
     }
 
     pub(crate) fn set_up(&self) -> Result<(), SqlError> {
@@ -59,133 +104,272 @@ impl Writer {
         Ok(self.connection.pragma_query_value(None, "user_version", |row| row.get(0))?)
     }
 
-    pub(crate) fn bookmark(&self) -> Result<Vec<u8>, SqlError> {
-        let mut frames =
-            self.connection.prepare("SELECT frame FROM _raft_bookmark ORDER BY rowid")?;
-        let (mut rows, mut bookmark) = (frames.raw_query(), Vec::new());
-        while let Some(row) = rows.next()? {
-            // A value of another type shows as a damaged bookmark.
-            bookmark.extend_from_slice(row.get_ref(0)?.as_bytes().unwrap_or(b"?"));
-        }
-        Ok(bookmark)
+    pub(crate) fn wants_commit(&self) -> bool {
+        self.wary_commands > 0 && self.uncommitted.len() >= SHORT_COMMANDS
     }
 
-    /// Runs `work`, and undoes it if it fails. `again` must make the same changes. The outer error means
-    /// that the database has failed.
-    pub(crate) fn change<T>(
+    pub(crate) fn has_changes(&self) -> bool {
+        !self.uncommitted.is_empty()
+    }
+
+    /// Closes the connection. Returns the uncommitted changes, which [`Writer::redo`] makes again.
+    pub(crate) fn close(mut self) -> Vec<Change> {
+        std::mem::take(&mut self.uncommitted)
+    }
+
+    /// Runs a command, and undoes it if it fails. `again` must do the same as `work`. The outer error means that
+    /// the database has failed.
+    pub(crate) fn command<T>(
         &mut self,
-        time: Duration,
+        clock: Clock,
         work: impl FnOnce(&Connection) -> Result<T, SqlError>,
-        again: Change,
+        again: impl Fn(&Connection) -> Result<T, SqlError> + Send + 'static,
     ) -> Result<Result<T, SqlError>, SqlError> {
-        self.begin()?;
-        let flags = [&self.guard.has_changed_schema, &self.guard.has_used_last_rowid];
-        flags.iter().for_each(|flag| flag.store(false, Ordering::Relaxed));
-        let result = self.guard.run(time, true, || work(&self.connection));
-        let [is_new_schema, is_last_rowid] = flags.map(|flag| flag.load(Ordering::Relaxed));
-        if is_new_schema {
-            // A cached statement reports its old columns, and only some nodes have one.
-            self.connection.flush_prepared_statement_cache();
+        self.wary_commands = self.wary_commands.saturating_sub(1);
+        let mut kind = Kind::Rows;
+        let (mut result, seen) = self.attempt(clock, kind, work)?;
+        if must_run_again(clock, kind, &seen) {
+            kind = Kind::Schema;
+            (result, _) = self.attempt(clock, kind, &again)?;
         }
-        // A command writes no file, and has the lock. So these codes mean that a table has run out of
-        // rowids, and that a statement is in the way of a savepoint.
-        let is_own_fault = |code| [ffi::SQLITE_FULL, ffi::SQLITE_BUSY].contains(&code);
-        let result = match result {
-            Err(error) if error.is_local() && !is_own_fault(error.code) => return Err(error),
-            _ if is_last_rowid => Err(SqlError::new(LAST_ROWID)),
-            Ok(value) if is_new_schema => self.check_schema()?.map(|()| value),
-            result => result,
-        };
-        let end =
-            if result.is_ok() { "RELEASE _raft_command" } else { "ROLLBACK TO _raft_command" };
-        match self.run(end) {
-            Ok(()) if result.is_ok() => self.uncommitted.push((time, again)),
-            Ok(()) => self.run("RELEASE _raft_command")?,
-            // The savepoint is gone, because a statement has rolled back the whole transaction. A rollback
-            // hook would tell that too, but rusqlite 0.44 calls the freed hook when a connection closes.
-            Err(error) if error.code == ffi::SQLITE_ERROR => {
-                self.repeat()?;
-                return Ok(
-                    result.and(Err(SqlError::new("a statement has rolled the command back")))
-                );
-            }
-            Err(error) => return Err(error),
+        if result.is_ok() {
+            let work = Box::new(move |connection: &Connection| again(connection).map(drop));
+            self.uncommitted.push(Change { clock, kind, work });
         }
         Ok(result)
     }
 
-    /// Runs a migration, and records that it leads to `version`.
+    /// Runs a migration, and records that it leads to `version`. Also returns whether it has asked for the date.
     pub(crate) fn migrate(
         &mut self,
-        time: Duration,
+        clock: Clock,
         version: u32,
-        sql: &'static str,
-    ) -> Result<(), SqlError> {
-        let guard = Arc::clone(&self.guard);
-        let migrate = move |connection: &Connection| {
+        run: impl Fn(&Connection) -> Result<(), SqlError> + Send + 'static,
+    ) -> Result<(Result<(), SqlError>, bool), SqlError> {
+        let work = Box::new(move |connection: &Connection| {
             // A table can be changed only by a copy. With foreign keys, dropping the original would delete
             // the rows that refer to it, or fail.
             connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
-            let migrated = connection.execute_batch(sql);
+            let migrated = run(connection);
             connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
-            migrated?;
-            let mut check = connection.prepare("PRAGMA main.foreign_key_check")?;
-            if let Some(table) = check.query_map([], |row| row.get::<_, String>(0))?.next() {
-                return Err(SqlError::new(format!("a row of {} violates a foreign key", table?)));
-            }
-            Ok(guard.exempt(|| connection.pragma_update(None, "user_version", version))?)
+            migrated.and_then(|()| check_foreign_keys(connection))
+        });
+        let kind = Kind::Migration(version);
+        let (result, seen) = self.attempt(clock, kind, &work)?;
+        if result.is_ok() {
+            self.uncommitted.push(Change { clock, kind, work });
+        }
+        Ok((result, seen.has_asked_date))
+    }
+
+    /// Runs `work` within a savepoint, and keeps its changes only if the result is `Ok`.
+    fn attempt<T>(
+        &mut self,
+        clock: Clock,
+        kind: Kind,
+        work: impl FnOnce(&Connection) -> Result<T, SqlError>,
+    ) -> Result<(Result<T, SqlError>, Seen), SqlError> {
+        let schema = self.begin(clock, kind)?;
+        let role = match kind {
+            Kind::Rows => Role::Command(Arc::clone(&schema)),
+            Kind::Schema => Role::SchemaCommand(Arc::clone(&schema)),
+            Kind::Migration(_) => Role::Migration,
         };
-        self.change(time, migrate.clone(), Box::new(migrate))?.map_err(|error| SqlError {
-            message: format!("the migration to version {version} has failed: {error}"),
-            ..error
+        if kind != Kind::Rows {
+            self.connection.set_prepared_statement_cache_capacity(0);
+        }
+        let (result, seen) = self.guard.run(role, clock, || work(&self.connection));
+        self.connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+        let has_new_schema =
+            seen.has_changed_schema || seen.has_prepared_table || kind != Kind::Rows;
+        if has_new_schema {
+            self.forget_schema();
+        }
+        // A refused change of a shadow table may have looked like damage.
+        let result = unless_local(seen.fault.map_or(result, |fault| Err(SqlError::new(fault))))?;
+        if seen.has_rolled_back {
+            self.wary_commands = WARY_COMMANDS;
+            self.repeat()?;
+            return Ok((Err(error_after_rollback(result.err(), clock, &seen)), seen));
+        }
+        let result = match result {
+            // The caller discards this result.
+            Ok(_) if must_run_again(clock, kind, &seen) => Err(SqlError::new(ROLLED_BACK)),
+            Ok(value) => unless_local(self.complete(clock, kind, &schema, &seen))?.map(|()| value),
+            Err(error) => Err(error),
+        };
+        if result.is_err() {
+            self.run("ROLLBACK TO _raft_command")?;
+        }
+        self.run("RELEASE _raft_command")?;
+        if seen.fault.is_some() {
+            self.reconnect_virtual_tables()?;
+        }
+        if has_new_schema {
+            self.forget_schema();
+        }
+        Ok((result, seen))
+    }
+
+    fn begin(&mut self, clock: Clock, kind: Kind) -> Result<Arc<Schema>, SqlError> {
+        if kind != Kind::Rows || self.has_date != clock.date.is_some() {
+            self.has_date = clock.date.is_some();
+            self.forget_schema();
+        }
+        self.open_transaction()?;
+        let schema = self.schema()?;
+        // Without this, `last_insert_rowid()` and `changes()` would tell where this node has committed.
+        self.run("REPLACE INTO temp._raft_reset (rowid) VALUES (0)")?;
+        self.run("SAVEPOINT _raft_command")?;
+        Ok(schema)
+    }
+
+    /// Completes a change whose own code has succeeded. An error undoes it.
+    fn complete(
+        &mut self,
+        clock: Clock,
+        kind: Kind,
+        before: &Schema,
+        seen: &Seen,
+    ) -> Result<(), SqlError> {
+        let schema = self.schema()?;
+        let deferred = match kind {
+            Kind::Rows if seen.has_prepared_table && clock.date.is_none() => {
+                self.first_name(SEEMS_DEFERRED)?
+            }
+            Kind::Rows => None,
+            Kind::Schema | Kind::Migration(_) => schema.deferred.clone(),
+        };
+        if let Some(table) = deferred {
+            return Err(deferred_key(&table));
+        }
+        if schema.has_virtual_tables {
+            // A full-text table stores its new rows at each savepoint. A later query could not write them.
+            self.run("SAVEPOINT _raft_flush")?;
+        }
+        if kind != Kind::Rows && seen.now_in.overlaps(schema.stored_dates) {
+            self.check_stored_dates(clock, &schema)?;
+        }
+        if let Kind::Migration(version) = kind {
+            if self
+                .first_name("SELECT name FROM temp.sqlite_schema WHERE name <> '_raft_reset'")?
+                .is_some()
+            {
+                return Err(SqlError::new(format!("{TEMPORARY}, or drop it again")));
+            }
+            self.connection.pragma_update(None, "user_version", version)?;
+        }
+        // A dropped virtual table also leaves marks on the tables that looked like its shadow tables.
+        if kind != Kind::Rows
+            && self.has_date
+            && (schema.has_virtual_tables || before.has_virtual_tables)
+        {
+            self.reconnect_virtual_tables()?;
+        }
+        Ok(())
+    }
+
+    /// Lets the virtual tables read their shadow tables again, which a statement may have changed.
+    fn reconnect_virtual_tables(&self) -> Result<(), SqlError> {
+        Ok(self.connection.execute_batch("PRAGMA writable_schema = RESET")?)
+    }
+
+    /// Fails if an index or a generated column needs the clock for one of the rows.
+    fn check_stored_dates(&self, clock: Clock, schema: &Arc<Schema>) -> Result<(), SqlError> {
+        self.connection.execute_batch("PRAGMA ignore_check_constraints = ON")?;
+        let needs_clock = |table: &&String| {
+            let check = || {
+                Ok(self
+                    .connection
+                    .execute_batch(&format!("PRAGMA integrity_check({})", quoted(table)))?)
+            };
+            let (_, seen) = self.guard.run(Role::Command(Arc::clone(schema)), clock, check);
+            seen.now_in.overlaps(schema.stored_dates)
+        };
+        let table = schema.dated_tables.iter().find(needs_clock);
+        self.connection.execute_batch("PRAGMA ignore_check_constraints = OFF")?;
+        table.map_or(Ok(()), |table| {
+            Err(SqlError::new(format!(
+                "an index or a generated column of {table} would read the clock"
+            )))
         })
     }
 
-    /// Answers a query from the open transaction. With `is_compared`, it must be deterministic.
+    /// Answers a query from the open transaction. The outer error means that the database has failed.
     pub(crate) fn query<T>(
-        &self,
-        time: Duration,
-        is_compared: bool,
+        &mut self,
+        role: Role,
+        clock: Clock,
         work: impl FnOnce(&Connection) -> Result<T, SqlError>,
-    ) -> Result<T, SqlError> {
-        self.connection.pragma_update(None, "query_only", true)?;
+    ) -> Result<Result<T, SqlError>, SqlError> {
         // The savepoint also ends those that the query leaves open.
         self.run("SAVEPOINT _raft_query")?;
+        self.connection.pragma_update(None, "query_only", true)?;
         // The node runs on after a panic in a query, so the connection must accept commands again.
-        let run = || self.guard.run(time, is_compared, || work(&self.connection));
-        let answer = catch_unwind(AssertUnwindSafe(run));
-        self.run("RELEASE _raft_query")?;
+        let run = || self.guard.run(role, clock, || work(&self.connection));
+        let ran = catch_unwind(AssertUnwindSafe(run));
         self.connection.pragma_update(None, "query_only", false)?;
-        answer.unwrap_or_else(|panic| resume_unwind(panic))
+        // SQLite rolls back the transaction after some errors, for example if it lacks memory.
+        if self.connection.is_autocommit() || self.run("RELEASE _raft_query").is_err() {
+            self.repeat()?;
+        }
+        Ok(ran.unwrap_or_else(|panic| resume_unwind(panic)).0)
     }
 
-    /// Commits, and adds `frame` to the bookmark. With `replaces`, it becomes the whole bookmark. If the
-    /// disk is full, the changes stay in a new transaction.
-    pub(crate) fn commit(&mut self, frame: &[u8], replaces: bool) -> Result<(), SqlError> {
-        match self.try_commit(frame, replaces) {
-            Ok(()) => {
-                self.uncommitted = Vec::new();
-                Ok(())
-            }
+    /// Commits, and adds `frame` to the bookmark. With a `first_row`, it becomes the whole bookmark, in the row with
+    /// that id. If the disk is full, the changes stay in a new transaction.
+    pub(crate) fn commit(
+        &mut self,
+        frame: &[u8],
+        first_row: Option<i64>,
+    ) -> Result<bookmark::CommitId, SqlError> {
+        let committed = self.open_transaction().and_then(|()| {
+            let id = bookmark::write(&self.connection, frame, first_row)?;
+            self.run("COMMIT").map(|()| id)
+        });
+        match &committed {
+            Ok(_) => self.uncommitted = Vec::new(),
             Err(error) if error.is_full() => {
                 let lost = |cause| SqlError::new(format!("{error}; the changes are lost: {cause}"));
                 self.repeat().map_err(lost)?;
-                Err(error)
             }
-            Err(error) => Err(error),
+            Err(_) => {}
+        }
+        committed
+    }
+
+    /// Makes the uncommitted changes again, in a new transaction.
+    fn repeat(&mut self) -> Result<(), SqlError> {
+        if !self.connection.is_autocommit() {
+            self.run("ROLLBACK")?;
+        }
+        let changes = std::mem::take(&mut self.uncommitted);
+        // Under the rules without a date, a change of the schema has this kind too.
+        if changes.iter().any(|change| change.kind != Kind::Rows || change.clock.date.is_none()) {
+            self.forget_schema();
+        }
+        self.redo(changes)
+    }
+
+    /// Makes changes that have succeeded in the same state before.
+    pub(crate) fn redo(&mut self, changes: Vec<Change>) -> Result<(), SqlError> {
+        for change in changes {
+            self.attempt(change.clock, change.kind, &change.work)?.0?;
+            self.uncommitted.push(change);
+        }
+        Ok(())
+    }
+
+    fn schema(&mut self) -> Result<Arc<Schema>, SqlError> {
+        match &self.schema {
+            Some(schema) => Ok(Arc::clone(schema)),
+            None => Ok(Arc::clone(self.schema.insert(Arc::new(Schema::read(&self.connection)?)))),
         }
     }
 
-    fn try_commit(&self, frame: &[u8], replaces: bool) -> Result<(), SqlError> {
-        self.open_transaction()?;
-        if replaces {
-            self.run("DELETE FROM _raft_bookmark")?;
-        }
-        if !frame.is_empty() {
-            prepare_own(&self.connection, "INSERT INTO _raft_bookmark VALUES (?)")?
-                .execute([frame])?;
-        }
-        self.run("COMMIT")
+    fn forget_schema(&mut self) {
+        self.schema = None;
+        self.connection.flush_prepared_statement_cache();
     }
 
     fn open_transaction(&self) -> Result<(), SqlError> {
@@ -195,36 +379,60 @@ impl Writer {
         }
     }
 
-    fn begin(&self) -> Result<(), SqlError> {
-        self.open_transaction()?;
-        // Without this, `last_insert_rowid()` and `changes()` would tell where this node has committed.
-        self.run("REPLACE INTO temp._raft_reset (rowid) VALUES (0)")?;
-        self.run("SAVEPOINT _raft_command")
-    }
-
-    /// Makes the uncommitted changes again, in a new transaction.
-    fn repeat(&self) -> Result<(), SqlError> {
-        if !self.connection.is_autocommit() {
-            self.run("ROLLBACK")?;
-        }
-        self.uncommitted.iter().try_for_each(|(time, change)| {
-            self.begin()?;
-            self.guard.run(*time, true, || change(&self.connection))?;
-            self.run("RELEASE _raft_command")
-        })
-    }
-
-    fn check_schema(&self) -> Result<Result<(), SqlError>, SqlError> {
-        let mut tables = self.connection.prepare(DEFERRED)?;
-        let table = tables.query_map([], |row| row.get::<_, String>(0))?.next().transpose()?;
-        Ok(table.map_or(Ok(()), |table| {
-            Err(SqlError::new(format!(
-                "the table {table} has a deferred foreign key, which would be checked only after the response"
-            )))
-        }))
+    fn first_name(&self, sql: &str) -> Result<Option<String>, SqlError> {
+        Ok(prepare_own(&self.connection, sql)?
+            .query_map([], |row| row.get(0))?
+            .next()
+            .transpose()?)
     }
 
     fn run(&self, sql: &str) -> Result<(), SqlError> {
         Ok(run_own(&self.connection, sql)?)
     }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        Guard::release(&mut self.connection);
+    }
+}
+
+fn must_run_again(clock: Clock, kind: Kind, seen: &Seen) -> bool {
+    kind == Kind::Rows && seen.has_changed_schema && clock.date.is_some()
+}
+
+/// Moves an error that other nodes would not have to the outside.
+fn unless_local<T>(result: Result<T, SqlError>) -> Result<Result<T, SqlError>, SqlError> {
+    // A command writes no file, and has the lock. So these codes mean that a table has run out of
+    // rowids, and that a statement is in the way of a savepoint.
+    let is_own_fault = |code| [ffi::SQLITE_FULL, ffi::SQLITE_BUSY].contains(&code);
+    match result {
+        Err(error) if error.is_local() && !is_own_fault(error.code) => Err(error),
+        result => Ok(result),
+    }
+}
+
+/// After a rollback, a command sees the state of this node's latest commit. So its own error counts only if it has
+/// not looked at that state.
+fn error_after_rollback(own: Option<SqlError>, clock: Clock, seen: &Seen) -> SqlError {
+    let is_replicated = |error: &SqlError| {
+        !seen.has_run_after_rollback
+            && [0, ffi::SQLITE_CONSTRAINT, ffi::SQLITE_FULL].contains(&error.primary_code())
+    };
+    own.filter(|error| clock.date.is_none() || is_replicated(error))
+        .unwrap_or_else(|| SqlError::new(ROLLED_BACK))
+}
+
+pub(crate) fn check_foreign_keys(connection: &Connection) -> Result<(), SqlError> {
+    let mut check = connection.prepare("PRAGMA main.foreign_key_check")?;
+    match check.query_map([], |row| row.get::<_, String>(0))?.next().transpose()? {
+        Some(table) => Err(SqlError::new(format!("a row of {table} violates a foreign key"))),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn deferred_key(table: &str) -> SqlError {
+    SqlError::new(format!(
+        "the table {table} has a deferred foreign key, which would be checked only after the response"
+    ))
 }

@@ -8,7 +8,7 @@
 //! two fields. So older programs that know only format 5 can still read it.
 //!
 //! Once a version of the library is in force, the image has format 7, in which this version (u32 LE) follows
-//! the first byte.
+//! the first byte. From version 2 on, the offset of the date (u64 LE, nanoseconds) follows it.
 //!
 //! The table of sessions (`sessions/image.rs`) follows the header.
 //!
@@ -38,6 +38,8 @@ pub(crate) struct ImageHeader {
     pub(crate) version: u32,
     /// The version of the library that is in force there, or 0.
     pub(crate) library: u32,
+    /// The value of [`versions::Rules::date_offset`] there.
+    pub(crate) date_offset: u64,
     /// The difference between [`crate::Context::index`] and the index in the log.
     pub(crate) skipped: u64,
     /// The log time ([`crate::Context::time`]) at the last entry of the snapshot.
@@ -58,6 +60,9 @@ impl ImageHeader {
                 image.write_all(&[FORMAT_WITH_LIBRARY])?;
                 image.write_all(&self.library.to_le_bytes())?;
             }
+            if self.library >= versions::LIBRARY_WITH_DATES {
+                image.write_all(&self.date_offset.to_le_bytes())?;
+            }
             image.write_all(&self.version.to_le_bytes())?;
             image.write_all(&self.skipped.to_le_bytes())?;
         }
@@ -73,6 +78,8 @@ impl ImageHeader {
         let format = read_array(image)?;
         let has_library = format == [FORMAT_WITH_LIBRARY];
         let library = if has_library { u32::from_le_bytes(read_array(image)?) } else { 0 };
+        let has_date = library >= versions::LIBRARY_WITH_DATES;
+        let date_offset = if has_date { read_number(image)? } else { 0 };
         let (version, skipped) = match format {
             [FORMAT_WITHOUT_VERSION] => (versions::UNKNOWN, 0),
             [FORMAT_VERSION | FORMAT_WITH_LIBRARY] => {
@@ -97,7 +104,7 @@ impl ImageHeader {
                 return invalid(&format!("the checksum flag of the image is {flag}, not 0 or 1"));
             }
         };
-        Ok(ImageHeader { version, library, skipped, time, checksum })
+        Ok(ImageHeader { version, library, date_offset, skipped, time, checksum })
     }
 }
 
@@ -154,11 +161,13 @@ mod tests {
             (versions::UNKNOWN, 0, 9, 12),
             (1, 0, 0, 12),
             (7, 0, 9, 12),
-            (7, 2, 9, 16),
+            (7, 1, 9, 16),
+            (7, 2, 9, 24),
         ] {
             for checksum in [None, Some(0), Some(0x1234_5678)] {
                 let time = Duration::from_millis(1_500);
-                let header = ImageHeader { version, library, skipped, time, checksum };
+                let date_offset = if library == 2 { 77 } else { 0 };
+                let header = ImageHeader { version, library, date_offset, skipped, time, checksum };
                 let mut bytes = Vec::new();
                 header.write_to(&mut bytes).unwrap();
                 assert_eq!(bytes.len(), 1 + longer + FIELDS_BYTES);

@@ -18,7 +18,8 @@
 //! limits      = age_max:u64 (nanoseconds) count_max:u64 bytes_max:u64           (all numbers little-endian)
 //! ```
 //!
-//! The second form is for commands that need a later version of the state machine than 1.
+//! The second form is for commands that need a later version of the state machine than 1. If 64 is added to the
+//! kind, a date (u64 LE, nanoseconds since 1970) directly follows the log time.
 //!
 //! When [`Draft`] encodes a command, it leaves space for the log time. The leader fills in the time
 //! when it proposes the command. The disk and all followers then share one buffer.
@@ -60,6 +61,8 @@ const NAMED_UNORDERED: u8 = 11;
 
 /// This bit of the kind says that the payload names the version of its command.
 const HAS_VERSION: u8 = 0x80;
+/// This bit says that it has a date.
+const HAS_DATE: u8 = 0x40;
 
 /// How replicas recognize a command that arrives twice.
 #[derive(Copy, Clone, Debug)]
@@ -224,6 +227,18 @@ impl Draft {
         self.command_at
     }
 
+    /// Returns whether the payload puts a version of the library in force.
+    pub(crate) fn activates_library(&self) -> bool {
+        self.bytes.first() == Some(&VERSIONS)
+    }
+
+    /// Like [`Draft::stamp`], and also adds a date.
+    #[cold]
+    pub(crate) fn stamp_with_date(self, time: Duration, date: Duration) -> Bytes {
+        let [time, date] = [time, date].map(|it| nanos(it).to_le_bytes());
+        [&[self.bytes[0] | HAS_DATE][..], &time, &date, &self.bytes[HEADER_BYTES..]].concat().into()
+    }
+
     /// Fills in the log time and returns the payload.
     pub(crate) fn stamp(mut self, time: Duration) -> Bytes {
         if let Some(place) = self.bytes.get_mut(1..HEADER_BYTES) {
@@ -238,10 +253,12 @@ pub(crate) struct Payload<'a> {
     /// The log time when the entry was proposed. It is zero if the leader did not know the log time
     /// yet.
     pub(crate) time: Duration,
+    /// The leader's wall clock, in nanoseconds since 1970, if it corrects the date of the replicas.
+    pub(crate) date: Option<u64>,
     /// The version of the state machine with which the command was serialized.
     pub(crate) version: u32,
     pub(crate) content: Content<'a>,
-    /// The bytes after the kind and the time.
+    /// The bytes after the kind, the time and the date.
     pub(crate) body: &'a [u8],
 }
 
@@ -322,6 +339,8 @@ impl<'a> Payload<'a> {
         let mut fields = Fields { all: bytes.len(), rest: bytes };
         let [kind] = fields.array()?;
         let time = Duration::from_nanos(fields.number()?);
+        let date = (kind & HAS_DATE != 0).then(|| fields.number()).transpose()?;
+        let kind = kind & !HAS_DATE;
         let body = fields.rest;
         let (kind, version) = match kind & HAS_VERSION {
             0 => (kind, versions::FIRST),
@@ -352,7 +371,7 @@ impl<'a> Payload<'a> {
             kind => return Err(PayloadError::UnknownKind(kind)),
         };
         match fields.rest.len() {
-            0 => Ok(Payload { time, version, content, body }),
+            0 => Ok(Payload { time, date, version, content, body }),
             extra => Err(PayloadError::TooLong(extra)),
         }
     }

@@ -290,7 +290,7 @@ async fn launch<M: StateMachine>(
     let (log, options) = (Arc::clone(&parts.log), Arc::clone(&parts.options));
     let open = move || {
         let (storage, mut machine) = (log.storage(group)?, make(group));
-        let has_database = machine.database().is_some();
+        let has_database = machine.database().map(|it| it.share_process()).is_some();
         let database = has_database.then(|| last_in(&mut machine, &storage.state_folder()));
         let damage = storage.verify(database.transpose()?)?;
         Ok::<_, StorageError>((storage, damage, machine, options(group)))

@@ -37,6 +37,7 @@ use crate::replica::checksum::RunningChecksum;
 use crate::replica::machine::Machine;
 use crate::replica::sessions::Sessions;
 use crate::replica::tasks::Tasks;
+use crate::versions::Rules;
 use crate::{ClusterId, Storage, versions};
 
 /// While [`Applier::pace`] is below this time, the applier wakes the driver only once for a whole
@@ -53,8 +54,8 @@ pub(crate) struct Applier {
     own_version: u32,
     /// The active version of the machine at `applied`, or [`versions::UNKNOWN`].
     version: u32,
-    /// The version of the library that is in force at `applied`.
-    library_version: u32,
+    /// The version of the library that is in force at `applied`, and the date there.
+    rules: Rules,
     /// How much greater the indexes are that the machine sees than those in the log. Each recovery
     /// after the loss of a majority makes it greater, so that the machine never sees an index again
     /// that the lost nodes have used.
@@ -118,7 +119,7 @@ impl Applier {
             machine,
             own_version,
             version: versions::UNKNOWN,
-            library_version: 0,
+            rules: Rules { library: 0, date_offset: 0 },
             skipped: 0,
             applied: EntryId::ZERO,
             time: Duration::ZERO,
@@ -241,7 +242,7 @@ impl Applier {
 
     fn summary(&mut self) -> Summary {
         self.due = self.machine.due();
-        let Applier { time, due, version, library_version, skipped, .. } = *self;
+        let Applier { time, due, version, skipped, .. } = *self;
         let has_new_time = mem::take(&mut self.has_new_time);
         Summary {
             time,
@@ -249,7 +250,7 @@ impl Applier {
             due,
             usage: self.sessions.usage(),
             version,
-            library_version,
+            library_version: self.rules.library,
             skipped,
         }
     }

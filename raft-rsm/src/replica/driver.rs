@@ -36,6 +36,7 @@ mod apply_schedule;
 mod callers;
 mod commit_notices;
 mod commit_schedule;
+mod date_clock;
 mod duties;
 mod duty_schedule;
 mod effects;
@@ -163,6 +164,8 @@ impl Driver {
             options.apply_inline_max = INLINE_MAX;
         }
         let mut state = State::new(node, options, own_version, io.now());
+        state.first_dated_version = machine.first_dated_version();
+        state.awaits_rules = machine.commits() && !state.options.holds_library_back();
         let listed = io.parts.connector.as_ref().map(|connector| connector.nodes());
         let duties =
             Duties::new(&mut state, &stored, machine.version(), listed, io.parts.runtime.random());

@@ -149,6 +149,9 @@ pub(crate) trait Machine: Any + Send {
     fn commit(&mut self, addition: &[u8]) -> io::Result<()>;
     fn verify(&mut self) -> io::Result<()>;
     fn marks_failures(&mut self) -> bool;
+    fn uses_read_scopes(&mut self) -> bool;
+    fn wants_commit(&mut self) -> bool;
+    fn first_dated_version(&mut self) -> Option<u32>;
     fn reader(&mut self) -> Option<Reader>;
 }
 
@@ -248,6 +251,18 @@ impl<M: StateMachine> Machine for M {
 
     fn marks_failures(&mut self) -> bool {
         self.database().is_some_and(|database| database.marks_failures())
+    }
+
+    fn uses_read_scopes(&mut self) -> bool {
+        self.database().is_some_and(|database| database.uses_read_scopes())
+    }
+
+    fn first_dated_version(&mut self) -> Option<u32> {
+        self.database()?.first_dated_version()
+    }
+
+    fn wants_commit(&mut self) -> bool {
+        self.database().is_some_and(|database| database.wants_commit())
     }
 
     fn reader(&mut self) -> Option<Reader> {

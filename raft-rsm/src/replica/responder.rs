@@ -67,6 +67,14 @@ impl<T, E> Responder<T, E> {
         Responder::Remote { reply, version: versions::FIRST }
     }
 
+    /// Returns whether the caller has dropped its future, or closed its connection.
+    pub(crate) fn is_gone(&self) -> bool {
+        match self {
+            Responder::Local(sender) => sender.is_canceled(),
+            Responder::Remote { reply, .. } => reply.is_gone(),
+        }
+    }
+
     pub(crate) fn form(&self) -> Form {
         match self {
             Responder::Local(_) => Form::Value,

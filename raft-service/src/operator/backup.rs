@@ -7,7 +7,7 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raft_rsm::raft_core::{Member, Role};
 use raft_rsm::storage::{Inspection, StorageError};
-use raft_rsm::{Addresses, BackupError, ClientError, NodeId, Status, with_causes};
+use raft_rsm::{Addresses, BackupError, ClientError, NodeId, PlainFiles, Status, with_causes};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -43,7 +43,8 @@ GOOGLE_*, AZURE_*). The backup passes through the directory TMPDIR, which must h
 Examples:
   {program} backup --cluster $CLUSTER --to /backups/monday
   {program} backup --data /var/lib/db --to /backups/monday
-  {program} backup --data /var/lib/db --to s3://backups/db/monday"))]
+  {program} backup --data /var/lib/db --to s3://backups/db/monday
+  {program} backup --cluster $CLUSTER --plain --to monday.db"))]
 pub(super) struct BackupArgs {
     /// Copy this data directory [default: copy over the network]
     #[arg(long, value_name = "DIR", required_unless_present = "cluster")]
@@ -54,6 +55,10 @@ pub(super) struct BackupArgs {
     /// The place for the backup, which must be empty or absent
     #[arg(long, value_name = "DIR|URL")]
     to: PathBuf,
+    /// Write a plain database file to --to, for other programs such as the sqlite3 shell. --data may then also be
+    /// a backup
+    #[arg(long)]
+    plain: bool,
     /// Some or all of the nodes: HOST:PORT,... or ID=HOST:PORT,... With --data, they are only asked
     /// whether the backup is current [default: the members that the data directory names]
     #[arg(long, value_name = "CLUSTER", value_parser = list)]
@@ -69,21 +74,30 @@ pub(super) struct BackupArgs {
 }
 
 /// Calls [`Inspection::back_up_with`] with the state machine of the program.
-pub(crate) type VerifiedCopy =
-    Box<dyn FnMut(&Path, &Path) -> Result<Inspection, StorageError> + Send>;
+type VerifiedCopy = Box<dyn FnMut(&Path, &Path) -> Result<Inspection, StorageError> + Send>;
+
+/// The functions that need the database of the program's state machine.
+pub(crate) struct DatabaseTools {
+    pub(crate) back_up: VerifiedCopy,
+    pub(crate) plain: Option<PlainFiles>,
+}
+
+pub(super) const NO_PLAIN_FILES: &str = "this program cannot convert between a backup and a plain database file; \
+                                         use that of a service on raft-sqlite, made with `Service::new`";
 
 const NOT_VERIFIED: &str = "this program cannot verify the database in the backup; test the backup with a \
                             restore, or back up a running node";
 
-pub(super) async fn backup(
-    args: &BackupArgs,
-    verified: Option<VerifiedCopy>,
-) -> Result<(), Failure> {
+pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> Result<(), Failure> {
     let to = &args.to;
+    let plain = args.plain.then(|| prepare_export(to, tools.as_ref())).transpose()?;
     let bucket = bucket_at(to)?;
-    let dir = bucket.as_ref().map_or(&**to, |(_, staged)| staged.path());
-    let is_verified = verified.is_some();
-    let back_up = verified.unwrap_or_else(|| Box::new(Inspection::back_up));
+    let staged =
+        bucket.as_ref().map(|(_, staged)| staged).or(plain.as_ref().map(|(_, staged)| staged));
+    let dir = staged.map_or(&**to, TempDir::path);
+    let is_verified = tools.is_some();
+    let back_up =
+        tools.map_or_else(|| Box::new(Inspection::back_up) as VerifiedCopy, |it| it.back_up);
     // Ask the nodes before the copy begins. Otherwise writes during the copy would cause a warning.
     let (copy, (statuses, refusal)) = match (&args.data, &args.cluster) {
         (Some(data), _) => from_directory(args, data, dir, back_up).await?,
@@ -94,7 +108,58 @@ pub(super) async fn backup(
     if !is_verified && !copy.database.is_empty() {
         warnings.push(NOT_VERIFIED.to_owned());
     }
-    conclude(copy, to, bucket, &warnings, args.json).await
+    let Some((plain, staged)) = plain else {
+        return conclude(copy, to, bucket, &warnings, args.json).await;
+    };
+    convert(plain.export, staged.path(), to).await?;
+    warnings.iter().for_each(|warning| tell(&format!("warning: {warning}")));
+    let last = copy.last().index.0;
+    print_line(&match args.json {
+        true => json!({ "file": to.to_string_lossy(), "last_index": last, "warnings": warnings })
+            .to_string(),
+        false => format!("wrote {} with the state after entry {last}", to.display()),
+    })
+}
+
+/// Returns the conversions of the program, and a directory for the backup from which the file `to` is made.
+fn prepare_export(
+    to: &Path,
+    tools: Option<&DatabaseTools>,
+) -> Result<(PlainFiles, TempDir), Failure> {
+    let plain =
+        tools.and_then(|it| it.plain).ok_or_else(|| Failure::environment(NO_PLAIN_FILES))?;
+    if to.exists() || to.to_string_lossy().contains("://") {
+        return Err(Failure::environment(format!(
+            "--plain needs a new local file, and cannot write {}",
+            to.display()
+        )));
+    }
+    Ok((plain, staging_beside(to)?))
+}
+
+/// Returns a private temporary directory, on the same disk as `path` if this user may write there.
+pub(super) fn staging_beside(path: &Path) -> Result<TempDir, Failure> {
+    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+    staging_in(parent.unwrap_or(Path::new("."))).or_else(|_| staging_in(&std::env::temp_dir()))
+}
+
+fn staging_in(parent: &Path) -> Result<TempDir, Failure> {
+    let mut builder = tempfile::Builder::new();
+    #[cfg(unix)]
+    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
+    builder.prefix("raft-backup-").tempdir_in(parent).map_err(Failure::caused)
+}
+
+/// Runs one of the functions of [`PlainFiles`].
+pub(super) async fn convert(
+    function: fn(&Path, &Path) -> std::io::Result<()>,
+    from: &Path,
+    to: &Path,
+) -> Result<(), Failure> {
+    tell("converting the database");
+    let (from, to) = (from.to_owned(), to.to_owned());
+    let converted = tokio::task::spawn_blocking(move || function(&from, &to)).await;
+    converted.map_err(Failure::caused)?.map_err(Failure::caused)
 }
 
 /// Uploads a backup if `to` is an object store, and prints the result of the command.
@@ -168,10 +233,7 @@ pub(super) async fn download(
 /// stored in that directory during the transfer.
 pub(super) fn bucket_at(place: &Path) -> Result<Option<(Bucket, TempDir)>, Failure> {
     let Some(url) = place.to_str().filter(|place| place.contains("://")) else { return Ok(None) };
-    let mut builder = tempfile::Builder::new();
-    #[cfg(unix)]
-    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
-    let staged = builder.prefix("raft-backup-").tempdir().map_err(Failure::caused)?;
+    let staged = staging_in(&std::env::temp_dir())?;
     Bucket::open(url).map(|bucket| Some((bucket, staged)))
 }
 

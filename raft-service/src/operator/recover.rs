@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use raft_rsm::Cluster;
 use raft_rsm::raft_core::{EntryId, NodeId};
 use raft_rsm::runtime::TokioRuntime;
 use raft_rsm::storage::fs::StdFileSystem;
 use raft_rsm::storage::{Inspection, Recovered, Recovery, Restore, StorageError};
+use raft_rsm::{Cluster, PlainFiles};
+use tempfile::TempDir;
 
-use super::backup::bucket_at;
+use super::backup::{NO_PLAIN_FILES, bucket_at, convert, staging_beside};
 use super::view::in_words;
 use crate::command_line::named;
 use crate::failure::Failure;
@@ -73,7 +74,7 @@ Example:
   {program} restore --from /backups/monday --data node2 --members 2=10.0.0.2:7101
   {program} node --id 2 --cluster 2=10.0.0.2:7101 --data node2"))]
 pub(super) struct RestoreArgs {
-    /// The place to which `backup` has written
+    /// The place to which `backup` has written. A service on SQLite also takes an existing database file
     #[arg(long, value_name = "DIR|URL")]
     from: PathBuf,
     /// The new data directory, which must be empty or absent
@@ -90,14 +91,18 @@ pub(super) struct RestoreArgs {
     json: bool,
 }
 
-pub(super) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
+pub(super) async fn restore(args: RestoreArgs, plain: Option<PlainFiles>) -> Result<(), Failure> {
     let RestoreArgs { from, data, members, id, json } = args;
     let bucket = bucket_at(&from)?;
+    let imported = match from.is_file() {
+        true => Some(import(&from, &data, plain).await?),
+        false => None,
+    };
     // The directory is marked first, because the download and the check can take long.
     let restore = Restore::begin(&data).map_err(Failure::caused)?;
     let (dir, fetched) = match &bucket {
         Some((bucket, staged)) => (staged.path(), bucket.download(staged.path()).await),
-        None => (from.as_path(), Ok(())),
+        None => (imported.as_ref().map_or(from.as_path(), TempDir::path), Ok(())),
     };
     let (backup, node) = match fetched.and_then(|()| check_backup(dir, id, &members)) {
         Ok(checked) => checked,
@@ -131,6 +136,15 @@ pub(super) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
          3. Run `{program} add --all`.",
     ));
     Ok(())
+}
+
+/// Returns a temporary backup with the state in the database `file`.
+async fn import(file: &Path, data: &Path, plain: Option<PlainFiles>) -> Result<TempDir, Failure> {
+    let refusal =
+        || Failure::environment(format!("{} is a file, and {NO_PLAIN_FILES}", file.display()));
+    let import = plain.ok_or_else(refusal)?.import;
+    let staged = staging_beside(data)?;
+    convert(import, file, staged.path()).await.map(|()| staged)
 }
 
 /// Verifies the backup in `dir`. Returns its contents, and the id of the new node.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use raft_rsm::raft_core::LogIndex;
@@ -36,6 +36,7 @@ struct Inner {
     /// The entries with serialized commands, each with the version of the state machine that was in
     /// force.
     entries: BTreeMap<LogIndex, (u32, Told<Bytes>)>,
+    dates: BTreeMap<LogIndex, Option<SystemTime>>,
     difference: Option<String>,
     /// How often something has happened at the state machines, by its name in the report.
     counts: BTreeMap<&'static str, u64>,
@@ -45,7 +46,17 @@ impl Ledger {
     /// Records that a state machine received the entry with this context.
     pub(super) fn advanced(&self, context: &Context, now: Duration) {
         let mut inner = self.lock();
-        let Inner { entries, difference, .. } = &mut *inner;
+        let Inner { entries, dates, difference, .. } = &mut *inner;
+        let date = *dates.entry(context.index).or_insert(context.date());
+        if date != context.date() {
+            difference.get_or_insert_with(|| {
+                format!(
+                    "two state machines were given different dates for entry {}: {date:?} and {:?}",
+                    context.index,
+                    context.date()
+                )
+            });
+        }
         let first = Told { context: *context, at: now, command: None };
         let (version, entry) = entries.entry(context.index).or_insert((context.version(), first));
         if entry.context != *context || *version != context.version() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raft_rsm::raft_core::{EntryId, LogIndex};
 use raft_rsm::wire::encode_command;
-use raft_rsm::{Admission, Authorization, Context, Reader, SnapshotView, StateMachine};
+use raft_rsm::{Admission, Authorization, Context, Reader, Rules, SnapshotView, StateMachine};
 
 use super::database::last_of;
 use super::{Database, Folder, Observer};
@@ -37,6 +37,9 @@ pub struct ObservedMachine<M> {
     may_run_inline: bool,
     /// Chooses the commands that take the time [`STALL`].
     stalls: Option<Random>,
+    /// The rules outside of a node. The inner machine runs under these, so that its [`Context::date`] follows from
+    /// the log time, as in a model. The ledger compares the real dates.
+    rules: Rules,
 }
 
 impl<M> ObservedMachine<M> {
@@ -50,6 +53,7 @@ impl<M> ObservedMachine<M> {
             folder: None,
             may_run_inline: true,
             stalls: None,
+            rules: Rules::current(),
         }
     }
 
@@ -168,7 +172,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         }
         let needs_command = ledger.needs_command(context);
         let encoded = needs_command.then(|| postcard::to_allocvec(&command).ok()).flatten();
-        let response = self.machine().apply(context, command);
+        let response = self.rules.apply_to(|| self.machine().apply(context, command));
         let answered = Digest::of_value(&response);
         if let Some(encoded) = encoded {
             ledger.applied(context, encoded, answered);
@@ -184,19 +188,19 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
 
     fn advance(&mut self, context: &Context) {
         self.observer.ledger.advanced(context, self.observer.executor.now());
-        self.machine().advance(context);
+        self.rules.apply_to(|| self.machine().advance(context));
     }
 
     fn recovered(&mut self, context: &Context) {
-        self.machine().recovered(context);
+        self.rules.apply_to(|| self.machine().recovered(context));
     }
 
     fn migrate(&mut self, context: &Context) {
-        self.machine().migrate(context);
+        self.rules.apply_to(|| self.machine().migrate(context));
     }
 
     fn digest(&self, context: &Context) -> Option<u64> {
-        self.machine().digest(context)
+        self.rules.apply_to(|| self.machine().digest(context))
     }
 
     fn due(&self) -> Option<Duration> {
@@ -229,7 +233,7 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         if let Err(error) = self.save_without_node() {
             return Box::new(move |_: &mut dyn io::Write| Err(io::Error::other(error.to_string())));
         }
-        self.machine().snapshot()
+        self.rules.apply_to(|| self.machine().snapshot())
     }
 
     fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {

@@ -224,6 +224,28 @@ fn backups_of_a_running_and_a_stopped_node_are_restored() {
 }
 
 #[test]
+fn plain_file_leaves_one_cluster_and_starts_another() {
+    let mut site = Site::new(1);
+    block_on(propose(&site.client, "stock", receive("bolt", 5)));
+    Ran::of(&mut site.command(&format!("backup --plain --to plain.db --cluster {}", site.members)))
+        .ok();
+    site.nodes.clear();
+    fs::remove_dir_all(site.path("node1")).unwrap();
+    Connection::open(site.path("plain.db"))
+        .unwrap()
+        .execute_batch("UPDATE items SET stock = stock + 1")
+        .unwrap();
+    Ran::of(
+        &mut site
+            .command(&format!("restore --from plain.db --data node1 --members {}", site.members)),
+    )
+    .ok();
+    site.start(1);
+    site.client = raft_rsm::connect(&site.members.parse().unwrap());
+    assert_eq!(site.stock(), 6);
+}
+
+#[test]
 fn example_has_at_most_150_lines_and_no_glue() {
     let text = include_str!("../inventory.rs");
     assert!(text.lines().count() <= 150 && !text.contains("bookmark") && !text.contains("image"));

@@ -23,7 +23,7 @@ const COUNT: &str = "SELECT count(*) FROM notes";
 
 pub(crate) struct Nodes {
     pub(crate) dir: PathBuf,
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
     pub(crate) client: Client<Machine>,
     _temporary: tempfile::TempDir,
 }
@@ -40,7 +40,7 @@ impl Nodes {
         }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
@@ -70,7 +70,7 @@ impl Nodes {
     }
 
     /// Reads the file of a node with another connection.
-    fn read(&self, id: u64, sql: &str) -> Option<String> {
+    pub(crate) fn read(&self, id: u64, sql: &str) -> Option<String> {
         let (path, flags) =
             (self.path(&format!("{id}/state/state.db")), OpenFlags::SQLITE_OPEN_READ_ONLY);
         rows(&Connection::open_with_flags(path, flags).ok()?, sql).ok()
@@ -83,11 +83,11 @@ impl Nodes {
 }
 
 #[track_caller]
-fn wait_for_stub(raft: &Raft<Machine>) {
+pub(crate) fn wait_for_stub(raft: &Raft<Machine>) {
     eventually("a stub", || (raft.status().snapshot_bytes == 1).then_some(()));
 }
 
-fn stop<const N: usize>(nodes: [Raft<Machine>; N]) {
+pub(crate) fn stop<const N: usize>(nodes: [Raft<Machine>; N]) {
     block_on(join_all(nodes.iter().map(Raft::shutdown)));
 }
 
@@ -128,9 +128,10 @@ fn other_programs_see_acknowledged_writes() {
     }
     nodes.add(201..=203);
     stop([raft]);
-    let names: Vec<_> =
+    let mut names: Vec<_> =
         fs::read_dir(nodes.path("1/state")).unwrap().map(|it| it.unwrap().file_name()).collect();
-    assert_eq!(names, ["state.db"]);
+    names.sort();
+    assert_eq!(names, ["checksums", "migrations", "state.db"]);
     assert_eq!(nodes.read(1, COUNT).unwrap(), "203");
 
     // The commits have the names of the commands, so the node repeats none.
@@ -268,6 +269,8 @@ fn backup_refuses_a_database_that_cannot_be_restored() {
     let file = Connection::open(nodes.path("1/state/state.db")).unwrap();
     file.execute_batch("CREATE INDEX by_text ON notes (text)").unwrap();
     drop(file);
+    // Without checksums, as in the directory of release 0.1.2, only SQLite can find the damage.
+    fs::remove_file(nodes.path("1/state/checksums")).unwrap();
     let back_up = |bytes: &[u8]| {
         fs::write(nodes.path("1/state/state.db"), bytes).unwrap();
         let machine = &mut Machine::<1>::default();
@@ -296,14 +299,14 @@ fn damaged_page_stops_the_node_and_the_restart_repairs_it() {
     let raft = nodes.start(1, Begin::Anew);
     nodes.add(1..=5);
     stop([raft]);
-    fs::write(nodes.path("1/state/state.db"), with_damage_in("notes", &nodes)).unwrap();
-
+    let damaged = with_damage_in("notes", &nodes);
     let raft = nodes.start(1, Begin::Again);
+    fs::write(nodes.path("1/state/state.db"), damaged).unwrap();
     assert!(
         block_on(raft.query_with("SELECT * FROM notes".to_owned(), Consistency::Stale)).is_err()
     );
     let reason = block_on(raft.stopped()).to_string();
-    assert!(reason.contains("malformed") && reason.contains("restart the node"), "{reason}");
+    assert!(reason.contains("checksum") && reason.contains("restart the node"), "{reason}");
     let raft = nodes.start(1, Begin::Again);
     nodes.add(1..=6);
     stop([raft]);
@@ -423,6 +426,8 @@ fn digest_finds_a_row_that_no_response_shows() {
     stop([three]);
     let file = Connection::open(nodes.path("3/state/state.db")).unwrap();
     file.execute_batch("UPDATE notes SET text = 'changed by hand' WHERE id = 1").unwrap();
+    // With its checksums, the node would find the change at its start.
+    fs::remove_file(nodes.path("3/state/checksums")).unwrap();
     let three = nodes.start(3, Begin::Again);
     nodes.add(4..=4);
     // Node 3 may notice the divergence before it stores the note.

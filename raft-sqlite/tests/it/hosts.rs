@@ -47,3 +47,39 @@ fn group_keeps_its_rows_in_a_backup_a_move_and_a_restart() {
         second.shutdown().await;
     });
 }
+
+/// Returns the number of this process's descriptors for files of databases below `dir`.
+#[cfg(target_os = "linux")]
+fn open_databases(dir: &std::path::Path) -> usize {
+    let targets = std::fs::read_dir("/proc/self/fd")
+        .unwrap()
+        .filter_map(|it| it.ok()?.path().read_link().ok());
+    targets
+        .filter(|path| path.starts_with(dir) && path.to_string_lossy().contains("state.db"))
+        .count()
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn idle_group_closes_its_files_and_opens_them_again() {
+    let (list, dir) =
+        (test_support::free_members(1).parse().unwrap(), tempfile::tempdir().unwrap());
+    let options = HostOptions::new(ClusterId(1), &list, NodeId(1), dir.path());
+    let host = block_on(options.machine(|_| <Machine>::default()).serve()).unwrap();
+    let client = ConnectOptions::new(&list).deadline(Duration::from_secs(60)).connect_hosts();
+    block_on(client.create::<Machine>(GroupId(1), &[NodeId(1)])).unwrap();
+    let group = client.group::<Machine>(GroupId(1));
+    let rest = || {
+        test_support::eventually("closed files", || (open_databases(dir.path()) == 0).then_some(()))
+    };
+    for count in ["1", "2"] {
+        let insert = "INSERT INTO notes DEFAULT VALUES".to_owned();
+        block_on(group.propose_once(count.as_bytes(), &insert)).unwrap().unwrap();
+        rest();
+    }
+    assert_eq!(
+        block_on(group.query(&"SELECT count(*) FROM notes".to_owned())).unwrap().unwrap(),
+        "2"
+    );
+    block_on(host.shutdown());
+}

@@ -4,7 +4,7 @@ use std::fs;
 
 use raft_rsm::{Database, StateMachine};
 
-use crate::{Machine, apply, query};
+use crate::{Machine, apply, as_released, query};
 
 const STATE: &str = r#"CREATE TABLE "odd ""name" (rowid, "b c" REAL, doubled AS ("b c" * 2) STORED)
     INSERT INTO "odd ""name" (_rowid_, rowid, "b c") VALUES (5, x'00ff', 0.1), (-9, CAST(x'ff00' AS TEXT), 2)
@@ -55,7 +55,7 @@ fn image(machine: &mut Machine) -> Vec<u8> {
 
 #[test]
 fn restore_keeps_every_kind_of_table_and_value() {
-    for is_on_disk in [false, true] {
+    for (is_on_disk, has_pages) in [(false, false), (false, true), (true, false), (true, true)] {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [mut original, mut copy] = dirs.each_ref().map(|dir| {
             let mut machine = Machine::default();
@@ -64,10 +64,12 @@ fn restore_keeps_every_kind_of_table_and_value() {
         });
         apply(&mut original, STATE).unwrap();
         apply(&mut copy, "CREATE TABLE outdated (x)").unwrap();
-        let sent = image(&mut original);
+        let statements = as_released(|| image(&mut original));
+        let sent = if has_pages { image(&mut original) } else { statements.clone() };
+        assert_eq!(sent[0], 1 + u8::from(has_pages));
         copy.restore(&mut &sent[..]).unwrap();
         copy.save(b"restored").unwrap();
-        assert_eq!(image(&mut copy), sent);
+        assert_eq!(as_released(|| image(&mut copy)), statements);
         assert_eq!(apply(&mut copy, LATER).unwrap(), apply(&mut original, LATER).unwrap());
         assert_eq!(QUERIES.map(|sql| query(&copy, sql)), QUERIES.map(|sql| query(&original, sql)));
         assert_eq!(
@@ -81,8 +83,9 @@ fn restore_keeps_every_kind_of_table_and_value() {
 fn cut_image_is_refused_and_changes_nothing() {
     let machine = &mut Machine::default();
     apply(machine, "INSERT INTO notes VALUES (1, 'a')").unwrap();
-    let sent = image(machine);
-    assert!((0..sent.len()).step_by(3).all(|end| machine.restore(&mut &sent[..end]).is_err()));
+    for sent in [image(machine), as_released(|| image(machine))] {
+        assert!((0..sent.len()).step_by(3).all(|end| machine.restore(&mut &sent[..end]).is_err()));
+    }
     assert_eq!(query(machine, "SELECT * FROM notes"), "1|a");
 }
 

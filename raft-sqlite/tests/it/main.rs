@@ -3,18 +3,24 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 mod cluster;
+mod damage;
+mod dates;
+mod differential;
 mod full_disk;
 mod hosts;
 mod images;
+mod plain_files;
+mod reads;
 mod sql;
 
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
-use raft_rsm::{Context, LogIndex, StateMachine, Term};
+use raft_rsm::{Context, LogIndex, Rules, StateMachine, Term};
 use raft_sqlite::rusqlite::Connection;
+use raft_sqlite::rusqlite::functions::FunctionFlags;
 use raft_sqlite::rusqlite::types::ValueRef;
-use raft_sqlite::{SqlError, SqlMachine, Sqlite};
+use raft_sqlite::{SqlError, SqlMachine, Sqlite, rusqlite};
 
 /// Runs each line as a statement, and returns the rows of the last one. A line that begins with `?`
 /// ignores its error.
@@ -61,6 +67,12 @@ impl<const VERSION: usize> SqlMachine for Texts<VERSION> {
         })
     }
 
+    fn add_functions(connection: &Connection) -> rusqlite::Result<()> {
+        let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
+        connection.create_scalar_function("twice", 1, flags, |call| Ok(2 * call.get::<i64>(0)?))?;
+        connection.create_collation("backwards", |one, other| other.cmp(one))
+    }
+
     fn digest_sql(_: &Context) -> Option<String> {
         Some("SELECT text FROM notes WHERE id = 1".to_owned())
     }
@@ -85,6 +97,11 @@ fn rows(connection: &Connection, sql: &str) -> Result<String, SqlError> {
 fn apply(machine: &mut Machine, lines: &str) -> Result<String, SqlError> {
     let context = Context { index: LogIndex(1), term: Term(1), time: Duration::from_millis(1500) };
     machine.apply(&context, lines.to_owned())
+}
+
+/// Calls `work` as a node does until version 2 of the library is in force.
+fn as_released<T>(work: impl FnOnce() -> T) -> T {
+    Rules { library: 0, date_offset: 0 }.apply_to(work)
 }
 
 #[track_caller]

@@ -11,7 +11,7 @@ use raft_rsm::{Context, Database, LogIndex, StateMachine, Term};
 use raft_sqlite::rusqlite::Connection;
 use raft_sqlite::{SqlError, SqlMachine, Sqlite};
 
-use crate::{Machine, apply, query};
+use crate::{Machine, apply, as_released, query};
 
 #[track_caller]
 fn assert_fails(machine: &mut Machine, lines: &str, words: &str) {
@@ -38,7 +38,7 @@ fn functions_that_differ_fail_only_in_commands() {
         "sqlite_version()",
         "total_changes()",
     ] {
-        assert_fails(machine, &format!("SELECT {call}"), "differs between nodes");
+        as_released(|| assert_fails(machine, &format!("SELECT {call}"), "differs between nodes"));
         assert_eq!(query(machine, &format!("SELECT {call} NOT NULL")), "1", "{call}");
     }
 }
@@ -50,9 +50,11 @@ fn functions_that_differ_fail_in_defaults_views_and_triggers() {
         CREATE VIEW dice AS SELECT random()
         CREATE TRIGGER noted AFTER INSERT ON notes BEGIN SELECT date(new.text); END";
     apply(machine, schema).unwrap();
-    assert_fails(machine, "INSERT INTO events (name) VALUES (1)", "use log_time()");
+    as_released(|| assert_fails(machine, "INSERT INTO events (name) VALUES (1)", "use log_time()"));
     assert_fails(machine, "SELECT * FROM dice", "it is random");
-    assert_fails(machine, "INSERT INTO notes (text) VALUES ('now')", "reads the clock");
+    as_released(|| {
+        assert_fails(machine, "INSERT INTO notes (text) VALUES ('now')", "reads the clock")
+    });
 }
 
 #[test]
@@ -268,4 +270,79 @@ fn wrong_migration_or_foreign_file_prevents_the_start() {
     own.execute_batch("CREATE TABLE precious (x)").unwrap();
     let error = Machine::<1>::default().open(Some(dir.path())).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::Other, "the node must not delete the file");
+}
+
+/// Defines a machine with these migrations, whose commands and queries are single statements.
+macro_rules! migrations {
+    ($name:ident: $($sql:expr),+) => {
+        struct $name;
+
+        impl raft_sqlite::SqlMachine for $name {
+            type Command = String;
+            type Response = String;
+            type Query = String;
+            type Answer = String;
+
+            const MIGRATIONS: &[&str] = &[$($sql),+];
+
+            fn apply(db: &raft_sqlite::rusqlite::Connection, _: &raft_rsm::Context, sql: String) -> Result<String, raft_sqlite::SqlError> {
+                crate::rows(db, &sql)
+            }
+
+            fn query(db: &raft_sqlite::rusqlite::Connection, sql: String) -> Result<String, raft_sqlite::SqlError> {
+                crate::rows(db, &sql)
+            }
+        }
+    };
+}
+
+pub(crate) use migrations;
+
+#[test]
+fn migration_with_a_refused_call_prevents_the_start() {
+    migrations!(Direct: "CREATE TABLE t (a)", "UPDATE t SET a = randomblob(8)");
+    migrations!(Default: "CREATE TABLE t (a); CREATE TABLE u (a, b DEFAULT (random()))", "INSERT INTO u (a) SELECT a FROM t");
+    migrations!(Zone: "CREATE TABLE t (a)", "UPDATE t SET a = datetime(a, 'localtime')");
+    migrations!(Unused: "CREATE TABLE t (a)", "CREATE VIEW dice AS SELECT random()");
+    fn start<M: SqlMachine>() -> Result<(), String> {
+        let dir = tempfile::tempdir().unwrap();
+        Sqlite::<M>::default().open(Some(dir.path())).map(drop).map_err(|error| error.to_string())
+    }
+    for error in [start::<Direct>(), start::<Default>(), start::<Zone>()] {
+        assert!(error.as_ref().is_err_and(|it| it.contains("version 2 would fail")), "{error:?}");
+    }
+    assert_eq!(start::<Unused>(), Ok(()));
+}
+
+#[test]
+fn migration_may_have_the_statements_of_other_tools() {
+    migrations!(Copied: "PRAGMA foreign_keys = OFF; BEGIN TRANSACTION; CREATE TABLE t (a);
+        CREATE TEMP TABLE old AS SELECT 7; INSERT INTO t SELECT * FROM old; DROP TABLE old; COMMIT");
+    assert_eq!(Sqlite::<Copied>::default().query("SELECT * FROM t".to_owned()).unwrap(), "7");
+}
+
+#[test]
+fn command_after_a_handled_rollback_has_a_fixed_error() {
+    let machine = &mut Machine::default();
+    apply(machine, "INSERT INTO notes (text) VALUES ('a')").unwrap();
+    let conflict = "INSERT OR ROLLBACK INTO notes (text) VALUES ('a')";
+    assert_fails(machine, conflict, "UNIQUE constraint failed");
+    assert_fails(
+        machine,
+        &format!("?{conflict}\nSELECT json(count(*) || 'x') FROM notes"),
+        "rolled the command back",
+    );
+}
+
+#[test]
+fn added_functions_work_on_each_connection() {
+    let (machine, dir) = (&mut Machine::default(), tempfile::tempdir().unwrap());
+    machine.open(Some(dir.path())).unwrap();
+    apply(machine, "CREATE INDEX own ON notes (twice(id), text COLLATE backwards)").unwrap();
+    machine.save(b"saved").unwrap();
+    machine.open(Some(dir.path())).unwrap();
+    apply(machine, "INSERT INTO notes (text) VALUES ('a'), ('b')").unwrap();
+    machine.commit(b"frame").unwrap();
+    let sql = "SELECT twice(id) FROM notes ORDER BY text COLLATE backwards";
+    assert_eq!(machine.reader().unwrap()(sql.to_owned(), Duration::ZERO).unwrap(), "4 2");
 }

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use super::{Answer, Applier, Report, Work};
 use crate::codec::encode::Encode;
 use crate::codec::payload::{self, Content, PayloadError};
-use crate::deduplication::SessionId;
+use crate::deduplication::{SessionId, nanos};
 use crate::error::{ProposeError, StopReason, Uncertain};
 use crate::panics::catch;
 use crate::replica::checksum::ChecksumPoint;
@@ -51,6 +51,11 @@ impl Applier {
         Applies { entries, configuration }: Applies,
         mut callers: VecDeque<(LogIndex, Form)>,
     ) -> Result<Option<Work>, StopReason> {
+        // The bookmark has the configuration, which is known only for the end of the batch.
+        let is_configuration = |entry: &Entry| matches!(entry.payload, Payload::Configuration(_));
+        let may_commit = self.commits.is_some()
+            && self.configuration == configuration
+            && !entries.iter().any(is_configuration);
         for (at, entry) in entries.iter().enumerate() {
             if self.count_item() {
                 let entries = entries.slice(at..entries.len());
@@ -71,6 +76,9 @@ impl Applier {
                 self.shared.queue.set_applied(index);
                 if let Some(point) = self.checksum.passed(index) {
                     self.report_checksum(point);
+                }
+                if may_commit && self.machine.wants_commit() {
+                    self.commit_early()?;
                 }
             } else if index > self.applied.index {
                 let problem = format!("entry {} follows {}", entry.id, self.applied);
@@ -102,6 +110,7 @@ impl Applier {
     fn report_checksum(&self, mut point: ChecksumPoint) {
         let index = self.machine_index(point.index);
         let context = Context { index, term: self.applied.term, time: self.time };
+        let _rules = self.rules.put_in_force();
         let digest = versions::while_in_force(self.version, || self.machine.digest(&context));
         point.checksum ^= digest.map_or(0, |digest| crc32fast::hash(&digest.to_le_bytes()));
         self.shared.queue.report(Report::Checksum(point));
@@ -144,7 +153,7 @@ impl Applier {
             if library > versions::LIBRARY {
                 return Err(unreadable(PayloadError::LibraryTooNew(library)));
             }
-            self.library_version = self.library_version.max(library);
+            self.rules.library = self.rules.library.max(library);
             activated = machine;
         }
         let needs = payload.version.max(activated);
@@ -152,6 +161,10 @@ impl Applier {
             return Err(unreadable(PayloadError::TooNew { needs, own: self.own_version }));
         }
         (self.time, self.has_new_time) = (self.time.max(payload.time), true);
+        if let Some(date) = payload.date {
+            self.rules.date_offset = date.wrapping_sub(nanos(self.time));
+        }
+        let _rules = self.rules.put_in_force();
         let index = LogIndex(entry.id.index.0.saturating_add(self.skipped));
         let context = Context { index, term: entry.id.term, time: self.time };
         self.sessions.expire(self.time);

@@ -18,6 +18,8 @@ use crate::error::{StopReason, is_full, with_causes};
 use crate::replica::bookmark::{self, Bookmark, Frames};
 use crate::replica::machine::Reader;
 use crate::replica::sessions::Sessions;
+use crate::sync::lock;
+use crate::versions::Rules;
 
 /// After this time without a commit, the applier answers a query itself.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(250);
@@ -40,6 +42,8 @@ pub(super) struct Commits {
     change_bytes_max: u64,
     /// The result of [`crate::Database::marks_failures`].
     marks_failures: bool,
+    /// The result of [`crate::Database::uses_read_scopes`].
+    uses_read_scopes: bool,
     /// Whether the latest commit or save has found the disk full.
     is_full: bool,
     reader: Option<Reader>,
@@ -50,6 +54,8 @@ pub(super) struct Commits {
 /// Work that needs a read view with all applied entries.
 pub(super) enum Read {
     Query(Query),
+    /// The poll of a subscription, or another query that could wait for the machine.
+    Waited(Query),
     Freeze(oneshot::Sender<Frozen>),
 }
 
@@ -65,12 +71,14 @@ impl Applier {
         if self.machine.commits() {
             self.sessions.begin_changes();
             self.shared.queue.set_committed(self.version, self.time);
+            *lock(self.shared.queue.latest_commit()) = self.machine_index(self.applied.index);
             self.commits = Some(Box::new(Commits {
                 committed: self.applied.index,
                 configuration: self.configuration.clone(),
                 frames,
                 change_bytes_max: log_bytes,
                 marks_failures: self.machine.marks_failures(),
+                uses_read_scopes: self.machine.uses_read_scopes(),
                 is_full: false,
                 reader: self.machine.reader(),
                 waiting: VecDeque::new(),
@@ -85,7 +93,7 @@ impl Applier {
         sessions: Sessions,
     ) {
         (self.version, self.skipped, self.time) = (header.version, header.skipped, header.time);
-        self.library_version = header.library;
+        self.rules = Rules { library: header.library, date_offset: header.date_offset };
         (self.sessions, self.has_new_time) = (sessions, true);
         self.checksum.restored(header.checksum);
         (self.applied, self.configuration) = (meta.last, meta.configuration);
@@ -95,7 +103,8 @@ impl Applier {
         let (version, skipped, time) = (self.version, self.skipped, self.time);
         let header = ImageHeader {
             version,
-            library: self.library_version,
+            library: self.rules.library,
+            date_offset: self.rules.date_offset,
             skipped,
             time,
             checksum: self.checksum.value(),
@@ -141,12 +150,14 @@ impl Applier {
             return Ok(());
         }
         let position = self.position();
+        let index = self.machine_index(self.applied.index);
         let base = || bookmark::encode_base(&position, &self.sessions, self.cluster);
         let Some(commits) = &mut self.commits else {
             return self.machine.save_with_bookmark(&bookmark::plain(&base()?));
         };
         // The readers must know these values before they can see the state.
         self.shared.queue.set_committed(self.version, self.time);
+        let mut latest = lock(self.shared.queue.latest_commit());
         let frames = if let Some(frames) = after {
             let change =
                 bookmark::encode_change(&position, &mut self.sessions, &commits.configuration)?;
@@ -156,6 +167,8 @@ impl Applier {
             let (frames, first) = Frames::begin(&base()?)?;
             self.machine.save_with_bookmark(&first).map(|()| frames)?
         };
+        *latest = index;
+        drop(latest);
         (commits.committed, commits.frames) = (self.applied.index, Some(frames));
         commits.configuration = position.0.configuration;
         self.sessions.begin_changes();
@@ -187,6 +200,29 @@ impl Applier {
         self.commits.as_ref().is_some_and(|commits| commits.reader.is_some())
     }
 
+    pub(super) fn uses_read_scopes(&self) -> bool {
+        self.commits.as_ref().is_some_and(|commits| commits.uses_read_scopes)
+    }
+
+    /// Lets the reader answer a query that has waited. It shares the next commit with the other ones, and does not
+    /// hasten that commit. So subscriptions do not slow the commands down.
+    pub(super) fn after_next_commit(&mut self, query: Query) {
+        let until = self.shared.tasks.runtime.now().saturating_add(COMMIT_WAIT_MAX);
+        let Some(commits) = &mut self.commits else { return };
+        commits.waiting.push_back((Read::Waited(query), until));
+        let is_committed = commits.committed == self.applied.index && !commits.is_full;
+        if is_committed || commits.is_full {
+            self.end_commit_waits(is_committed);
+        }
+    }
+
+    /// Commits within a batch, because the database has asked for it.
+    #[cold]
+    pub(super) fn commit_early(&mut self) -> Result<(), StopReason> {
+        let is_full = self.commits.as_ref().is_some_and(|commits| commits.is_full);
+        if is_full { Ok(()) } else { self.commit() }
+    }
+
     /// Does `read` as soon as the database has all applied entries.
     pub(super) fn after_commit(&mut self, read: Read) -> Result<(), StopReason> {
         let until = self.shared.tasks.runtime.now().saturating_add(COMMIT_WAIT_MAX);
@@ -214,14 +250,18 @@ impl Applier {
             && let Some((read, _)) = commits.waiting.pop_front()
         {
             match (read, commits.reader.clone().filter(|_| is_committed)) {
-                (Read::Query(query), Some(reader)) => self.pass_to_reader(query, reader),
-                (Read::Query(query), None) => self.query(query),
+                (Read::Query(query) | Read::Waited(query), Some(reader)) => {
+                    self.pass_to_reader(query, reader)
+                }
+                (Read::Query(query) | Read::Waited(query), None) => self.answer_here(query),
                 (Read::Freeze(sender), _) if is_committed => drop(sender.send(self.freeze())),
                 // The transfer fails, and the core begins another one.
                 (Read::Freeze(_), _) => {}
             }
         }
-        let waits = self.commits.as_ref().is_some_and(|commits| !commits.waiting.is_empty());
+        let is_urgent = |(read, _): &(Read, Duration)| !matches!(read, Read::Waited(_));
+        let waits =
+            self.commits.as_ref().is_some_and(|commits| commits.waiting.iter().any(is_urgent));
         self.shared.queue.set_awaits_commit(waits);
     }
 }

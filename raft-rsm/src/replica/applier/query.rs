@@ -1,7 +1,7 @@
 //! Answers queries. A query may wait until the machine is ready for it
 //! ([`crate::StateMachine::is_ready`]). The poll of a subscription also waits for a state that its
 //! subscriber has not seen: see `subscription.rs`. Other queries go to the [`crate::Reader`] of a
-//! database, if there is one.
+//! database, if there is one. If it uses a [`crate::ReadScope`], all queries do.
 
 use std::cell::Cell;
 use std::cmp::Ordering;
@@ -92,9 +92,22 @@ impl Applier {
         }
         let queue = Arc::clone(&self.shared.queue);
         let rule = self.panic_rule();
+        let has_scope = self.uses_read_scopes();
         self.shared.tasks.spawn_blocking("query", move || {
-            while let Some((Query { id, value, form, .. }, time)) = queue.next_read() {
-                let output = || Some(form.output(reader(value, time)?, queue.committed_version()));
+            while let Some((Query { id, value, form, seen, .. }, time)) = queue.next_read() {
+                let output = || {
+                    let (answer, index) = match has_scope {
+                        true => queue.in_scope(id, seen.is_some(), || reader(value, time)),
+                        false => (reader(value, time), None),
+                    };
+                    let version = queue.committed_version();
+                    let answer = match seen {
+                        // Without a view, the answer is an error of this node. The poll then times out.
+                        Some(seen) => Value::new(compare(answer?, index?, seen, form, version)),
+                        None => answer?,
+                    };
+                    Some(form.output(answer, version))
+                };
                 match catch_unwind(AssertUnwindSafe(output)) {
                     Ok(Some(output)) => queue.answer(Answer::Query(id, output), true),
                     Ok(None) => {}
@@ -115,11 +128,8 @@ impl Applier {
             has_failed.set(is_ready.is_none());
             is_ready != Some(false)
         };
-        for query in waiting.extract_if(.., ends_wait) {
-            if !has_failed.get() {
-                self.answer_query(query);
-            }
-        }
+        let ready = Vec::from_iter(waiting.extract_if(.., ends_wait).filter(|_| !has_failed.get()));
+        ready.into_iter().for_each(|query| self.answer_query(query));
         self.waiting = waiting;
     }
 
@@ -149,11 +159,21 @@ impl Applier {
         }
     }
 
-    fn answer_query(&self, query: Query) {
+    fn answer_query(&mut self, query: Query) {
+        let has_reader = self.uses_read_scopes() && self.has_reader();
+        // A poll that has waited in vain does not read the database.
+        match has_reader && self.is_ready(&query, LogIndex::ZERO) {
+            true => self.after_next_commit(query),
+            false => self.answer_here(query),
+        }
+    }
+
+    /// Answers a query from the machine, between two commands.
+    pub(super) fn answer_here(&self, query: Query) {
         let (id, form) = (query.id, query.form);
         let output = self.guarded(id, || {
             let answer = match query.seen {
-                None => self.run_query(query.value)?,
+                None => self.run_query(id, query.value)?,
                 Some(seen) => Value::new(self.poll(query, seen)),
             };
             Some(form.output(answer, self.version))
@@ -163,27 +183,34 @@ impl Applier {
         }
     }
 
-    fn run_query(&self, query: Value) -> Option<Value> {
-        self.machine.query_with_time(query, self.time.max(self.shared.queue.log_time()))
+    fn run_query(&self, id: QueryId, query: Value) -> Option<Value> {
+        let queue = &self.shared.queue;
+        let run = || self.machine.query_with_time(query, self.time.max(queue.log_time()));
+        if self.uses_read_scopes() { queue.in_scope(id, false, run).0 } else { run() }
     }
 
     fn poll(&self, query: Query, seen: Position) -> PollResult {
         let index = self.machine_index(self.applied.index);
         let is_ready = self.is_ready(&query, LogIndex::ZERO);
-        let Some(answer) = is_ready.then(|| self.run_query(query.value)).flatten() else {
+        let Some(answer) = is_ready.then(|| self.run_query(query.id, query.value)).flatten() else {
             return PollResult { position: Position { index, ..seen }, answer: None };
         };
-        let mut bytes = Vec::new();
-        // The digest covers what the subscriber gets. So a field that a new version reveals is a change.
-        let written = match query.form {
-            Form::Value => answer.append_to(&mut bytes),
-            Form::Encoded(version) => {
-                versions::write_in(version.min(self.version), || answer.append_to(&mut bytes)).0
-            }
-        };
-        // An answer that cannot be serialized counts as changed at each index.
-        let digest = Some(written.map_or(index.0, |()| digest(&bytes)));
-        let is_new = index > seen.index && digest != seen.digest;
-        PollResult { position: Position { index, digest }, answer: is_new.then_some(answer) }
+        compare(answer, index, seen, query.form, self.version)
     }
+}
+
+/// Returns the result of a poll whose query has this answer at `index`. `active` is the version in force.
+fn compare(answer: Value, index: LogIndex, seen: Position, form: Form, active: u32) -> PollResult {
+    let mut bytes = Vec::new();
+    // The digest covers what the subscriber gets. So a field that a new version reveals is a change.
+    let written = match form {
+        Form::Value => answer.append_to(&mut bytes),
+        Form::Encoded(version) => {
+            versions::write_in(version.min(active), || answer.append_to(&mut bytes)).0
+        }
+    };
+    // An answer that cannot be serialized counts as changed at each index.
+    let digest = Some(written.map_or(index.0, |()| digest(&bytes)));
+    let is_new = index > seen.index && digest != seen.digest;
+    PollResult { position: Position { index, digest }, answer: is_new.then_some(answer) }
 }

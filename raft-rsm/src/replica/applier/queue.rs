@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use crate::deduplication::nanos;
 use crate::error::{ProposeError, StopReason};
 use crate::replica::checksum::ChecksumPoint;
 use crate::replica::machine::Value;
+use crate::replica::read_scope::{LatestCommit, ReadScope};
 use crate::replica::responder::{Form, Output};
 use crate::replica::sessions::TableUsage;
 use crate::subscription::Position;
-use crate::sync::lock;
+use crate::sync::{OnDrop, lock};
 
 /// The most threads that answer queries through the [`crate::Reader`] of a database.
 const READERS_MAX: usize = 8;
@@ -141,6 +142,8 @@ pub(crate) struct Queue {
     durable: AtomicU64,
     /// Whether work of the applier waits for a commit.
     awaits_commit: AtomicBool,
+    /// Only a machine that commits has one.
+    latest_commit: OnceLock<LatestCommit>,
 }
 
 #[derive(Default)]
@@ -156,6 +159,8 @@ struct Inner {
     /// The queries for the reader of the database, and the number of threads that answer them.
     reads: VecDeque<Query>,
     readers: usize,
+    /// The queries that a database answers at the moment, and can end early.
+    scopes: Vec<(QueryId, ReadScope)>,
     /// The active version and the log time of the latest commit, which may still be in progress.
     committed: (u32, Duration),
 }
@@ -203,6 +208,12 @@ impl Queue {
         let mut inner = lock(&self.inner);
         inner.work.retain(|work| !is_late(work));
         inner.reads.retain(|query| query.deadline > now);
+    }
+
+    /// Tells the running queries to end, unless a caller `waits` for them.
+    pub(crate) fn abandon_queries(&self, waits: impl Fn(QueryId) -> bool) {
+        let inner = lock(&self.inner);
+        inner.scopes.iter().filter(|(id, _)| !waits(*id)).for_each(|(_, scope)| scope.abandon());
     }
 
     /// Returns the applier if it is idle and has work. The caller must run it. Also returns the
@@ -295,6 +306,7 @@ impl Queue {
         (inner.closed, inner.driver) = (true, None);
         inner.work.retain(|work| matches!(work, Work::Commit));
         inner.reads.clear();
+        inner.scopes.iter().for_each(|(_, scope)| scope.abandon());
         inner.idle.take()
     }
 }
@@ -315,6 +327,28 @@ impl Queue {
 
     pub(super) fn set_committed(&self, version: u32, time: Duration) {
         lock(&self.inner).committed = (version, time);
+    }
+
+    pub(super) fn latest_commit(&self) -> &LatestCommit {
+        self.latest_commit.get_or_init(LatestCommit::default)
+    }
+
+    /// Runs the query `id` in a [`ReadScope`]. With `pins`, also returns the index of the view that it has read.
+    pub(super) fn in_scope<T>(
+        &self,
+        id: QueryId,
+        pins: bool,
+        query: impl FnOnce() -> T,
+    ) -> (T, Option<LogIndex>) {
+        let scope = ReadScope::new(pins.then(|| self.latest_commit().clone()));
+        let mut inner = lock(&self.inner);
+        if inner.closed {
+            scope.abandon();
+        }
+        inner.scopes.push((id, scope.clone()));
+        drop(inner);
+        let _end = OnDrop(|| lock(&self.inner).scopes.retain(|(other, _)| *other != id));
+        (scope.enter(query), scope.index())
     }
 
     pub(super) fn committed_version(&self) -> u32 {
@@ -379,7 +413,10 @@ impl Queue {
     /// Queues an answer. Unless `is_urgent`, the driver takes it later, together with others.
     pub(super) fn answer(&self, answer: Answer, is_urgent: bool) {
         let mut inner = lock(&self.inner);
-        inner.answers.push(answer);
+        // The shutdown may have interrupted the query. Its caller learns that the node has stopped.
+        if !(inner.closed && matches!(answer, Answer::Query(..))) {
+            inner.answers.push(answer);
+        }
         unlock(inner, is_urgent);
     }
 

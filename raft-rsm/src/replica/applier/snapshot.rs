@@ -109,6 +109,7 @@ impl Applier {
 
     pub(super) fn freeze(&self) -> Frozen {
         let ((meta, header), sessions) = (self.position(), Some(self.sessions.freeze()));
+        let _rules = self.rules.put_in_force();
         let (view, needs) = versions::write_in(header.version, || self.machine.snapshot());
         Frozen { meta, header, sessions, view, needs }
     }

@@ -17,8 +17,14 @@ fn voter(incarnation: u64) -> Configuration {
 }
 
 fn position(last: EntryId, incarnation: u64) -> (SnapshotMeta, ImageHeader) {
-    let header =
-        ImageHeader { version: 1, library: 0, skipped: 0, time: Duration::ZERO, checksum: None };
+    let header = ImageHeader {
+        version: 1,
+        library: 0,
+        date_offset: 0,
+        skipped: 0,
+        time: Duration::ZERO,
+        checksum: None,
+    };
     (SnapshotMeta::new(last, voter(incarnation)), header)
 }
 

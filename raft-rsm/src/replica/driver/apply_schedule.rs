@@ -16,6 +16,9 @@ use crate::replica::applier::{Answer, Applier, Query, Queue, Work};
 /// not wait for a slow one in the same batch.
 const ANSWERS_EACH: Duration = Duration::from_millis(5);
 
+/// While a database answers queries, the driver looks this often whether their callers have gone.
+const CALLERS_EACH: Duration = Duration::from_millis(100);
+
 #[derive(Default)]
 pub(super) struct ApplySchedule {
     pub(super) queue: Arc<Queue>,
@@ -87,6 +90,15 @@ impl ApplySchedule {
         Some((applier, is_short.then(|| state.after(inline_max.saturating_mul(2)))))
     }
 
+    /// Ends the running queries of a database whose callers have gone or have timed out.
+    #[inline]
+    pub(super) fn abandon_queries(&mut self, state: &State, callers: &Callers) {
+        if let Some(commits) = self.commits.as_mut().filter(|it| it.callers_at <= state.now) {
+            commits.callers_at = state.after(CALLERS_EACH);
+            self.queue.abandon_queries(|id| callers.queries.is_awaited(id));
+        }
+    }
+
     /// The caller must empty the list.
     pub(super) fn take_answers(&mut self) -> &mut Vec<Answer> {
         if self.is_started {
@@ -104,6 +116,9 @@ impl ApplySchedule {
         let mut start_at = if self.has_entries { self.start_at } else { Duration::MAX };
         if let Some(commits) = &self.commits {
             start_at = start_at.min(commits.next_deadline(state, self.queue.awaits_commit()));
+            if self.is_started {
+                start_at = start_at.min(commits.callers_at);
+            }
         }
         if self.is_started && callers.wait_for_applier() && !self.queue.is_idle() {
             return start_at.min(state.after(ANSWERS_EACH));

@@ -30,6 +30,8 @@ pub(super) struct CommitSchedule {
     queued_at: Duration,
     /// Whether the latest commit has found the disk full.
     pub(super) is_full: bool,
+    /// When the driver next looks for queries without a caller.
+    pub(super) callers_at: Duration,
 }
 
 impl CommitSchedule {

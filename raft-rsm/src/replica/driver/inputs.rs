@@ -56,6 +56,7 @@ impl Driver {
         // gets any input. If the process was paused, the core therefore does not rely on a lease
         // that has expired during the pause.
         self.state.now = self.io.now();
+        self.state.date.follow(self.state.now, || self.io.parts.runtime.wall_time());
         let written = self.io.take_written();
         let since = self.state.writing_since.take_if(|_| written.is_some());
         self.tick();

@@ -12,7 +12,7 @@ mod large;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use raft_core::LogIndex;
+use raft_core::{LogIndex, Term};
 
 use self::large::LargeCommands;
 use super::state::State;
@@ -22,6 +22,9 @@ use crate::replica::responder::Proposer;
 
 /// The size limit of a batch, in bytes. A larger batch would not lower the cost per byte.
 const BATCH_BYTES_MAX: usize = 256 * 1024;
+
+/// The longest wait in a term while [`State::lacks_rules`], because a member may never start.
+const RULES_WAIT_MAX: Duration = Duration::from_millis(500);
 
 pub(super) struct Proposal {
     pub(super) draft: Draft,
@@ -41,6 +44,8 @@ pub(super) struct Proposals {
     /// The last index of each recent batch that may be uncommitted, oldest first.
     batch_ends: VecDeque<LogIndex>,
     large: LargeCommands<Proposal>,
+    /// The latest term in which proposals have waited for the rules, and when that wait ends.
+    rules_wait: (Term, Duration),
     unused: UnusedBytes,
     /// How many bytes the last popped proposal occupied in a shared buffer.
     shared_bytes: usize,
@@ -54,6 +59,9 @@ impl Proposals {
     pub(super) fn push(&mut self, draft: Draft, respond: Proposer, state: &mut State) {
         let proposal = Proposal { draft, respond, arrived_at: state.now };
         let bytes = proposal.draft.encoded().len();
+        if state.lacks_rules() && self.rules_wait.0 != state.node.term() {
+            self.rules_wait = (state.node.term(), state.after(RULES_WAIT_MAX));
+        }
         if state.is_founding() {
             // The core's limit on proposed bytes does not cover this batch, so it needs its own.
             let bytes_max = state.options.requests_pending_bytes_max;
@@ -146,6 +154,8 @@ impl Proposals {
         let Some(first) = self.batch.front() else { return Duration::MAX };
         if state.is_founding() {
             first.arrived_at.saturating_add(state.options.request_timeout)
+        } else if state.lacks_rules() && state.now < self.rules_wait.1 {
+            self.rules_wait.1
         } else if (state.writing_since.is_some() || self.has_many_uncommitted(state))
             && self.batch_bytes < BATCH_BYTES_MAX
         {

@@ -80,6 +80,7 @@ impl Driver {
     }
 
     fn expire_callers(&mut self) {
+        self.applying.abandon_queries(&self.state, &self.callers);
         let Some(Swept { has_ended_waits }) = self.callers.expire(&self.state) else { return };
         self.applying.queue.expire_queries(self.state.now);
         if has_ended_waits {

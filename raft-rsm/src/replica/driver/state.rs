@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raft_core::{EntryId, LogIndex, Member, Node, NodeId, Role, Term};
 
+use super::date_clock::DateClock;
 use super::log_clock::LogClock;
 use super::peer_message::{PeerMessage, Program};
 use crate::codec::payload::Draft;
@@ -49,6 +50,12 @@ pub(super) struct State {
     /// The version of the library that is in force at `applied`.
     pub(super) library_version: u32,
     pub(super) clock: LogClock,
+    pub(super) date: DateClock,
+    /// Whether the first commands of a new cluster wait briefly for the version of the library. Those of a
+    /// database may need its rules, such as the date.
+    pub(super) awaits_rules: bool,
+    /// The result of [`crate::Database::first_dated_version`].
+    pub(super) first_dated_version: Option<u32>,
     /// Whether the cluster can be told from another one with the same id: see `duties/peers.rs`.
     pub(super) is_founded: bool,
     pub(super) is_on_host: bool,
@@ -99,6 +106,9 @@ impl State {
     pub(super) fn new(node: Node, mut options: Options, own_version: u32, now: Duration) -> State {
         State {
             clock: LogClock::new(&options.core),
+            date: DateClock::default(),
+            awaits_rules: false,
+            first_dated_version: None,
             node,
             priority: std::mem::take(&mut options.priority),
             options: Arc::new(options),
@@ -132,7 +142,11 @@ impl State {
     /// Returns the versions of this node.
     pub(super) fn program(&self) -> Program {
         let holds_library_back = self.options.holds_library_back();
-        Program { machine: self.own_version, library: versions::LIBRARY, holds_library_back }
+        let lacks_dates = holds_library_back && self.library_version < versions::LIBRARY_WITH_DATES;
+        let withheld =
+            self.first_dated_version.filter(|it| lacks_dates && *it > self.active_version);
+        let machine = withheld.map_or(self.own_version, |it| self.own_version.min(it - 1));
+        Program { machine, library: versions::LIBRARY, holds_library_back }
     }
 
     #[cfg(test)]
@@ -219,6 +233,28 @@ impl State {
         if self.is_retiring() {
             return Err(raft_core::ProposeError::NotLeader { leader: None });
         }
-        self.node.propose(draft.stamp(self.clock.stamp(self.node.term(), self.now)))
+        let term = self.node.term();
+        let time = self.clock.stamp(term, self.now);
+        let Some(dated) =
+            self.date.correction(term, time, self.now).filter(|_| self.may_date(&draft))
+        else {
+            return self.node.propose(draft.stamp(time));
+        };
+        self.node
+            .propose(draft.stamp_with_date(time, dated.date))
+            .inspect(|_| self.date.told(dated))
+    }
+
+    /// Returns whether all members can read a date in this entry, and whether the entry has room for one.
+    fn may_date(&self, draft: &Draft) -> bool {
+        let has_room =
+            draft.payload().len() + size_of::<u64>() <= self.options.core.limits.command_bytes_max;
+        has_room
+            && (self.library_version >= versions::LIBRARY_WITH_DATES || draft.activates_library())
+    }
+
+    /// Returns whether this leader may be about to put the first versions of its cluster in force.
+    pub(super) fn lacks_rules(&self) -> bool {
+        self.awaits_rules && self.active_version == versions::UNKNOWN && self.leads()
     }
 }

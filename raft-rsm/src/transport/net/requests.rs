@@ -22,7 +22,7 @@ use super::security::{Cause, Denial};
 use super::writer::{FrameWriter, KeepAlive};
 use crate::Principal;
 use crate::sync::{OnDrop, lock};
-use crate::transport::{Reply, Service};
+use crate::transport::{Recipient, Reply, Service};
 
 /// The number of bytes that the queue's size limit counts for each answer, in addition to the
 /// answer's payload.
@@ -38,6 +38,23 @@ pub(crate) struct Requests {
     service: OnceLock<Weak<dyn Service>>,
     outgoing: BatchQueue<Outgoing>,
     inflight: Mutex<Inflight>,
+}
+
+/// The sender of one request.
+struct Caller {
+    requests: Arc<Requests>,
+    id: u64,
+    request_bytes: usize,
+}
+
+impl Recipient for Caller {
+    fn send(self: Box<Self>, answer: Option<Bytes>) {
+        self.requests.answer(self.id, answer, self.request_bytes);
+    }
+
+    fn is_gone(&self) -> bool {
+        lock(&self.requests.inflight).closed
+    }
 }
 
 enum Outgoing {
@@ -149,8 +166,7 @@ impl Requests {
             let Some(delivery) = delivery.as_ref().filter(|_| !self.context.is_stopped()) else {
                 return Err(ReadError::bad_frame("this node is shutting down"));
             };
-            let requests = Arc::clone(self);
-            let reply = Reply::new(move |answer| requests.answer(id, answer, request_bytes));
+            let reply = Reply::to(Caller { requests: Arc::clone(self), id, request_bytes });
             let Some(client) = &self.client else {
                 // The sender could also connect as a peer.
                 delivery.service.call_from_node(body, reply);

@@ -115,6 +115,13 @@ impl Queries {
         callers.for_each(|caller| caller.answer(Err(error.clone())));
     }
 
+    /// Returns whether the caller of a query still waits for its answer.
+    pub(crate) fn is_awaited(&self, id: QueryId) -> bool {
+        let at = self.callers.binary_search_by_key(&id, |caller| caller.id).ok();
+        let caller = at.and_then(|at| self.callers.get(at)).or_else(|| self.overtaken.get(&id));
+        caller.is_some_and(|caller| !caller.respond.is_gone())
+    }
+
     fn take(&mut self, id: QueryId) -> Option<QueryCaller> {
         let caller = loop {
             if self.callers.front().is_none_or(|first| first.id > id) {

@@ -1,0 +1,75 @@
+//! Creates a data directory whose state has not come from a log.
+
+use std::io::{self, BufWriter, Write as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use raft_core::{
+    Configuration, Entries, EntryId, HardState, LogIndex, Member, NodeId, SnapshotMeta, Term,
+    Write, WriteId,
+};
+
+use crate::codec::image::ImageHeader;
+use crate::deduplication::nanos;
+use crate::replica::sessions::Sessions;
+use crate::runtime::ThreadRuntime;
+use crate::storage::fs::StdFileSystem;
+use crate::storage::{FileStorage, FileStorageOptions, Inspection, StorageError};
+use crate::{ClusterId, Runtime, SnapshotView, Storage, block_on, versions};
+
+impl Inspection {
+    /// Writes a backup whose only content is a snapshot of a machine in `version`. The absent directory `scratch`
+    /// gets a second copy.
+    ///
+    /// # Errors
+    /// One of the two directories is not empty, or cannot be written.
+    #[doc(hidden)]
+    pub fn back_up_image(
+        view: &dyn SnapshotView,
+        version: u32,
+        scratch: &Path,
+        to: &Path,
+    ) -> Result<Inspection, StorageError> {
+        block_on(create(view, version, scratch))?;
+        Inspection::back_up(scratch, to)
+    }
+}
+
+async fn create(view: &dyn SnapshotView, version: u32, dir: &Path) -> Result<(), StorageError> {
+    let runtime = Arc::new(ThreadRuntime::new());
+    let node = NodeId(1);
+    let options = FileStorageOptions::new(dir, Some(ClusterId(runtime.random())), node);
+    let members = Configuration::of_members([Member::new(node, "localhost:0")], [], []);
+    let storage =
+        FileStorage::create(options, members.clone(), Arc::new(StdFileSystem), runtime).await?;
+
+    // The snapshot replaces the log, as on a follower. So no later node can build its state from entries alone.
+    let last = EntryId::new(Term(1), LogIndex(2));
+    let meta = SnapshotMeta::new(last, members);
+    let mut writer = storage.create_snapshot(meta.clone())?;
+    write_image(view, version, &mut writer)
+        .map_err(StorageError::io("write a snapshot to", dir))?;
+    writer.finish()?;
+    let hard_state = Some(HardState { term: last.term, vote: None, commit: last.index });
+    let entries = Entries::default();
+    storage
+        .write(Write { id: WriteId(0), reset: Some(meta), compact: None, entries, hard_state })
+        .await
+}
+
+fn write_image(view: &dyn SnapshotView, version: u32, to: &mut dyn io::Write) -> io::Result<()> {
+    let header = ImageHeader {
+        version,
+        library: versions::LIBRARY,
+        date_offset: nanos(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()),
+        skipped: 0,
+        time: Duration::ZERO,
+        checksum: None,
+    };
+    let mut image = BufWriter::new(to);
+    header.write_to(&mut image)?;
+    Sessions::default().freeze().write_to(&mut image)?;
+    view.write_to(&mut image)?;
+    image.flush()
+}

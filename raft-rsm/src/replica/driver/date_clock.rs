@@ -1,0 +1,83 @@
+//! Decides which entries of a leader have a date.
+//!
+//! Between two such entries, the date advances with the log time. But the log time stands still without a
+//! leader, and a wall clock can be set. So the first entry of each term has the leader's date, and so does each
+//! entry at which the date of the replicas would be wrong. A wrong clock thus counts only while its node leads.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use raft_core::Term;
+
+/// The wall clock is read again after this time.
+const READ_AGAIN: Duration = Duration::from_millis(100);
+
+/// The most by which the date of the replicas differs from the leader's clock.
+const ERROR_MAX: Duration = Duration::from_millis(50);
+
+/// A date is the time since 1970.
+#[derive(Default)]
+pub(super) struct DateClock {
+    /// The latest reading of the wall clock, and its time on the runtime's clock.
+    read: Option<(Duration, Duration)>,
+    /// The latest entry of this node that has a date.
+    told: Option<Dated>,
+}
+
+#[derive(Copy, Clone)]
+pub(super) struct Dated {
+    term: Term,
+    log_time: Duration,
+    pub(super) date: Duration,
+}
+
+impl DateClock {
+    #[inline]
+    pub(super) fn follow(&mut self, now: Duration, wall_time: impl FnOnce() -> SystemTime) {
+        if self.read.is_none_or(|(_, at)| now.saturating_sub(at) >= READ_AGAIN) {
+            self.read = Some((wall_time().duration_since(UNIX_EPOCH).unwrap_or_default(), now));
+        }
+    }
+
+    /// Returns the date for an entry with this log time, unless the replicas would compute it by themselves.
+    #[inline]
+    pub(super) fn correction(
+        &self,
+        term: Term,
+        log_time: Duration,
+        now: Duration,
+    ) -> Option<Dated> {
+        let (read, at) = self.read?;
+        let date = read.saturating_add(now.saturating_sub(at));
+        let is_right = |told: Dated| {
+            let computed = told.date.saturating_add(log_time.saturating_sub(told.log_time));
+            told.term == term && computed.abs_diff(date) <= ERROR_MAX
+        };
+        (!self.told.is_some_and(is_right)).then_some(Dated { term, log_time, date })
+    }
+
+    /// Records that the log has got an entry with this correction.
+    pub(super) fn told(&mut self, dated: Dated) {
+        self.told = Some(dated);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_has_a_date_in_a_new_term_and_after_a_jump() {
+        let mut clock = DateClock::default();
+        let mut date_of_entry = |term, seconds, wall_seconds| {
+            let now = Duration::from_secs(seconds);
+            clock.follow(now, || UNIX_EPOCH + Duration::from_secs(wall_seconds));
+            let dated = clock.correction(Term(term), now, now)?;
+            clock.told(dated);
+            Some(dated.date.as_secs())
+        };
+        assert_eq!(date_of_entry(1, 0, 9000), Some(9000));
+        assert_eq!(date_of_entry(1, 5, 9005), None);
+        assert_eq!(date_of_entry(1, 6, 1006), Some(1006));
+        assert_eq!(date_of_entry(2, 7, 1007), Some(1007));
+    }
+}

@@ -1,0 +1,72 @@
+//! What the database of a machine may know about the query that it answers.
+
+use std::cell::RefCell;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use raft_core::LogIndex;
+
+use crate::sync::{OnDrop, lock};
+
+thread_local! {
+    static CURRENT: RefCell<Option<ReadScope>> = const { RefCell::new(None) };
+}
+
+/// The index of a database's latest commit, as its machine sees it. The applier holds the lock during each commit.
+pub(crate) type LatestCommit = Arc<Mutex<LogIndex>>;
+
+/// One query of a database that [uses scopes](crate::Database::uses_read_scopes).
+#[derive(Clone, Debug)]
+pub struct ReadScope(Arc<Scope>);
+
+#[derive(Debug)]
+struct Scope {
+    is_abandoned: AtomicBool,
+    /// Set for the poll of a subscription, which must tell the index of its answer.
+    latest: Option<LatestCommit>,
+    pinned: OnceLock<LogIndex>,
+}
+
+impl ReadScope {
+    /// Returns the scope of the query that this thread answers.
+    #[must_use]
+    pub fn current() -> Option<ReadScope> {
+        CURRENT.with_borrow(Clone::clone)
+    }
+
+    /// Returns whether no caller waits for the answer any more. The query should then end.
+    #[must_use]
+    pub fn is_abandoned(&self) -> bool {
+        self.0.is_abandoned.load(Ordering::Relaxed)
+    }
+
+    /// Calls `begin`, which begins the read view of the query, between two commits. The call must be short.
+    ///
+    /// # Errors
+    /// That of `begin`.
+    pub fn pin<T, E>(&self, begin: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+        let Some(latest) = &self.0.latest else { return begin() };
+        let latest = lock(latest);
+        begin().inspect(|_| _ = self.0.pinned.set(*latest))
+    }
+
+    pub(crate) fn new(latest: Option<LatestCommit>) -> ReadScope {
+        ReadScope(Arc::new(Scope { is_abandoned: false.into(), latest, pinned: OnceLock::new() }))
+    }
+
+    pub(crate) fn abandon(&self) {
+        self.0.is_abandoned.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the index of the view that the query has read, if it is the poll of a subscription.
+    pub(crate) fn index(&self) -> Option<LogIndex> {
+        self.0.pinned.get().copied()
+    }
+
+    /// Makes this the current scope while `work` runs.
+    pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
+        CURRENT.set(Some(self.clone()));
+        let _leave = OnDrop(|| CURRENT.set(None));
+        work()
+    }
+}

@@ -1,0 +1,60 @@
+//! The table `_raft_bookmark`. Each commit adds a row, and each save replaces all rows.
+
+use std::hash::{BuildHasher, RandomState};
+
+use rusqlite::{Connection, OptionalExtension, params};
+
+use crate::SqlError;
+use crate::guard::{prepare_own, run_own};
+
+/// Tells the latest commit of a file from all other commits, also from those of other files.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) struct CommitId(pub(crate) u64);
+
+impl CommitId {
+    /// Release 0.1.2 numbers its rows from 1, so the rowid alone does not suffice.
+    fn of(rowid: i64, frame: &[u8]) -> CommitId {
+        CommitId(rowid.cast_unsigned() ^ u64::from(crc32fast::hash(frame)) << 32)
+    }
+
+    /// Returns `None` if the bookmark has no row.
+    pub(crate) fn read(connection: &Connection) -> Result<Option<CommitId>, SqlError> {
+        let last = "SELECT rowid, frame FROM _raft_bookmark ORDER BY rowid DESC LIMIT 1";
+        let id = |row: &rusqlite::Row<'_>| Ok(CommitId::of(row.get(0)?, frame_in(row, 1)?));
+        Ok(connection.query_row(last, [], id).optional()?)
+    }
+}
+
+/// Returns an id for the first row after a save. It leaves room for all later rows.
+pub(crate) fn random_row() -> i64 {
+    (RandomState::new().hash_one(()) >> 2).cast_signed()
+}
+
+pub(crate) fn read(connection: &Connection) -> Result<Vec<u8>, SqlError> {
+    let mut frames = connection.prepare("SELECT frame FROM _raft_bookmark ORDER BY rowid")?;
+    let mut rows = frames.raw_query();
+    let mut bookmark = Vec::new();
+    while let Some(row) = rows.next()? {
+        bookmark.extend_from_slice(frame_in(row, 0)?);
+    }
+    Ok(bookmark)
+}
+
+/// Appends `frame`. With a `first_row`, it replaces the bookmark, and gets that rowid.
+pub(crate) fn write(
+    connection: &Connection,
+    frame: &[u8],
+    first_row: Option<i64>,
+) -> Result<CommitId, SqlError> {
+    if first_row.is_some() {
+        run_own(connection, "DELETE FROM _raft_bookmark")?;
+    }
+    let mut insert =
+        prepare_own(connection, "INSERT INTO _raft_bookmark (rowid, frame) VALUES (?, ?)")?;
+    Ok(CommitId::of(insert.insert(params![first_row, frame])?, frame))
+}
+
+/// A value of another type shows as a damaged bookmark.
+fn frame_in<'r>(row: &'r rusqlite::Row<'_>, column: usize) -> rusqlite::Result<&'r [u8]> {
+    Ok(row.get_ref(column)?.as_bytes().unwrap_or(b"?"))
+}

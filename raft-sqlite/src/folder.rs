@@ -1,0 +1,237 @@
+//! The files in the folder that the node provides.
+//!
+//! ```text
+//! state.db       the database, with state.db-wal and state.db-shm
+//! checksums      those of its pages
+//! migrations     the checksums of the migrations that have run
+//! restoring.db   while a snapshot is restored
+//! restored.db    the same file once it is saved, until it has replaced the database
+//! damaged        a page has changed on this disk, so the next start rebuilds the database
+//! ```
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+
+use raft_rsm::storage::fs::{FileSystem, StdFileSystem};
+use rusqlite::{Connection, OpenFlags};
+
+use crate::bookmark::{self, CommitId};
+use crate::checksums::CHECKSUMS;
+use crate::error::{to_io, wait_for_descriptors};
+use crate::image::Size;
+use crate::pages::{Damage, Found, Pages};
+use crate::writer::Writer;
+use crate::{AddFunctions, SqlError};
+
+const DATABASE: &str = "state.db";
+const WAL: &str = "state.db-wal";
+const SHARED_MEMORY: &str = "state.db-shm";
+const RESTORING: &str = "restoring.db";
+const RESTORED: &str = "restored.db";
+const DAMAGED: &str = "damaged";
+
+/// A commit does not sync, but a checkpoint does. So a power failure can lose only the latest commits.
+const SETTINGS: &str = "
+    PRAGMA synchronous = NORMAL;
+    PRAGMA checkpoint_fullfsync = ON;
+    PRAGMA journal_size_limit = 268435456;";
+
+#[derive(Clone)]
+pub(crate) struct Folder {
+    pub(crate) path: PathBuf,
+    pub(crate) add_functions: AddFunctions,
+}
+
+impl Folder {
+    /// Completes a saved restore, and discards an unsaved one. Then fails if the database is known to be damaged.
+    pub(crate) fn recover(&self) -> io::Result<()> {
+        self.remove(RESTORING)?;
+        if self.path.join(RESTORED).try_exists()? {
+            [WAL, SHARED_MEMORY, CHECKSUMS, DAMAGED]
+                .into_iter()
+                .try_for_each(|name| self.remove(name))?;
+            self.sync()?;
+            self.rename(RESTORED, DATABASE)?;
+        }
+        match fs::read_to_string(self.path.join(DAMAGED)) {
+            Ok(problem) => Err(io::Error::new(io::ErrorKind::InvalidData, problem)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Opens or creates the database. The pages must outlive the writer.
+    pub(crate) fn open(&self) -> io::Result<(Writer, Pages)> {
+        self.check_access()?;
+        let had_wal = self.path.join(WAL).try_exists()?;
+        let connection = self.connect().map_err(|error| self.diagnose(error))?;
+        let writer = Writer::new(connection, self.add_functions).map_err(io::Error::other)?;
+        let (writer, found) = self.prepare(writer).map_err(|error| self.diagnose(error))?;
+        let wal = File::options().read(true).write(true).open(self.path.join(WAL))?;
+        if !had_wal {
+            self.sync()?;
+        }
+        let pages = Pages::open(&self.path.join(DATABASE), wal, &found)?;
+        Ok((writer, pages))
+    }
+
+    /// Fails with the error of the system if the database cannot be opened, for example for lack of a right. Opening
+    /// the file here could release the locks of an older view.
+    fn check_access(&self) -> io::Result<()> {
+        #[cfg(unix)]
+        for path in [
+            self.path.clone(),
+            self.path.join(DATABASE),
+            self.path.join(WAL),
+            self.path.join(SHARED_MEMORY),
+        ] {
+            use rustix::fs::Access;
+            match rustix::fs::access(&path, Access::READ_OK | Access::WRITE_OK) {
+                Err(rustix::io::Errno::NOENT) if path != self.path => {}
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    fn prepare(&self, mut writer: Writer) -> Result<(Writer, Found), SqlError> {
+        let has = |sql| writer.connection.prepare(sql).and_then(|mut it| it.exists([]));
+        // One changed byte can make the schema look empty.
+        let is_new =
+            !has("SELECT 1 FROM sqlite_schema")? && Size::of(&writer.connection)?.pages <= 1;
+        if !is_new && !has("SELECT 1 FROM sqlite_schema WHERE name = '_raft_bookmark'")? {
+            return Err(SqlError::new(format!(
+                "{DATABASE} was not created by a node; move it away, and pass it to the command `restore`"
+            )));
+        }
+        let mode = writer
+            .connection
+            .query_one("PRAGMA journal_mode = WAL", [], |row| row.get::<_, String>(0))?;
+        if mode != "wal" {
+            return Err(SqlError::new(
+                "SQLite cannot keep a write-ahead log here; use a local disk",
+            ));
+        }
+        if is_new {
+            self.remove(CHECKSUMS).map_err(|error| SqlError::new(error.to_string()))?;
+        }
+        writer.set_up()?;
+        let commit = match CommitId::read(&writer.connection)? {
+            Some(commit) => commit,
+            // Each database with checksums has a row.
+            None if self.path.join(CHECKSUMS).exists() && writer.version()? > 0 => {
+                return Err(SqlError::new("the bookmark of the database is gone"));
+            }
+            None => writer.commit(&[], Some(bookmark::random_row()))?,
+        };
+        let Size { page_bytes, pages } = Size::of(&writer.connection)?;
+        // Before version 3.51, this is a real checkpoint, which may fail.
+        let frames =
+            writer.connection.query_one("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1)).ok();
+        Ok((writer, Found { commit, page_bytes, pages, frames }))
+    }
+
+    /// Returns the error for a database that does not open. The checksums tell whether it is damaged, because SQLite
+    /// also reports a schema that it dislikes as damage, and damage as other errors.
+    fn diagnose(&self, error: SqlError) -> io::Error {
+        if error.is_local()
+            && !error.is_damage()
+            && error.primary_code() != rusqlite::ffi::SQLITE_READONLY
+        {
+            return error.into_io();
+        }
+        if !self.path.join(CHECKSUMS).exists() {
+            return error.into_io();
+        }
+        let wal = File::options().read(true).append(true).create(true).open(self.path.join(WAL));
+        let differences =
+            match wal.and_then(|wal| Pages::differences(&self.path.join(DATABASE), wal)) {
+                Ok(differences) => differences,
+                Err(failure) => return failure,
+            };
+        match differences.as_deref() {
+            Some([]) => io::Error::other(format!("{error}; all pages match their checksums")),
+            Some([page]) => Damage::at(*page),
+            // More pages differ if this is another file, too.
+            Some(_) | None => error.into_io(),
+        }
+    }
+
+    pub(crate) fn has_database(&self) -> bool {
+        self.path.join(DATABASE).exists()
+    }
+
+    pub(crate) fn connect(&self) -> Result<Connection, SqlError> {
+        let connection = Connection::open(self.file(DATABASE))?;
+        connection.execute_batch(SETTINGS)?;
+        Ok(connection)
+    }
+
+    pub(crate) fn connect_to_read(&self) -> Result<Connection, SqlError> {
+        let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        Ok(Connection::open_with_flags(self.file(DATABASE), flags)?)
+    }
+
+    /// Creates the file into which a snapshot is restored, with the given pages. A crash discards the file, so it
+    /// needs no journal.
+    pub(crate) fn begin_restore(
+        &self,
+        pages: Option<(Size, &mut dyn Read)>,
+    ) -> io::Result<Connection> {
+        self.remove(RESTORING)?;
+        if let Some((size, image)) = pages {
+            let mut file = wait_for_descriptors(|| File::create(self.path.join(RESTORING)))?;
+            size.copy(image, |block| file.write_all(block))?;
+        }
+        wait_for_descriptors(|| {
+            let connection = Connection::open(self.file(RESTORING)).map_err(to_io)?;
+            let settings =
+                "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -16384";
+            connection.execute_batch(settings).map_err(to_io).map(|()| connection)
+        })
+    }
+
+    /// Makes the closed file of a restore durable. From then on, it is the database.
+    pub(crate) fn save_restore(&self) -> io::Result<()> {
+        wait_for_descriptors(|| File::options().write(true).open(self.path.join(RESTORING)))?
+            .sync_all()?;
+        self.rename(RESTORING, RESTORED)
+    }
+
+    /// Makes sure that the next start knows of the damage, which it might not notice. Returns advice.
+    pub(crate) fn mark_damaged(&self, problem: &str) -> String {
+        let marker = self.path.join(DAMAGED);
+        let problem = format!(
+            "{problem} (to use it as it is, delete {} and {CHECKSUMS} beside it)",
+            marker.display()
+        );
+        match fs::write(&marker, &problem) {
+            Ok(()) => format!(
+                "{problem}; restart the node, which then rebuilds the database if its log or another node has the state"
+            ),
+            Err(_) => format!("{problem}; move {} away, and restart the node", self.path.display()),
+        }
+    }
+
+    /// SQLite takes a name that begins with `file:` for a URI.
+    fn file(&self, name: &str) -> PathBuf {
+        Path::new(".").join(&self.path).join(name)
+    }
+
+    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        fs::rename(self.path.join(from), self.path.join(to))?;
+        self.sync()
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        match fs::remove_file(self.path.join(name)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        wait_for_descriptors(|| StdFileSystem.sync_dir(&self.path))
+    }
+}

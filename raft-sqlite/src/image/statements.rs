@@ -1,0 +1,213 @@
+//! Format 1 of an image, the only one of release 0.1.2: the statements and rows that create the database again.
+//! Numbers are little-endian.
+//!
+//! ```text
+//! image  = 1:u8 record* 0:u8
+//! record = 1:u8 bytes           run this statement
+//!        | 2:u8 bytes           prepare this statement for the next rows
+//!        | 3:u8 value*          run it, with one value for each parameter
+//! value  = 0:u8 | 1:u8 i64 | 2:u8 f64 | 3:u8 bytes (text) | 4:u8 bytes (blob)
+//! bytes  = length:u32 data
+//! ```
+
+use std::io::{self, Read, Write};
+
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, Row, Statement};
+
+use super::{invalid, read_array};
+use crate::error::to_io;
+use crate::quoted;
+
+pub(super) const FORMAT: u8 = 1;
+const END: u8 = 0;
+const RUN: u8 = 1;
+const PREPARE: u8 = 2;
+const ROW: u8 = 3;
+
+/// The name, the kind, the SQL, and whether there are rowids, for all tables of the user.
+const TABLES: &str = r"
+    SELECT own.name, list.type, own.sql, NOT list.wr
+    FROM sqlite_schema AS own JOIN pragma_table_list AS list USING (name)
+    WHERE own.type = 'table' AND list.schema = 'main' AND own.name <> '_raft_bookmark'
+        AND (own.name NOT LIKE 'sqlite\_%' ESCAPE '\' OR own.name = 'sqlite_sequence')
+    ORDER BY own.name = 'sqlite_sequence', iif(list.type = 'shadow', own.name, own.rowid)";
+
+/// Indexes and triggers keep their order, because it can decide the order of rows and of changes.
+const OTHERS: &str =
+    "SELECT sql FROM sqlite_schema WHERE type <> 'table' AND sql NOT NULL ORDER BY rowid";
+
+/// The rows were checked when they were written, and they come in an order of their own.
+const RESTORE: &str = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON; BEGIN";
+/// The reset makes virtual tables read their data again.
+const RESTORED: &str =
+    "COMMIT; PRAGMA ignore_check_constraints = OFF; PRAGMA writable_schema = RESET";
+
+struct Table {
+    name: String,
+    kind: String,
+    sql: String,
+    has_rowids: bool,
+}
+
+/// Writes the state that `connection` sees. It must not change meanwhile.
+pub(crate) fn write(connection: &Connection, image: &mut dyn Write) -> io::Result<()> {
+    let tables = select(connection, TABLES, |row| {
+        Ok(Table {
+            name: row.get(0)?,
+            kind: row.get(1)?,
+            sql: row.get(2)?,
+            has_rowids: row.get(3)?,
+        })
+    })?;
+    // SQLite creates these tables by itself, and may put rows into them.
+    let is_implied = |table: &Table| table.kind == "shadow" || table.name == "sqlite_sequence";
+    image.write_all(&[FORMAT])?;
+    for version in select(connection, "PRAGMA user_version", |row| row.get::<_, i64>(0))? {
+        write_bytes(image, RUN, format!("PRAGMA user_version = {version}").as_bytes())?;
+    }
+    for table in tables.iter().filter(|table| !is_implied(table)) {
+        write_bytes(image, RUN, table.sql.as_bytes())?;
+    }
+    // SQLite tells these tables by their names. The user may have created one, or its module does so later.
+    for table in tables.iter().filter(|table| table.kind == "shadow") {
+        let sql = table.sql.replacen("CREATE TABLE", "CREATE TABLE IF NOT EXISTS", 1);
+        write_bytes(image, RUN, sql.as_bytes())?;
+    }
+    // This table outlives the last table with `AUTOINCREMENT`, so a new database may lack it.
+    let has_sequence = tables.iter().any(|table| table.name == "sqlite_sequence");
+    if has_sequence {
+        write_bytes(
+            image,
+            RUN,
+            b"CREATE TABLE _raft_sequence (id INTEGER PRIMARY KEY AUTOINCREMENT)",
+        )?;
+        write_bytes(image, RUN, b"DROP TABLE _raft_sequence")?;
+    }
+    for table in tables.iter().filter(|table| table.kind != "virtual") {
+        if is_implied(table) {
+            write_bytes(image, RUN, format!("DELETE FROM {}", quoted(&table.name)).as_bytes())?;
+        }
+        write_table(connection, table, image)?;
+    }
+    for sql in select(connection, OTHERS, |row| row.get::<_, String>(0))? {
+        write_bytes(image, RUN, sql.as_bytes())?;
+    }
+    image.write_all(&[END])
+}
+
+fn write_table(connection: &Connection, table: &Table, image: &mut dyn Write) -> io::Result<()> {
+    let name = quoted(&table.name);
+    let all: Vec<(String, bool)> =
+        select(connection, &format!("PRAGMA main.table_xinfo({name})"), |row| {
+            Ok((row.get("name")?, row.get::<_, i64>("hidden")? == 0))
+        })?;
+    let is_free = |alias: &&str| all.iter().all(|(name, _)| !name.eq_ignore_ascii_case(alias));
+    let rowid = ["rowid", "_rowid_", "oid"].into_iter().find(is_free).filter(|_| table.has_rowids);
+    let stored = all.iter().filter(|(_, is_stored)| *is_stored).map(|(name, _)| quoted(name));
+    let columns: Vec<String> = rowid.map(str::to_owned).into_iter().chain(stored).collect();
+    let (list, parameters) = (columns.join(","), vec!["?"; columns.len()].join(","));
+    write_bytes(
+        image,
+        PREPARE,
+        format!("INSERT INTO {name} ({list}) VALUES ({parameters})").as_bytes(),
+    )?;
+    write_rows(connection, &format!("SELECT {list} FROM main.{name} NOT INDEXED"), image)
+}
+
+/// Writes the result of a `SELECT` statement.
+pub(crate) fn write_rows(
+    connection: &Connection,
+    sql: &str,
+    image: &mut dyn Write,
+) -> io::Result<()> {
+    let mut statement = connection.prepare(sql).map_err(to_io)?;
+    let (columns, mut rows) = (statement.column_count(), statement.raw_query());
+    while let Some(row) = rows.next().map_err(to_io)? {
+        image.write_all(&[ROW])?;
+        for column in 0..columns {
+            match row.get_ref(column).map_err(to_io)? {
+                ValueRef::Null => image.write_all(&[0])?,
+                ValueRef::Integer(number) => write_number(image, 1, number.to_le_bytes())?,
+                ValueRef::Real(number) => write_number(image, 2, number.to_le_bytes())?,
+                ValueRef::Text(text) => write_bytes(image, 3, text)?,
+                ValueRef::Blob(blob) => write_bytes(image, 4, blob)?,
+            }
+        }
+    }
+    Ok(())
+}
+
+fn write_number(image: &mut dyn Write, tag: u8, number: [u8; 8]) -> io::Result<()> {
+    image.write_all(&[tag])?;
+    image.write_all(&number)
+}
+
+fn write_bytes(image: &mut dyn Write, tag: u8, bytes: &[u8]) -> io::Result<()> {
+    let [a, b, c, d] = u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes();
+    image.write_all(&[tag, a, b, c, d])?;
+    image.write_all(bytes)
+}
+
+fn select<T>(
+    connection: &Connection,
+    sql: &str,
+    item: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
+) -> io::Result<Vec<T>> {
+    connection.prepare(sql).and_then(|mut rows| rows.query_map([], item)?.collect()).map_err(to_io)
+}
+
+/// Fills the empty database of `connection` from the rest of an image, after its format.
+pub(crate) fn read(connection: &Connection, image: &mut dyn Read) -> io::Result<()> {
+    connection.execute_batch(RESTORE).map_err(to_io)?;
+    let (mut insert, mut buffer) = (None, Vec::new());
+    loop {
+        match read_array(image)? {
+            [END] => break,
+            [RUN] => connection.execute_batch(read_sql(image, &mut buffer)?).map_err(to_io)?,
+            [PREPARE] => {
+                insert = Some(connection.prepare(read_sql(image, &mut buffer)?).map_err(to_io)?)
+            }
+            [ROW] => {
+                let insert = insert.as_mut().ok_or_else(|| invalid("a row has no statement"))?;
+                read_row(image, insert, &mut buffer)?;
+            }
+            [tag] => return Err(invalid(&format!("a record has the unknown kind {tag}"))),
+        }
+    }
+    drop(insert);
+    connection.execute_batch(RESTORED).map_err(to_io)
+}
+
+fn read_row(
+    image: &mut dyn Read,
+    insert: &mut Statement<'_>,
+    buffer: &mut Vec<u8>,
+) -> io::Result<()> {
+    for parameter in 1..=insert.parameter_count() {
+        let value = match read_array(image)? {
+            [0] => ValueRef::Null,
+            [1] => ValueRef::Integer(i64::from_le_bytes(read_array(image)?)),
+            [2] => ValueRef::Real(f64::from_le_bytes(read_array(image)?)),
+            [3] => ValueRef::Text(read_bytes(image, buffer)?),
+            [4] => ValueRef::Blob(read_bytes(image, buffer)?),
+            [tag] => return Err(invalid(&format!("a value has the unknown type {tag}"))),
+        };
+        insert.raw_bind_parameter(parameter, value).map_err(to_io)?;
+    }
+    insert.raw_execute().map(drop).map_err(to_io)
+}
+
+fn read_sql<'b>(image: &mut dyn Read, buffer: &'b mut Vec<u8>) -> io::Result<&'b str> {
+    str::from_utf8(read_bytes(image, buffer)?).map_err(|_| invalid("a statement is not UTF-8"))
+}
+
+/// The buffer grows only with the bytes that are really there.
+fn read_bytes<'b>(image: &mut dyn Read, buffer: &'b mut Vec<u8>) -> io::Result<&'b [u8]> {
+    let length = u32::from_le_bytes(read_array(image)?).into();
+    buffer.clear();
+    match image.take(length).read_to_end(buffer)? as u64 == length {
+        true => Ok(buffer),
+        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}

@@ -1,0 +1,164 @@
+//! Runs the migrations of a service, and checks them when a node starts.
+
+use std::any::TypeId;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+
+use rusqlite::fallible_iterator::FallibleIterator;
+use rusqlite::{Batch, Connection};
+
+use crate::guard::Clock;
+use crate::tokens::tokens;
+use crate::writer::Writer;
+use crate::{SqlError, SqlMachine, functions, lock};
+
+/// The file with the checksum of each migration, one line each, as they were when they ran on this node.
+const RECORD: &str = "migrations";
+
+const TRIAL_CLOCK: Clock = Clock { log_time: Duration::ZERO, date: Some(UNIX_EPOCH) };
+
+/// What the trial on an empty database has found.
+#[derive(Clone, Default)]
+pub(crate) struct Findings {
+    /// The calls that would fail for real rows, each with the version of its migration.
+    refused: Vec<(u32, String)>,
+    /// The first migration that may need the date, apart from that to version 1.
+    pub(crate) first_dated: Option<u32>,
+}
+
+pub(crate) fn latest<M: SqlMachine>() -> u32 {
+    u32::try_from(M::MIGRATIONS.len()).unwrap_or(u32::MAX).max(1)
+}
+
+fn sql_of<M: SqlMachine>(version: u32) -> &'static str {
+    (1..).zip(M::MIGRATIONS).find(|(to, _)| *to == version).map_or("", |(_, sql)| sql)
+}
+
+fn failed(version: u32, error: SqlError) -> SqlError {
+    SqlError { message: format!("the migration to version {version} has failed: {error}"), ..error }
+}
+
+/// Runs the migration to `version`. Returns `false` if it is the first one, and must wait for the date.
+pub(crate) fn run<M: SqlMachine>(
+    writer: &mut Writer,
+    clock: Clock,
+    version: u32,
+) -> Result<bool, SqlError> {
+    let sql = sql_of::<M>(version);
+    match writer.migrate(clock, version, move |connection| Ok(connection.execute_batch(sql)?))? {
+        (Ok(()), _) => Ok(true),
+        (Err(_), true) if version == 1 && clock.date.is_none() => Ok(false),
+        (Err(error), _) => Err(failed(version, error)),
+    }
+}
+
+/// Returns an empty database in memory, without a schema.
+pub(crate) fn in_memory<M: SqlMachine>() -> Result<Writer, SqlError> {
+    let writer = Writer::new(Connection::open_in_memory()?, M::add_functions)?;
+    writer.set_up().map(|()| writer)
+}
+
+/// Runs all migrations on an empty database. Calls `after` with each version.
+pub(crate) fn try_all<M: SqlMachine>(
+    mut after: impl FnMut(u32, &Connection) -> Result<(), SqlError>,
+) -> Result<Findings, SqlError> {
+    let mut writer = in_memory::<M>()?;
+    let findings = Arc::<Mutex<Findings>>::default();
+    for version in 1..=latest::<M>() {
+        let found = Arc::clone(&findings);
+        let run = move |connection: &Connection| {
+            let mut batch = Batch::new(connection, sql_of::<M>(version));
+            while let Some(mut statement) = batch.next()? {
+                // The error of a statement shows when it runs.
+                let _ = examine(
+                    connection,
+                    &statement.expanded_sql().unwrap_or_default(),
+                    version,
+                    &mut lock(&found),
+                );
+                statement.raw_query().next()?;
+            }
+            Ok(())
+        };
+        writer.migrate(TRIAL_CLOCK, version, run)?.0.map_err(|error| failed(version, error))?;
+        after(version, &writer.connection)?;
+    }
+    Ok(lock(&findings).clone())
+}
+
+pub(crate) fn trial<M: SqlMachine>() -> Result<Findings, SqlError> {
+    // A host opens thousands of databases with the same migrations.
+    static TRIED: Mutex<BTreeMap<TypeId, Findings>> = Mutex::new(BTreeMap::new());
+    let known = lock(&TRIED).get(&TypeId::of::<M>()).cloned();
+    let findings = known.map_or_else(|| try_all::<M>(|_, _| Ok(())), Ok)?;
+    lock(&TRIED).insert(TypeId::of::<M>(), findings.clone());
+    Ok(findings)
+}
+
+/// Fails if a migration is wrong, or if one after `version` would call a refused function. Such a mistake must show
+/// now, and not when it would stop all nodes at once.
+pub(crate) fn check<M: SqlMachine>(version: u32) -> Result<(), SqlError> {
+    // The first migration meets no other rows than those of the trial.
+    trial::<M>()?.refused.into_iter().find(|(to, _)| *to > version.max(1)).map_or(Ok(()), |(to, problem)| {
+        Err(SqlError::new(format!(
+            "the migration to version {to} would fail for any row: {problem}; if it is in force already, it has met no \
+             row, so put a constant in the place of the call"
+        )))
+    })
+}
+
+/// Searches the program of a statement for calls, even if no row reaches them. The program includes the defaults, the
+/// views and the triggers.
+fn examine(
+    connection: &Connection,
+    statement: &str,
+    version: u32,
+    found: &mut Findings,
+) -> rusqlite::Result<()> {
+    let mut explain = connection.prepare(&format!("EXPLAIN {statement}"))?;
+    let steps = explain
+        .raw_query()
+        .mapped(|row| Ok((row.get("opcode")?, row.get("p4").unwrap_or_default())));
+    let steps: Vec<(String, String)> = steps.collect::<Result<_, _>>()?;
+    let has_text =
+        |text| steps.iter().any(|(code, it)| code == "String8" && it.eq_ignore_ascii_case(text));
+    // The program does not tell which call gets a text, and `UTC` is a common value too.
+    let is_with_zone =
+        has_text("localtime") || functions::converts_to_utc(&Vec::from_iter(tokens(statement)));
+    let calls = steps.iter().filter(|(code, _)| ["Function", "PureFunc"].contains(&code.as_str()));
+    for name in calls.filter_map(|(_, call)| Some(call.split_once('(')?.0)) {
+        found
+            .refused
+            .extend(functions::refusal(name, is_with_zone).map(|problem| (version, problem)));
+        if version > 1
+            && functions::may_read_clock(name, has_text("now") || has_text("subsec"), statement)
+        {
+            found.first_dated.get_or_insert(version);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the versions up to `version` whose migration has changed since it ran in `folder`. Records the others.
+pub(crate) fn find_edited<M: SqlMachine>(folder: &Path, version: u32) -> Vec<u32> {
+    let path = folder.join(RECORD);
+    let before = fs::read_to_string(&path).unwrap_or_default();
+    let mut lines = before.lines();
+    let mut record = String::new();
+    let mut edited = Vec::new();
+    for (to, sql) in (1..).zip(M::MIGRATIONS) {
+        // A checkout may have other line ends.
+        let own = format!("{:08x}", crc32fast::hash(sql.replace("\r\n", "\n").as_bytes()));
+        let ran = lines.next().filter(|_| to <= version).unwrap_or(&own);
+        edited.extend((ran != own).then_some(to));
+        record.extend([ran, "\n"]);
+    }
+    if record != before {
+        // Without the record, the node only misses a warning.
+        let _ = fs::write(path, record);
+    }
+    edited
+}

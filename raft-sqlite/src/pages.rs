@@ -1,0 +1,339 @@
+//! Reads the pages of a database, and checks them against their checksums.
+//!
+//! SQLite has no checksums, and without `unsafe` code we cannot watch its reads. But each page that it writes passes
+//! through the WAL, so [`Pages::committed`] finds it there.
+//!
+//! A checksum must never come to cover a changed byte. Suppose that a command adds a row to a damaged page. The new
+//! version of the page then has the damage too, and would get a matching checksum. So the old version is checked
+//! whenever a commit writes a page.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use std::{io, thread};
+
+use crate::bookmark::CommitId;
+use crate::checksums::{ChecksumFile, Checksums};
+use crate::lock;
+use crate::raw::{open_shared, read_at};
+use crate::wal::{Salt, Wal};
+
+/// The most bytes that are read at once.
+const BLOCK_BYTES: usize = 256 * 1024;
+
+/// SQLite never uses the page at this offset, and Windows refuses to read it.
+const LOCKED_OFFSET: usize = 1 << 30;
+
+/// A page is damaged. This is the only error for which a node gives up its database.
+#[derive(Debug, thiserror::Error)]
+#[error("page {} of state.db does not match its checksum, so it has changed on this disk", .0 + 1)]
+pub(crate) struct Damage(usize);
+
+impl Damage {
+    pub(crate) fn is_cause_of(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<Damage>())
+    }
+
+    pub(crate) fn at(page: usize) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, Damage(page))
+    }
+}
+
+/// The pages of a database at one commit.
+#[derive(Clone)]
+pub(crate) struct Layout {
+    pub(crate) checksums: Checksums,
+    /// The latest frame of each page that SQLite reads from the WAL.
+    frames: HashMap<usize, u32>,
+    frame_count: u32,
+    salt: Salt,
+}
+
+impl Layout {
+    pub(crate) fn pages(&self) -> usize {
+        self.checksums.of_pages.len()
+    }
+
+    fn block_pages(&self) -> usize {
+        BLOCK_BYTES / self.checksums.page_bytes
+    }
+}
+
+pub(crate) struct Pages {
+    database: Arc<File>,
+    pub(crate) wal: Wal,
+    latest: Mutex<Latest>,
+    /// Whether the checksums were computed when the database was opened, and so prove nothing about earlier damage.
+    pub(crate) are_new: bool,
+}
+
+struct Latest {
+    commit: CommitId,
+    layout: Layout,
+    file: ChecksumFile,
+}
+
+/// The state of a database that SQLite has just opened.
+pub(crate) struct Found {
+    pub(crate) commit: CommitId,
+    pub(crate) page_bytes: usize,
+    pub(crate) pages: usize,
+    /// The length of the WAL, if SQLite has told it. After a kill, the file may have one more commit.
+    pub(crate) frames: Option<u32>,
+}
+
+impl Pages {
+    /// Reads the checksums of the open `database`, or else computes them.
+    pub(crate) fn open(database: &Path, wal: File, found: &Found) -> io::Result<Pages> {
+        let mut file = ChecksumFile::new(database.parent().unwrap_or(database));
+        let stored = file.read(Some(found.commit))?;
+        let are_new = stored.is_none();
+        let (checksums, bytes) = stored.unzip();
+        bytes.inspect(|bytes| file.continue_at(*bytes));
+        let checksums = checksums.unwrap_or_else(|| Checksums::new(found.page_bytes));
+        let pages = Pages {
+            are_new,
+            ..Pages::with(database, wal, checksums, (found.commit, found.frames), file)?
+        };
+        if are_new {
+            pages.compute_all(found.pages)?;
+        }
+        Ok(pages)
+    }
+
+    fn with(
+        database: &Path,
+        wal: File,
+        checksums: Checksums,
+        (commit, frames): (CommitId, Option<u32>),
+        file: ChecksumFile,
+    ) -> io::Result<Pages> {
+        let wal = Wal { file: wal, page_bytes: checksums.page_bytes };
+        let frame_count = frames.map_or_else(|| wal.committed_frames(), Ok)?;
+        let mut frames = HashMap::new();
+        wal.visit(0, frame_count, |frame| {
+            frames.insert(frame.page, frame.index);
+            true
+        })?;
+        let layout = Layout { checksums, frames, frame_count, salt: wal.salt()? };
+        let latest = Mutex::new(Latest { commit, layout, file });
+        Ok(Pages { database: open_shared(database)?, wal, latest, are_new: false })
+    }
+
+    /// Returns the pages that differ from the latest stored checksums, or `None` if there are no checksums. This
+    /// is for a database that SQLite cannot open.
+    pub(crate) fn differences(database: &Path, wal: File) -> io::Result<Option<Vec<usize>>> {
+        let file = ChecksumFile::new(database.parent().unwrap_or(database));
+        let Some((stored, _)) = file.read(None)? else { return Ok(None) };
+        let pages = Pages::with(database, wal, stored.clone(), (CommitId(0), None), file)?;
+        let found = pages.compute(&pages.layout(), stored.of_pages.len())?;
+        Ok(Some((0..found.len()).filter(|page| found[*page] != stored.of_pages[*page]).collect()))
+    }
+
+    fn compute_all(&self, count: usize) -> io::Result<()> {
+        let Latest { commit, layout, file } = &mut *lock(&self.latest);
+        layout.checksums.of_pages = self.compute(layout, count)?;
+        file.replace(*commit, &layout.checksums);
+        Ok(())
+    }
+
+    /// Returns the checksums of the first pages as they are. Nothing may write meanwhile.
+    fn compute(&self, layout: &Layout, count: usize) -> io::Result<Vec<u32>> {
+        let mut checksums = Vec::new();
+        let mut block = Vec::new();
+        for first in (0..count).step_by(layout.block_pages()) {
+            block.resize((count - first).min(layout.block_pages()) * self.wal.page_bytes, 0);
+            self.read_database(first, &mut block)?;
+            for (page, content) in (first..).zip(block.chunks_exact_mut(self.wal.page_bytes)) {
+                if let Some(frame) = layout.frames.get(&page) {
+                    self.wal.read_page(*frame, content)?;
+                }
+                checksums.push(crc32fast::hash(content));
+            }
+        }
+        Ok(checksums)
+    }
+
+    pub(crate) fn layout(&self) -> Layout {
+        lock(&self.latest).layout.clone()
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        lock(&self.latest).layout.pages() as u64 * self.wal.page_bytes as u64
+    }
+
+    /// Returns the latest commit, and the length of the WAL in frames.
+    pub(crate) fn position(&self) -> (CommitId, u32) {
+        let latest = lock(&self.latest);
+        (latest.commit, latest.layout.frame_count)
+    }
+
+    /// Runs `commit`, which returns its id and the length of the WAL, and takes the checksums of its pages. The outer
+    /// error is that of the checksums, after a successful commit.
+    pub(crate) fn committed<E>(
+        &self,
+        commit: impl FnOnce() -> Result<(CommitId, u32), E>,
+    ) -> io::Result<Result<(), E>> {
+        let latest = &mut *lock(&self.latest);
+        let (id, frame_count) = match commit() {
+            Ok(committed) => committed,
+            Err(error) => return Ok(Err(error)),
+        };
+        let changes = self.take_frames(&mut latest.layout, frame_count)?;
+        latest.commit = id;
+        latest.file.append(id, latest.layout.pages(), &changes);
+        Ok(Ok(()))
+    }
+
+    /// Runs `checkpoint`, which returns how many frames of the WAL are moved by now. SQLite then reads their pages from
+    /// the file itself, so those copies must be checked.
+    pub(crate) fn moved_by(&self, checkpoint: impl FnOnce() -> io::Result<u32>) -> io::Result<()> {
+        let salt = lock(&self.latest).layout.salt;
+        let moved = checkpoint()?;
+        let layout = &mut lock(&self.latest).layout;
+        if layout.salt == salt {
+            layout.frames.retain(|_, frame| *frame >= moved);
+        }
+        Ok(())
+    }
+
+    /// Shortens the file of the checksums if it is long. The latest commit must be durable, because the file
+    /// forgets the earlier ones.
+    pub(crate) fn saved(&self) {
+        let Latest { commit, layout, file } = &mut *lock(&self.latest);
+        if file.is_long(&layout.checksums) {
+            file.replace(*commit, &layout.checksums);
+        }
+    }
+
+    /// Writes the file of the checksums anew if it lacks the latest commit.
+    pub(crate) fn flush(&self) {
+        let Latest { commit, layout, file } = &mut *lock(&self.latest);
+        if file.has_failed() {
+            file.replace(*commit, &layout.checksums);
+        }
+    }
+
+    /// Takes the frames up to `frame_count` into `layout`. Returns their pages, each with its checksum.
+    fn take_frames(&self, layout: &mut Layout, frame_count: u32) -> io::Result<Vec<(usize, u32)>> {
+        let salt = self.wal.salt()?;
+        if std::mem::replace(&mut layout.salt, salt) != salt {
+            layout.frames.clear();
+            layout.frame_count = 0;
+        }
+        let mut changes = Vec::new();
+        let mut replaced = Vec::new();
+        self.wal.visit(layout.frame_count, frame_count, |frame| {
+            let checksum = crc32fast::hash(frame.content);
+            let old_frame = layout.frames.insert(frame.page, frame.index);
+            if let Some(old) = layout.checksums.of_pages.get(frame.page) {
+                replaced.push((frame.page, old_frame, [*old, checksum]));
+            }
+            layout.checksums.set(frame.page, checksum);
+            frame.database_pages.inspect(|pages| layout.checksums.resize(*pages));
+            changes.push((frame.page, checksum));
+            true
+        })?;
+        layout.frame_count = frame_count;
+        let mut content = vec![0; self.wal.page_bytes];
+        for (page, old_frame, versions) in replaced {
+            let Some(frame) = old_frame else {
+                self.check_old(page, versions, &mut content)?;
+                continue;
+            };
+            self.wal.read_page(frame, &mut content)?;
+            if crc32fast::hash(&content) != versions[0] {
+                return Err(Damage::at(page));
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Checks a page in the file itself. A checkpoint may be replacing its old version by the new one.
+    fn check_old(&self, page: usize, versions: [u32; 2], content: &mut [u8]) -> io::Result<()> {
+        for pause_millis in [1, 10, 100, 1000] {
+            self.read_database(page, content)?;
+            if versions.contains(&crc32fast::hash(content)) {
+                return Ok(());
+            }
+            thread::sleep(Duration::from_millis(pause_millis));
+        }
+        Err(Damage::at(page))
+    }
+
+    /// Passes all pages of `layout` to `take`, in blocks. A read transaction must keep them in place meanwhile.
+    pub(crate) fn read_all(
+        &self,
+        layout: &Layout,
+        mut take: impl FnMut(&mut [u8]) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut block = Vec::new();
+        for first in (0..layout.pages()).step_by(layout.block_pages()) {
+            self.read_block(layout, first, &mut block)?;
+            take(&mut block)?;
+        }
+        Ok(())
+    }
+
+    /// Checks the block that begins with the page `first`. Returns the first page of the next one, if any.
+    pub(crate) fn check_block(
+        &self,
+        first: usize,
+        block: &mut Vec<u8>,
+    ) -> io::Result<Option<usize>> {
+        // The first read fills the cache of the system, so that no commit waits for the disk.
+        block.resize(BLOCK_BYTES, 0);
+        self.read_database(first, block)?;
+        let layout = &lock(&self.latest).layout;
+        self.read_block(layout, first, block)?;
+        Ok(Some(first + layout.block_pages()).filter(|next| *next < layout.pages()))
+    }
+
+    pub(crate) fn check_all(&self) -> io::Result<()> {
+        let mut block = Vec::new();
+        let mut next = Some(0);
+        while let Some(first) = next {
+            next = self.check_block(first, &mut block)?;
+        }
+        Ok(())
+    }
+
+    fn read_block(&self, layout: &Layout, first: usize, block: &mut Vec<u8>) -> io::Result<()> {
+        let checksums = layout.checksums.of_pages.get(first..).unwrap_or_default();
+        block.resize(checksums.len().min(layout.block_pages()) * self.wal.page_bytes, 0);
+        self.read_database(first, block)?;
+        for ((page, content), checksum) in
+            (first..).zip(block.chunks_exact_mut(self.wal.page_bytes)).zip(checksums)
+        {
+            if let Some(frame) = layout.frames.get(&page) {
+                self.wal.read_page(*frame, content)?;
+                if crc32fast::hash(content) == *checksum {
+                    continue;
+                }
+                // The WAL has started again, so a checkpoint has moved the page.
+                self.read_database(page, content)?;
+            }
+            if crc32fast::hash(content) != *checksum {
+                return Err(Damage::at(page));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads whole pages from the file itself.
+    fn read_database(&self, first: usize, pages: &mut [u8]) -> io::Result<()> {
+        let page_bytes = self.wal.page_bytes;
+        let offset = first as u64 * page_bytes as u64;
+        let locked = (LOCKED_OFFSET / page_bytes).checked_sub(first).map(|page| page * page_bytes);
+        let Some(locked) = locked.filter(|at| *at < pages.len()) else {
+            return read_at(&self.database, offset, pages);
+        };
+        let (before, rest) = pages.split_at_mut(locked);
+        let (locked, after) = rest.split_at_mut(page_bytes);
+        locked.fill(0);
+        read_at(&self.database, offset, before)?;
+        read_at(&self.database, (LOCKED_OFFSET + page_bytes) as u64, after)
+    }
+}

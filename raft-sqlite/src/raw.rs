@@ -1,0 +1,57 @@
+//! Reads the files of a database beside SQLite.
+//!
+//! On Unix, a process loses all its locks on a file when it closes any descriptor of that file. The `sqlite3`
+//! shell would then take itself for the only user, and delete the WAL at its exit. So the process has only one
+//! descriptor of a database besides those of SQLite, and keeps it until the last connection is closed.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+/// Opens the file of a database. The result must outlive the caller's connections to it.
+#[cfg(unix)]
+pub(crate) fn open_shared(path: &Path) -> io::Result<Arc<File>> {
+    use std::collections::BTreeMap;
+    use std::os::unix::fs::MetadataExt;
+    use std::sync::{Mutex, Weak};
+
+    // The view of a snapshot can outlive its node, and that node can start again in the same process.
+    static OPEN: Mutex<BTreeMap<(u64, u64), Weak<File>>> = Mutex::new(BTreeMap::new());
+    let metadata = std::fs::metadata(path)?;
+    let inode = (metadata.dev(), metadata.ino());
+    let mut open = crate::lock(&OPEN);
+    open.retain(|_, file| file.strong_count() > 0);
+    if let Some(file) = open.get(&inode).and_then(Weak::upgrade) {
+        return Ok(file);
+    }
+    let file = Arc::new(File::open(path)?);
+    open.insert(inode, Arc::downgrade(&file));
+    Ok(file)
+}
+
+#[cfg(not(unix))]
+pub(crate) fn open_shared(path: &Path) -> io::Result<Arc<File>> {
+    File::open(path).map(Arc::new)
+}
+
+/// Fills `buffer` from `offset` on. Beyond the end of the file it gets zeroes, as SQLite does.
+pub(crate) fn read_at(file: &File, mut offset: u64, mut buffer: &mut [u8]) -> io::Result<()> {
+    while !buffer.is_empty() {
+        #[cfg(unix)]
+        let read = std::os::unix::fs::FileExt::read_at(file, buffer, offset);
+        #[cfg(windows)]
+        let read = std::os::windows::fs::FileExt::seek_read(file, buffer, offset);
+        match read {
+            Ok(0) => break,
+            Ok(bytes) => {
+                buffer = &mut buffer[bytes..];
+                offset += bytes as u64;
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    buffer.fill(0);
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The facts about a schema on which the rules for commands depend.
+
+use rusqlite::Connection;
+
+use crate::functions::DateFunctions;
+use crate::guard::prepare_own;
+use crate::tokens::{Token, calls, tokens};
+use crate::{SqlError, quoted, shadows};
+
+#[derive(Debug, Default)]
+pub(crate) struct Schema {
+    pub(crate) has_virtual_tables: bool,
+    pub(crate) shadow_tables: Vec<String>,
+    /// The date functions in indexes and in generated columns, whose results must never change.
+    pub(crate) stored_dates: DateFunctions,
+    /// The tables with such an index or column.
+    pub(crate) dated_tables: Vec<String>,
+    /// A table with a foreign key that SQLite checks only at a commit.
+    pub(crate) deferred: Option<String>,
+}
+
+impl Schema {
+    pub(crate) fn read(connection: &Connection) -> Result<Schema, SqlError> {
+        let select =
+            "SELECT type, tbl_name, sql FROM sqlite_schema WHERE sql NOT NULL ORDER BY name";
+        let mut select = prepare_own(connection, select)?;
+        let mut rows = select.raw_query();
+        let mut schema = Schema::default();
+        while let Some(row) = rows.next()? {
+            let text = |at| {
+                Ok::<_, SqlError>(String::from_utf8_lossy(
+                    row.get_ref(at)?.as_bytes().unwrap_or_default(),
+                ))
+            };
+            schema.add(&text(0)?, &text(1)?, &text(2)?);
+        }
+        Ok(schema)
+    }
+
+    fn add(&mut self, kind: &str, table: &str, sql: &str) {
+        let tokens = Vec::from_iter(tokens(sql));
+        let stored = match kind {
+            "index" => DateFunctions::called_in(&tokens),
+            "table" if tokens.get(1).is_some_and(|it| it.is_keyword("VIRTUAL")) => {
+                self.has_virtual_tables = true;
+                self.shadow_tables.extend(shadows::created_by(&tokens));
+                return;
+            }
+            "table" => {
+                if has_deferred_key(&tokens) {
+                    self.deferred.get_or_insert_with(|| table.to_owned());
+                }
+                let generated = calls(&tokens).filter(|(before, _)| before.is_keyword("AS"));
+                generated
+                    .map(|(_, it)| DateFunctions::called_in(it))
+                    .fold(DateFunctions::NONE, DateFunctions::with)
+            }
+            _ => return,
+        };
+        if stored != DateFunctions::NONE {
+            self.stored_dates = self.stored_dates.with(stored);
+            self.dated_tables.push(table.to_owned());
+        }
+    }
+}
+
+fn has_deferred_key(tokens: &[Token<'_>]) -> bool {
+    let Some(first) = tokens.iter().position(|it| it.is_keyword("REFERENCES")) else {
+        return false;
+    };
+    tokens[first..].windows(4).any(|words| {
+        let rest = words[1..].iter().zip(["DEFERRABLE", "INITIALLY", "DEFERRED"]);
+        !words[0].is_keyword("NOT")
+            && rest.into_iter().all(|(word, wanted)| word.is_keyword(wanted))
+    })
+}
+
+/// Returns the first damage that SQLite finds in the tables and their indexes. A virtual table counts by its shadow
+/// tables, because its own check also reports an index that leaves out rows on purpose.
+pub(crate) fn check_tables(connection: &Connection) -> Result<Option<String>, SqlError> {
+    let tables =
+        "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type IN ('table', 'shadow')";
+    let tables: Vec<String> = prepare_own(connection, tables)?
+        .query_map([], |row| row.get(0))?
+        .collect::<Result<_, _>>()?;
+    // A constraint may use the log's time, so it need not hold any more.
+    connection.execute_batch("PRAGMA ignore_check_constraints = ON")?;
+    let check = |table: &String| {
+        let sql = format!("PRAGMA main.integrity_check({})", quoted(table));
+        match connection.query_row(&sql, [], |row| row.get::<_, String>(0)).map_err(SqlError::from)
+        {
+            Ok(found) => (found != "ok").then(|| Ok(found.replace('\n', " "))),
+            // A generated column may fail for an intact row, and an index may have an unknown function.
+            Err(error) => error.is_local().then_some(Err(error)),
+        }
+    };
+    let found = tables.iter().find_map(check).transpose();
+    connection.execute_batch("PRAGMA ignore_check_constraints = OFF")?;
+    found
+}

@@ -1,0 +1,401 @@
+//! The database of one machine. On a host, it closes its files while it is idle, and opens them again when it is used.
+
+use std::io::{self, Read};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, TryLockError};
+use std::time::{Duration, Instant};
+
+use raft_rsm::ReadScope;
+use rusqlite::Connection;
+use rusqlite::config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE;
+
+use crate::bookmark::{self, CommitId};
+use crate::checkpoints::Checkpoints;
+use crate::checksums::CHECKSUMS;
+use crate::error::{to_io, wait_for_descriptors, wait_for_descriptors_while, wait_while};
+use crate::folder::Folder;
+use crate::image::{self, Head, statements};
+use crate::pages::Damage;
+use crate::views::{NoView, OpenFile, View};
+use crate::writer::{Change, Writer};
+use crate::{AddFunctions, SqlError, lock, upkeep};
+
+/// An idle database keeps a WAL with up to this many pages, so that it can close without a sync.
+const KEPT_WAL_PAGES: u32 = 64;
+
+/// How much of its process a database may use.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(crate) enum Share {
+    /// It is the database of a node, and stays open.
+    Whole,
+    /// It is one of many on a host.
+    Part,
+}
+
+impl Share {
+    /// A database up to this size is checked as a whole when it is opened, in bytes.
+    fn checked_bytes_max(self) -> u64 {
+        match self {
+            Share::Whole => 256 * 1024 * 1024,
+            Share::Part => 1024 * 1024,
+        }
+    }
+
+    fn idle_views_max(self) -> usize {
+        match self {
+            Share::Whole => usize::MAX,
+            Share::Part => 1,
+        }
+    }
+}
+
+pub(crate) struct Store {
+    /// `None` for a database in memory.
+    folder: Option<Folder>,
+    add_functions: AddFunctions,
+    pub(crate) share: Share,
+    /// It is locked during each command, and before `file`.
+    state: Mutex<State>,
+    /// The file that queries read. During a restore, this is still the old one.
+    file: Mutex<Option<Arc<OpenFile>>>,
+    used_at: Mutex<Instant>,
+    searched_at: Mutex<Option<Instant>>,
+    /// The damage that was found, with advice. Each later use of the database fails.
+    damage: OnceLock<String>,
+    /// Whether the first migration waits for the date.
+    pub(crate) lacks_schema: AtomicBool,
+    pub(crate) wants_commit: AtomicBool,
+}
+
+enum State {
+    /// The writer has a database in memory, or a restored file that is not saved yet.
+    Detached(Box<Writer>),
+    Open(Box<Open>),
+    /// The files are closed at this commit.
+    Idle(CommitId, Vec<Change>),
+    Ended,
+}
+
+/// The fields are dropped in this order. The last connection removes the WAL, and the file must outlive it.
+struct Open {
+    checkpoints: Checkpoints,
+    writer: Writer,
+    file: Arc<OpenFile>,
+}
+
+impl Store {
+    pub(crate) fn in_memory(writer: Writer, add_functions: AddFunctions) -> Arc<Store> {
+        Store::new(None, add_functions, Share::Whole, State::Detached(Box::new(writer)))
+    }
+
+    /// Opens or creates the database in `folder`.
+    pub(crate) fn open(folder: Folder, share: Share) -> io::Result<Arc<Store>> {
+        let store = Store::new(Some(folder.clone()), folder.add_functions, share, State::Ended);
+        let mut state = lock(&store.state);
+        wait_for_descriptors(|| folder.recover())?;
+        *state = State::Open(store.open_files(&folder)?);
+        drop(state);
+        Ok(store)
+    }
+
+    fn new(
+        folder: Option<Folder>,
+        add_functions: AddFunctions,
+        share: Share,
+        state: State,
+    ) -> Arc<Store> {
+        Arc::new(Store {
+            folder,
+            add_functions,
+            share,
+            state: Mutex::new(state),
+            file: Mutex::default(),
+            used_at: Mutex::new(Instant::now()),
+            searched_at: Mutex::default(),
+            damage: OnceLock::new(),
+            lacks_schema: false.into(),
+            wants_commit: false.into(),
+        })
+    }
+
+    pub(crate) fn folder(&self) -> Option<&Folder> {
+        self.folder.as_ref()
+    }
+
+    fn open_files(self: &Arc<Store>, folder: &Folder) -> io::Result<Box<Open>> {
+        let (mut writer, pages) = wait_for_descriptors(|| {
+            upkeep::make_room(self.share);
+            folder.open()
+        })?;
+        let file = OpenFile::new(folder.clone(), pages, self.share.idle_views_max());
+        let checkpoints =
+            Checkpoints::start(&mut writer.connection, folder.clone(), Arc::clone(&file));
+        let open = Box::new(Open { checkpoints, writer, file });
+        let is_short = open.file.pages.bytes() <= self.share.checked_bytes_max();
+        let is_checked = open.file.pages.are_new || is_short;
+        if is_short && !open.file.pages.are_new {
+            open.file.pages.check_all().map_err(|error| with_way_out(error, folder))?;
+        }
+        *lock(&self.file) = Some(Arc::clone(&open.file));
+        self.mark_used();
+        upkeep::watch(self, &open.file, is_checked);
+        Ok(open)
+    }
+
+    /// Opens the files again if they are closed, and repeats the uncommitted changes.
+    fn wake(self: &Arc<Store>, state: &mut State) -> io::Result<()> {
+        self.check_intact()?;
+        let (Some(folder), State::Idle(commit, changes)) = (&self.folder, &mut *state) else {
+            return Ok(());
+        };
+        let replaced = || {
+            io::Error::other(
+                "state.db was removed or replaced while the node ran; restart the node",
+            )
+        };
+        if !folder.has_database() {
+            return Err(replaced());
+        }
+        // A new WAL needs a little room.
+        let is_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
+        let mut open =
+            wait_while(is_full, || self.open_files(folder)).map_err(|error| self.failure(error))?;
+        let is_same = open.file.pages.position().0 == *commit;
+        let redone = match is_same {
+            true => open.writer.redo(std::mem::take(changes)).map_err(SqlError::into_io),
+            false => Err(replaced()),
+        };
+        *state = State::Open(open);
+        redone.inspect_err(|_| self.close(state))
+    }
+
+    /// Runs `work`. Its error means that the database has failed.
+    pub(crate) fn with_writer<T>(
+        self: &Arc<Store>,
+        work: impl FnOnce(&mut Writer) -> Result<T, SqlError>,
+    ) -> io::Result<T> {
+        let mut state = lock(&self.state);
+        self.wake(&mut state)?;
+        let writer = match &mut *state {
+            State::Detached(writer) => writer,
+            State::Open(open) => &mut open.writer,
+            State::Idle(..) | State::Ended => return Err(closed()),
+        };
+        let result = work(writer);
+        self.wants_commit.store(writer.wants_commit(), Ordering::Relaxed);
+        self.mark_used();
+        result.map_err(|error| self.failure(error.into_io()))
+    }
+
+    /// Commits, and adds `frame` to the bookmark. A save replaces the bookmark, and syncs.
+    pub(crate) fn commit(self: &Arc<Store>, frame: &[u8], is_save: bool) -> io::Result<()> {
+        let mut state = lock(&self.state);
+        self.wake(&mut state)?;
+        self.mark_used();
+        self.wants_commit.store(false, Ordering::Relaxed);
+        // A database in memory has no checksums, and may run in a simulation.
+        let first_row = is_save.then(|| self.folder.as_ref().map_or(1, |_| bookmark::random_row()));
+        // After the commit itself, no error may have the kind of a full disk.
+        let after_commit = |error| io::Error::other(self.failure(error));
+        match &mut *state {
+            State::Open(open) => {
+                let Open { checkpoints, writer, file } = &mut **open;
+                let commit =
+                    || writer.commit(frame, first_row).map(|id| (id, file.wal_length.pages()));
+                let committed = file.pages.committed(commit).map_err(after_commit)?;
+                committed.map_err(|error| self.failure(error.into_io()))?;
+                if is_save {
+                    file.pages.wal.file.sync_data().map_err(after_commit)?;
+                    file.pages.saved();
+                }
+                checkpoints.committed(&writer.connection).map_err(after_commit)
+            }
+            State::Detached(writer) => {
+                writer.commit(frame, first_row).map_err(SqlError::into_io)?;
+                let Some(folder) = &self.folder else { return Ok(()) };
+                self.close(&mut state);
+                let saved =
+                    folder.save_restore().and_then(|()| wait_for_descriptors(|| folder.recover()));
+                *state = State::Open(
+                    saved.and_then(|()| self.open_files(folder)).map_err(io::Error::other)?,
+                );
+                Ok(())
+            }
+            State::Idle(..) | State::Ended => Err(closed()),
+        }
+    }
+
+    /// Replaces the state by that of an image. Queries see the old state until the next commit.
+    pub(crate) fn restore(self: &Arc<Store>, image: &mut dyn Read) -> io::Result<()> {
+        let head = Head::read(image)?;
+        let connection = match (&self.folder, &head) {
+            (Some(folder), Head::Pages(size)) => folder.begin_restore(Some((*size, image)))?,
+            (Some(folder), Head::Statements) => folder.begin_restore(None)?,
+            (None, Head::Pages(size)) => image::read_into_memory(*size, image)?,
+            (None, Head::Statements) => Connection::open_in_memory().map_err(to_io)?,
+        };
+        let writer = Writer::new(connection, self.add_functions).map_err(SqlError::into_io)?;
+        if let Head::Statements = head {
+            statements::read(&writer.connection, image)?;
+        }
+        let version = writer.set_up().and_then(|()| writer.version()).map_err(SqlError::into_io)?;
+        let mut state = lock(&self.state);
+        self.wake(&mut state)?;
+        *state = State::Detached(Box::new(writer));
+        self.lacks_schema.store(version == 0, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Begins the read transaction of a snapshot, which sees the latest commit.
+    pub(crate) fn view(self: &Arc<Store>) -> io::Result<View> {
+        self.begin_view(|| true, OpenFile::view)
+    }
+
+    /// Begins that of a query.
+    pub(crate) fn view_for_query(self: &Arc<Store>, scope: Option<&ReadScope>) -> io::Result<View> {
+        let is_wanted = || !scope.is_some_and(ReadScope::is_abandoned);
+        self.begin_view(is_wanted, |file| {
+            file.wal_length.wait_if_long();
+            scope.map_or_else(|| file.view(), |scope| scope.pin(|| file.view()))
+        })
+    }
+
+    fn begin_view(
+        self: &Arc<Store>,
+        is_wanted: impl Fn() -> bool,
+        begin: impl Fn(&Arc<OpenFile>) -> Result<View, NoView>,
+    ) -> io::Result<View> {
+        self.check_intact()?;
+        self.mark_used();
+        let attempt = || loop {
+            match begin(&self.open_file()?) {
+                Ok(view) => return Ok(view),
+                // A restore has replaced the file.
+                Err(NoView::Closed) => {}
+                Err(NoView::Failed(error)) => return Err(error.into_io()),
+            }
+        };
+        wait_for_descriptors_while(is_wanted, attempt).map_err(|error| self.failure(error))
+    }
+
+    /// Returns the file for queries, and opens it if necessary.
+    pub(crate) fn open_file(self: &Arc<Store>) -> io::Result<Arc<OpenFile>> {
+        if let Some(file) = lock(&self.file).clone() {
+            return Ok(file);
+        }
+        let mut state = lock(&self.state);
+        self.wake(&mut state)?;
+        lock(&self.file).clone().ok_or_else(closed)
+    }
+
+    /// Returns the error with which the node stops. If SQLite reports damage, the checksums decide whether the node
+    /// may give up this database. Otherwise all copies may have the same fault, and this one may be the best.
+    pub(crate) fn failure(&self, error: io::Error) -> io::Error {
+        if error.kind() != io::ErrorKind::InvalidData || self.damage.get().is_some() {
+            return error;
+        }
+        if Damage::is_cause_of(&error) {
+            return self.damaged(&error);
+        }
+        let file = lock(&self.file).clone();
+        match file.map(|file| file.pages.check_all()) {
+            Some(Err(found)) if Damage::is_cause_of(&found) => self.damaged(&found),
+            Some(Err(failure)) => failure,
+            Some(Ok(())) => io::Error::other(format!(
+                "{error}; all pages match their checksums, so the files are kept"
+            )),
+            None => io::Error::other(error),
+        }
+    }
+
+    fn damaged(&self, error: &io::Error) -> io::Error {
+        let mark = || {
+            self.folder
+                .as_ref()
+                .map_or_else(|| error.to_string(), |it| it.mark_damaged(&error.to_string()))
+        };
+        io::Error::new(io::ErrorKind::InvalidData, self.damage.get_or_init(mark).clone())
+    }
+
+    /// Looks for damage after SQLite has reported some to a query. A wrong full-text index can cause such a report at
+    /// each query, so the search is not repeated for a minute.
+    pub(crate) fn suspect_damage(&self) {
+        let mut searched_at = lock(&self.searched_at);
+        if searched_at.is_none_or(|at| at.elapsed() >= Duration::from_secs(60)) {
+            self.failure(io::ErrorKind::InvalidData.into());
+            *searched_at = Some(Instant::now());
+        }
+    }
+
+    /// Returns whether queries read this file, and no later one.
+    pub(crate) fn uses(&self, file: &Arc<OpenFile>) -> bool {
+        lock(&self.file).as_ref().is_some_and(|own| Arc::ptr_eq(own, file))
+    }
+
+    /// Fails if damage was found.
+    pub(crate) fn check_intact(&self) -> io::Result<()> {
+        self.damage.get().map_or(Ok(()), |problem| {
+            Err(io::Error::new(io::ErrorKind::InvalidData, problem.clone()))
+        })
+    }
+
+    fn mark_used(&self) {
+        if self.share == Share::Part {
+            *lock(&self.used_at) = Instant::now();
+        }
+    }
+
+    pub(crate) fn unused_for(&self) -> Duration {
+        lock(&self.used_at).elapsed()
+    }
+
+    /// Closes the files unless they are in use. `drops_changes` allows this within a transaction, whose changes are
+    /// then made again at the next use. Returns whether the files were closed.
+    pub(crate) fn rest(&self, drops_changes: bool) -> bool {
+        let mut state = match self.state.try_lock() {
+            Ok(state) => state,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            Err(TryLockError::WouldBlock) => return false,
+        };
+        let State::Open(open) = &*state else { return false };
+        let mut file = lock(&self.file);
+        // `file`, `open` and its checkpoints have one reference each.
+        if Arc::strong_count(&open.file) > 3 || (open.writer.has_changes() && !drops_changes) {
+            return false;
+        }
+        *file = None;
+        drop(file);
+        let State::Open(open) = std::mem::replace(&mut *state, State::Ended) else { return false };
+        let Open { checkpoints, writer, file } = *open;
+        let (commit, wal_pages) = file.pages.position();
+        let _ = writer
+            .connection
+            .set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, wal_pages <= KEPT_WAL_PAGES);
+        file.close();
+        drop(checkpoints);
+        *state = State::Idle(commit, writer.close());
+        true
+    }
+
+    /// Closes the database for good. Only views that have begun can still read it.
+    pub(crate) fn end(&self) {
+        self.close(&mut lock(&self.state));
+    }
+
+    fn close(&self, state: &mut State) {
+        let file = lock(&self.file).take();
+        file.iter().for_each(|file| file.close());
+        *state = State::Ended;
+    }
+}
+
+/// Logs how to keep a damaged database, because the node may have no other copy.
+fn with_way_out(error: io::Error, folder: &Folder) -> io::Error {
+    let checksums = folder.path.join(CHECKSUMS);
+    tracing::warn!(%error, "if no other copy exists, delete {} to use the database as it is", checksums.display());
+    error
+}
+
+fn closed() -> io::Error {
+    io::Error::other("the database is closed")
+}

@@ -1,0 +1,98 @@
+//! Splits SQL that SQLite has accepted into its words, so that a search ignores comments and texts.
+
+/// A part of a statement.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Token<'s> {
+    /// A keyword, a name without quotes, or a number.
+    Word(&'s str),
+    /// The content of a text or of a quoted name. A doubled quote begins another token.
+    Quoted(&'s str),
+    Mark(char),
+}
+
+impl Token<'_> {
+    pub(crate) fn is_keyword(self, keyword: &str) -> bool {
+        matches!(self, Token::Word(word) if word.eq_ignore_ascii_case(keyword))
+    }
+
+    /// Returns whether this is the name or the text `name`.
+    pub(crate) fn is_named(self, name: &str) -> bool {
+        matches!(self, Token::Word(own) | Token::Quoted(own) if own.eq_ignore_ascii_case(name))
+    }
+}
+
+pub(crate) fn tokens(mut sql: &str) -> impl Iterator<Item = Token<'_>> {
+    std::iter::from_fn(move || {
+        sql = skip_blanks(sql);
+        let first = sql.chars().next()?;
+        let after = &sql[first.len_utf8()..];
+        let (token, rest) = match first {
+            '\'' | '"' | '`' | '[' => {
+                let (content, rest) = after.split_once(if first == '[' { ']' } else { first })?;
+                (Token::Quoted(content), rest)
+            }
+            _ if is_in_word(first) => {
+                let (word, rest) =
+                    sql.split_at(sql.find(|it| !is_in_word(it)).unwrap_or(sql.len()));
+                (Token::Word(word), rest)
+            }
+            _ => (Token::Mark(first), after),
+        };
+        sql = rest;
+        Some(token)
+    })
+}
+
+fn is_in_word(character: char) -> bool {
+    character.is_ascii_alphanumeric() || ['_', '$'].contains(&character) || !character.is_ascii()
+}
+
+/// Skips white space, comments and empty statements.
+fn skip_blanks(mut sql: &str) -> &str {
+    loop {
+        sql = sql.trim_start_matches(|it: char| {
+            it.is_ascii_whitespace() || [';', '\u{feff}'].contains(&it)
+        });
+        let end = match sql.get(..2) {
+            Some("--") => "\n",
+            Some("/*") => "*/",
+            _ => return sql,
+        };
+        sql = sql[2..].split_once(end).map_or("", |(_, rest)| rest);
+    }
+}
+
+/// Returns the tokens up to the parenthesis that closes the one before `tokens`.
+pub(crate) fn enclosed<'t, 's>(tokens: &'t [Token<'s>]) -> &'t [Token<'s>] {
+    let mut depth = 1;
+    let is_end = |token: &Token<'_>| {
+        depth += i32::from(*token == Token::Mark('(')) - i32::from(*token == Token::Mark(')'));
+        depth == 0
+    };
+    &tokens[..tokens.iter().position(is_end).unwrap_or(tokens.len())]
+}
+
+/// Returns each token that a parenthesis follows, with the tokens within that parenthesis.
+pub(crate) fn calls<'t, 's>(
+    tokens: &'t [Token<'s>],
+) -> impl Iterator<Item = (Token<'s>, &'t [Token<'s>])> {
+    let opened = tokens.windows(2).enumerate().filter(|(_, pair)| pair[1] == Token::Mark('('));
+    opened.map(|(at, pair)| (pair[0], enclosed(&tokens[at + 2..])))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Token::{Mark, Quoted, Word};
+    use super::*;
+
+    #[test]
+    fn comments_and_texts_hide_their_words() {
+        let all = Vec::from_iter(tokens("; /* a */ f(-- b\n 'c d', g([e]))/*/ h"));
+        let inner = [Quoted("c d"), Mark(','), Word("g"), Mark('('), Quoted("e"), Mark(')')];
+        assert_eq!(all.len(), 9);
+        assert_eq!(
+            Vec::from_iter(calls(&all)),
+            [(Word("f"), &inner[..]), (Word("g"), &[Quoted("e")])]
+        );
+    }
+}

@@ -1,0 +1,153 @@
+//! A changed byte is harmless, repaired or named. Nothing else makes a node give up its database.
+
+use std::io::ErrorKind;
+use std::path::Path;
+use std::{fs, io};
+
+use raft_rsm::{Begin, Database, StateMachine};
+use raft_sim::Random;
+use tempfile::TempDir;
+use test_support::short_or_long;
+
+use crate::cluster::{Nodes, stop, wait_for_stub};
+use crate::{Machine, apply, query};
+
+const DUMP: &str = "SELECT * FROM notes";
+
+fn filled() -> (Machine, TempDir) {
+    let (mut machine, dir) = (Machine::default(), tempfile::tempdir().unwrap());
+    machine.open(Some(dir.path())).unwrap();
+    machine.save(b"saved").unwrap();
+    for number in 0..40 {
+        apply(
+            &mut machine,
+            &format!("INSERT INTO notes (text) VALUES (printf('note %0300d', {number}))"),
+        )
+        .unwrap();
+        machine.commit(b"frame").unwrap();
+    }
+    (machine, dir)
+}
+
+/// Returns the files as a killed process leaves them.
+fn copy_of(dir: &Path) -> TempDir {
+    let copy = tempfile::tempdir().unwrap();
+    for name in fs::read_dir(dir).unwrap().map(|it| it.unwrap().file_name()) {
+        fs::copy(dir.join(&name), copy.path().join(name)).unwrap();
+    }
+    copy
+}
+
+fn change_byte(path: &Path, choose: impl FnOnce(&[u8]) -> usize) {
+    let mut bytes = fs::read(path).unwrap();
+    let at = choose(&bytes);
+    bytes[at] ^= 0x10;
+    fs::write(path, bytes).unwrap();
+}
+
+fn open(dir: &TempDir) -> io::Result<(Machine, Vec<u8>)> {
+    let mut machine = Machine::default();
+    machine.open(Some(dir.path())).map(|bookmark| (machine, bookmark))
+}
+
+#[test]
+fn each_changed_byte_of_a_closed_database_is_found() {
+    let (machine, dir) = filled();
+    drop(machine);
+    let length = fs::read(dir.path().join("state.db")).unwrap().len();
+    let mut random = Random::new(1);
+    // The header and the schema have the most ways to mislead SQLite.
+    for at in (0..110)
+        .chain(3800..4096)
+        .step_by(short_or_long(7, 1))
+        .chain((0..30).map(|_| random.index(length)))
+    {
+        let copy = copy_of(dir.path());
+        change_byte(&copy.path().join("state.db"), |_| at);
+        let kind = open(&copy).map(drop).map_err(|error| (error.kind(), error.to_string()));
+        assert!(matches!(kind, Err((ErrorKind::InvalidData, _))), "byte {at}: {kind:?}");
+    }
+}
+
+#[test]
+fn database_whose_schema_looks_empty_is_not_taken_for_a_new_one() {
+    let (machine, dir) = filled();
+    drop(machine);
+    let mut bytes = fs::read(dir.path().join("state.db")).unwrap();
+    // This byte has the number of rows in the schema.
+    bytes[104] = 0;
+    fs::write(dir.path().join("state.db"), &bytes).unwrap();
+    assert_eq!(open(&dir).unwrap_err().kind(), ErrorKind::InvalidData);
+    assert!(fs::read(dir.path().join("state.db")).unwrap() == bytes);
+}
+
+#[test]
+fn intact_database_opens_whatever_its_checksums_have_lost() {
+    let (mut machine, dir) = filled();
+    let (expected, earlier) = (query(&machine, DUMP), copy_of(dir.path()));
+    apply(&mut machine, "DELETE FROM notes").unwrap();
+    machine.commit(b"frame").unwrap();
+    let later = fs::read(dir.path().join("checksums")).unwrap();
+    let flipped = |at: usize| [&later[..at], &[!later[at]], &later[at + 1..]].concat();
+    for checksums in [
+        later.clone(),
+        later[..later.len() / 2].to_vec(),
+        Vec::new(),
+        flipped(20),
+        flipped(later.len() / 2),
+    ] {
+        let copy = copy_of(earlier.path());
+        fs::write(copy.path().join("checksums"), checksums).unwrap();
+        assert_eq!(query(&open(&copy).unwrap().0, DUMP), expected);
+    }
+}
+
+#[test]
+fn changed_byte_enters_no_snapshot_and_no_later_page() {
+    let damaged = || {
+        let (mut machine, dir) = filled();
+        apply(&mut machine, "CREATE TABLE words AS SELECT 'lonely'").unwrap();
+        machine.commit(b"frame").unwrap();
+        machine.open(Some(dir.path())).unwrap();
+        change_byte(&dir.path().join("state.db"), |bytes| {
+            bytes.windows(6).rposition(|it| it == b"lonely").unwrap()
+        });
+        (machine, dir)
+    };
+    let (machine, dir) = damaged();
+    assert!(
+        machine.snapshot().write_to(&mut io::sink()).unwrap_err().to_string().contains("checksum")
+    );
+    drop(machine);
+    assert_eq!(open(&dir).unwrap_err().kind(), ErrorKind::InvalidData);
+
+    let (mut machine, dir) = damaged();
+    apply(&mut machine, "INSERT INTO words VALUES ('second')").unwrap();
+    assert!(machine.commit(b"frame").unwrap_err().to_string().contains("checksum"));
+    drop(machine);
+    assert_eq!(open(&dir).unwrap_err().kind(), ErrorKind::InvalidData);
+}
+
+#[test]
+fn nodes_repair_changed_bytes_one_at_a_time() {
+    let nodes = Nodes::new(3);
+    let mut running = Vec::from([1, 2, 3].map(|id| nodes.start(id, Begin::Anew)));
+    nodes.add(1..=100);
+    running.iter().for_each(wait_for_stub);
+    nodes.wait_for_file(1, "SELECT count(*) FROM notes", "100");
+    let expected = nodes.read(1, DUMP).unwrap();
+    let mut random = Random::new(2);
+    for _ in 0..short_or_long(3, 200) {
+        let raft = running.swap_remove(random.index(3));
+        let id = raft.status().id.0;
+        stop([raft]);
+        change_byte(&nodes.path(&format!("{id}/state/state.db")), |bytes| {
+            random.index(bytes.len())
+        });
+        let raft = nodes.start(id, Begin::Again);
+        let answer = || raft_rsm::block_on(raft.query(DUMP.to_owned())).ok();
+        assert_eq!(test_support::eventually("an answer", answer).unwrap(), expected);
+        running.push(raft);
+    }
+    running.into_iter().for_each(|raft| stop([raft]));
+}

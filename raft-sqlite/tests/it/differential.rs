@@ -1,0 +1,231 @@
+//! Runs generated programs on three machines and on plain SQLite, and compares the results.
+//!
+//! One machine runs on. One commits and restarts at random, and one is replaced by its own snapshots. Queries and
+//! digests come in between. `SQL_SEEDS=0..50000` sets the programs.
+
+mod generator;
+mod plain;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+use raft_rsm::testing::while_in_force;
+use raft_rsm::{Context, Database, LogIndex, StateMachine, Term};
+use raft_sim::Random;
+use raft_sqlite::rusqlite::Connection;
+use raft_sqlite::{SqlError, SqlMachine, Sqlite};
+use tempfile::TempDir;
+use test_support::short_or_long;
+
+use self::generator::Generator;
+use self::plain::Plain;
+use crate::rows;
+
+const COMMANDS: u64 = 40;
+
+/// A machine whose commands and queries are lists of [`Step`]s.
+struct Programs;
+
+/// A statement, and what its command does with it.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+enum Step {
+    /// The command fails if the statement does.
+    Run(String),
+    /// The command notes an error, and goes on.
+    Try(String),
+    /// The command only notes whether the statement can be prepared, and the number of its columns.
+    Prepare(String),
+    /// The command fails with all that it has noted.
+    Refuse,
+}
+
+fn run(connection: &Connection, steps: &[Step]) -> Result<Vec<String>, SqlError> {
+    let mut notes = Vec::new();
+    for step in steps {
+        notes.push(match step {
+            Step::Run(sql) => rows(connection, sql)?,
+            Step::Try(sql) => rows(connection, sql).unwrap_or_else(|error| error.message),
+            Step::Prepare(sql) => match connection.prepare_cached(sql) {
+                Ok(statement) => statement.column_count().to_string(),
+                Err(error) => SqlError::from(error).message,
+            },
+            Step::Refuse => return Err(SqlError::new(notes.join("\n"))),
+        });
+    }
+    Ok(notes)
+}
+
+impl SqlMachine for Programs {
+    type Command = Vec<Step>;
+    type Response = Vec<String>;
+    type Query = Vec<Step>;
+    type Answer = Vec<String>;
+
+    const MIGRATIONS: &[&str] = &generator::MIGRATIONS;
+
+    fn apply(db: &Connection, _: &Context, steps: Vec<Step>) -> Result<Vec<String>, SqlError> {
+        run(db, &steps)
+    }
+
+    fn query(db: &Connection, steps: Vec<Step>) -> Result<Vec<String>, SqlError> {
+        run(db, &steps)
+    }
+
+    fn digest_sql(_: &Context) -> Option<String> {
+        Some("SELECT count(*), (SELECT count(*) FROM search ('red')) FROM fixed".to_owned())
+    }
+}
+
+#[derive(Copy, Clone, Debug, PartialEq)]
+enum Life {
+    RunsOn,
+    Restarts,
+    IsRestored,
+}
+
+struct Replica {
+    life: Life,
+    machine: Sqlite<Programs>,
+    dir: TempDir,
+}
+
+impl Replica {
+    fn new(life: Life, is_on_disk: bool) -> Replica {
+        // In memory, the syncs of all these databases take no time.
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let mut machine = Sqlite::default();
+        machine.open(is_on_disk.then(|| dir.path())).unwrap();
+        Replica { life, machine, dir }
+    }
+
+    /// Does what a node may do between two entries.
+    fn pause(&mut self, random: &mut Random, query: &[Step], context: &Context) {
+        if self.life == Life::RunsOn {
+            return;
+        }
+        if random.chance(0.3) {
+            let _ = self.machine.query(query.to_vec());
+        }
+        if random.chance(0.1) {
+            self.machine.digest(context);
+        }
+        if random.chance(0.6) {
+            return;
+        }
+        self.machine.commit(b"frame").unwrap();
+        if let Some(reader) = self.machine.reader().filter(|_| random.chance(0.3)) {
+            let _ = reader(query.to_vec(), Duration::ZERO);
+        }
+        match self.life {
+            Life::Restarts if random.chance(0.4) => {
+                drop(self.machine.open(Some(self.dir.path())).unwrap())
+            }
+            Life::IsRestored if random.chance(0.2) => {
+                let mut image = Vec::new();
+                self.machine.snapshot().write_to(&mut image).unwrap();
+                *self = Replica::new(Life::IsRestored, random.chance(0.5));
+                self.machine.restore(&mut &image[..]).unwrap();
+                self.machine.save(b"restored").unwrap();
+            }
+            Life::RunsOn | Life::Restarts | Life::IsRestored => {}
+        }
+    }
+}
+
+/// Returns the schema, and the rows of all tables apart from those in which virtual tables keep their data.
+fn dump(query: impl Fn(&str) -> String) -> Vec<String> {
+    let own = r"name NOT LIKE '\_raft\_%' ESCAPE '\'";
+    let mut dump =
+        vec![query(&format!("SELECT name, sql FROM sqlite_schema WHERE {own} ORDER BY name"))];
+    let names = query(&format!(
+        "SELECT hex(name) FROM pragma_table_list WHERE schema = 'main' AND type IN ('table', 'virtual') \
+         AND name <> 'sqlite_schema' AND {own} ORDER BY name"
+    ));
+    for name in names.split_whitespace() {
+        let name =
+            query(&format!("SELECT printf('%w', CAST(x'{name}' AS TEXT))")).replace("\\\"", "\"");
+        dump.push(format!("{name}: {}", query(&format!("SELECT * FROM \"{name}\""))));
+    }
+    dump
+}
+
+/// The number of statements, and of the refused commands by their reason.
+#[derive(Debug, Default)]
+struct Counts {
+    commands: u64,
+    succeeded: u64,
+    refused: BTreeMap<&'static str, u64>,
+}
+
+fn check_program(seed: u64, counts: &mut Counts, history: &mut Vec<String>) {
+    let mut generator = Generator::new(Random::new(seed));
+    let mut random = Random::new(seed).fork("lives");
+    let mut replicas = [Life::RunsOn, Life::Restarts, Life::IsRestored]
+        .map(|life| Replica::new(life, life == Life::Restarts || random.chance(0.5)));
+    let mut plain = Plain::new();
+    let mut version = 1;
+    for index in 1..=COMMANDS {
+        let context =
+            Context { index: LogIndex(index), term: Term(1), time: Duration::from_secs(index) };
+        if random.chance(0.05) && version < Sqlite::<Programs>::version() {
+            version += 1;
+            history.push(format!("the migration to version {version}"));
+            replicas
+                .iter_mut()
+                .for_each(|it| while_in_force(version, || it.machine.migrate(&context)));
+            plain.migrate(version);
+        }
+        let command = generator.command();
+        history.push(format!("{command:?}"));
+        let [first, others @ ..] =
+            replicas.each_mut().map(|it| it.machine.apply(&context, command.clone()));
+        others.iter().for_each(|other| assert_eq!(*other, first));
+        counts.commands += 1;
+        counts.succeeded += u64::from(first.is_ok());
+        if let Some(reason) = plain.compare(&command, &first) {
+            *counts.refused.entry(reason).or_default() += 1;
+        }
+        let query = generator.query();
+        replicas.iter_mut().for_each(|it| it.pause(&mut random, &query, &context));
+    }
+    // SQLite forgets which tables have looked like shadow tables of a dropped one.
+    plain.query("PRAGMA writable_schema = RESET");
+    let expected = dump(|sql| plain.query(sql));
+    for Replica { life, machine, .. } in &mut replicas {
+        let query = |sql: &str| machine.query(vec![Step::Try(sql.to_owned())]).unwrap().concat();
+        let found = dump(query);
+        assert_eq!(found.len(), expected.len(), "{life:?}");
+        found
+            .iter()
+            .zip(&expected)
+            .for_each(|(found, expected)| assert_eq!(found, expected, "{life:?}"));
+        machine.commit(b"frame").unwrap();
+        machine.verify().unwrap();
+    }
+}
+
+#[test]
+fn generated_programs_show_no_difference() {
+    let seeds =
+        std::env::var("SQL_SEEDS").unwrap_or_else(|_| format!("0..{}", short_or_long(30, 3000)));
+    let (first, end) = seeds.split_once("..").unwrap();
+    let mut counts = Counts::default();
+    let mut failed = Vec::new();
+    for seed in first.parse().unwrap()..end.parse().unwrap() {
+        let mut history = Vec::new();
+        if let Err(panic) =
+            catch_unwind(AssertUnwindSafe(|| check_program(seed, &mut counts, &mut history)))
+        {
+            let stop = panic.downcast_ref::<std::io::Error>();
+            println!("seed {seed} has failed: {stop:?}");
+            if failed.is_empty() {
+                println!("{}", history.join("\n"));
+            }
+            failed.push(seed);
+        }
+    }
+    println!("{counts:#?}");
+    assert_eq!(failed, [0; 0]);
+    assert!(counts.succeeded * 3 > counts.commands, "too few commands have an effect");
+}

@@ -1,0 +1,83 @@
+//! Plain SQLite, which runs each command in a transaction of its own.
+
+use raft_sqlite::SqlError;
+use raft_sqlite::rusqlite::Connection;
+
+use super::generator::MIGRATIONS;
+use super::{Step, run};
+use crate::rows;
+
+/// A part of each message with which a machine refuses SQL that plain SQLite may accept.
+const REFUSALS: [&str; 9] = [
+    "differs between nodes",
+    "not replicated",
+    "deferred foreign key",
+    "only a migration may change it",
+    "not authorized",
+    "has rolled the command back",
+    "pick later ones at random",
+    "old rows",
+    "read the clock",
+];
+
+/// The date of a machine is not that of the system. So plain SQLite gets this text, which no other statement has.
+pub(super) const NOW: &str = "substr(datetime('now'), 1, 2)";
+
+pub(super) struct Plain(Connection);
+
+impl Plain {
+    pub(super) fn new() -> Plain {
+        let mut plain = Plain(Connection::open_in_memory().unwrap());
+        plain.0.execute_batch("CREATE TEMP TABLE reset (unused)").unwrap();
+        plain.migrate(1);
+        plain
+    }
+
+    pub(super) fn migrate(&mut self, version: u32) {
+        let sql = MIGRATIONS[version as usize - 1];
+        self.0
+            .execute_batch(&format!("PRAGMA foreign_keys = OFF; {sql}; PRAGMA foreign_keys = ON"))
+            .unwrap();
+    }
+
+    pub(super) fn query(&self, sql: &str) -> String {
+        rows(&self.0, sql).unwrap_or_else(|error| error.message)
+    }
+
+    /// Runs `command`, and checks that a machine has given the same response. Returns the reason if the machine has
+    /// refused a statement.
+    pub(super) fn compare(
+        &self,
+        command: &[Step],
+        response: &Result<Vec<String>, SqlError>,
+    ) -> Option<&'static str> {
+        let notes = response.clone().unwrap_or_else(|error| vec![error.message]);
+        let refusal_in = |note: &String| REFUSALS.into_iter().find(|words| note.contains(words));
+        let refusal = notes.iter().find_map(refusal_in);
+        if response.is_err() && refusal.is_some() {
+            return refusal;
+        }
+        // A refused statement has no effect, so the other ones must behave as if it were not there.
+        let is_kept = |at: &usize| response.is_err() || refusal_in(&notes[*at]).is_none();
+        let kept = Vec::from_iter((0..command.len()).filter(is_kept));
+        // The statements of a machine never come from its cache here, and `changes()` starts at the same value.
+        self.0.set_prepared_statement_cache_capacity(0);
+        self.0.execute_batch("BEGIN; REPLACE INTO reset (rowid) VALUES (0)").unwrap();
+        let own = run(&self.0, &Vec::from_iter(kept.iter().map(|at| command[*at].clone())));
+        if !self.0.is_autocommit() {
+            self.0.execute_batch(if own.is_ok() { "COMMIT" } else { "ROLLBACK" }).unwrap();
+        }
+        let expected =
+            response.clone().map(|notes| Vec::from_iter(kept.iter().map(|at| notes[*at].clone())));
+        match (&own, &expected) {
+            // The machine's error may hide a refusal that the command has handled.
+            (_, Err(_))
+                if own != expected && command.iter().any(|step| matches!(step, Step::Try(_))) =>
+            {
+                assert!(own.is_err(), "{own:?} in plain SQLite, but {expected:?}");
+            }
+            _ => assert_eq!(own, expected, "plain SQLite differs"),
+        }
+        refusal
+    }
+}

@@ -1,0 +1,87 @@
+//! An existing database moves into a cluster, and out again.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::storage::fs::StdFileSystem;
+use raft_rsm::storage::{Inspection, Recovery};
+use raft_rsm::{Begin, MembershipChange, NodeId, block_on};
+use raft_sqlite::rusqlite::Connection;
+use raft_sqlite::{export, import};
+use test_support::eventually;
+
+use crate::cluster::{Nodes, stop};
+use crate::{MIGRATIONS, Texts, rows};
+
+fn create(file: &Path, sql: &str) {
+    Connection::open(file).unwrap().execute_batch(sql).unwrap();
+}
+
+#[test]
+fn imported_file_reaches_a_new_node_and_is_exported() {
+    let nodes = Nodes::new(2);
+    let settings = "PRAGMA page_size = 1024; PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL";
+    let content = "INSERT INTO notes VALUES (1, 'imported'); ANALYZE;
+        CREATE TABLE words (word); INSERT INTO words (rowid) VALUES (7)";
+    create(&nodes.path("old.db"), &format!("{settings}; {}; {content}", MIGRATIONS[0]));
+    import::<Texts>(&nodes.path("old.db"), &nodes.path("1")).unwrap();
+    assert!(Inspection::of(&nodes.path("1")).unwrap().damage.is_none());
+    let recovery =
+        Recovery::open(nodes.path("1"), Arc::new(StdFileSystem), Arc::new(ThreadRuntime::new()));
+    block_on(block_on(recovery).unwrap().begin_cluster(&nodes.cluster)).unwrap();
+
+    let one = nodes.start(1, Begin::Again);
+    let two = nodes.start(2, Begin::Join);
+    let member =
+        raft_rsm::raft_core::Member::new(NodeId(2), nodes.cluster.address(NodeId(2)).unwrap());
+    eventually("the second voter", || {
+        block_on(one.change_membership(MembershipChange::AddVoter(member.clone()))).ok()
+    });
+    nodes.add(2..=3);
+    nodes.wait_for_file(2, "SELECT count(*), min(id) FROM notes", "3|1");
+    block_on(nodes.client.back_up(NodeId(2), &nodes.path("backup"), |_, _| ())).unwrap();
+    stop([one, two]);
+
+    for (source, name) in [("backup", "a.db"), ("1", "b.db")] {
+        export::<Texts>(&nodes.path(source), &nodes.path(name)).unwrap();
+        let file = Connection::open(nodes.path(name)).unwrap();
+        assert_eq!(rows(&file, "SELECT rowid FROM words").unwrap(), "7");
+        assert_eq!(
+            rows(&file, "SELECT name FROM sqlite_schema WHERE type = 'table'").unwrap(),
+            "notes words"
+        );
+        assert_eq!(
+            rows(&file, "SELECT count(*), (SELECT text FROM notes WHERE id = 1) FROM notes")
+                .unwrap(),
+            "3|imported"
+        );
+        assert!(
+            export::<Texts>(&nodes.path(source), &nodes.path(name))
+                .unwrap_err()
+                .to_string()
+                .contains("exists")
+        );
+    }
+}
+
+#[test]
+fn import_names_what_is_wrong_with_a_file() {
+    let deferred = "CREATE TABLE late (a REFERENCES notes DEFERRABLE INITIALLY DEFERRED)";
+    let orphan = "PRAGMA foreign_keys = OFF; CREATE TABLE child (a REFERENCES notes); INSERT INTO child VALUES (9)";
+    for (sql, words) in [
+        (
+            "CREATE TABLE notes (id INTEGER PRIMARY KEY)".to_owned(),
+            "lacks the table notes with the column text",
+        ),
+        (format!("{}; {deferred}", MIGRATIONS[0]), "deferred foreign key"),
+        (format!("{}; {orphan}", MIGRATIONS[0]), "violates a foreign key"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        create(&dir.path().join("old.db"), &sql);
+        let error =
+            import::<Texts>(&dir.path().join("old.db"), &dir.path().join("backup")).unwrap_err();
+        assert!(error.to_string().contains(words), "{error}");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+}

@@ -1,0 +1,109 @@
+//! Reads stop no node, and delay no command.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::{FutureExt, StreamExt};
+use raft_rsm::{Begin, Context, NodeId, QueryError, Raft, ServeOptions, block_on};
+use raft_sqlite::rusqlite::Connection;
+use raft_sqlite::{SqlError, SqlMachine, Sqlite};
+use test_support::{eventually, free_members};
+
+use crate::rows;
+
+/// For each test, the number of its endless queries that run.
+static RUNNING: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
+
+/// A command adds a row to a full-text table. A query counts them, or runs for ever if it names a test.
+struct Search;
+
+impl SqlMachine for Search {
+    type Command = ();
+    type Response = ();
+    type Query = Option<usize>;
+    type Answer = String;
+
+    const MIGRATIONS: &[&str] = &["CREATE VIRTUAL TABLE search USING fts5 (text)"];
+
+    fn apply(db: &Connection, _: &Context, (): ()) -> Result<(), SqlError> {
+        Ok(db.execute_batch("INSERT INTO search VALUES ('bolt')")?)
+    }
+
+    fn query(db: &Connection, test: Option<usize>) -> Result<String, SqlError> {
+        let Some(test) = test else { return rows(db, "SELECT count(*) FROM search ('bolt')") };
+        RUNNING[test].fetch_add(1, Ordering::Relaxed);
+        let answer = rows(
+            db,
+            "WITH up (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM up) SELECT max(n) FROM up",
+        );
+        RUNNING[test].fetch_sub(1, Ordering::Relaxed);
+        answer
+    }
+}
+
+fn with_node(
+    request_timeout: Duration,
+    test: impl FnOnce(&Raft<Sqlite<Search>>, &raft_rsm::Cluster),
+) {
+    let (list, dir) = (free_members(1).parse().unwrap(), tempfile::tempdir().unwrap());
+    let options = ServeOptions::new(&list, NodeId(1), dir.path(), Begin::Anew);
+    let raft = block_on(
+        options.options(|it| it.request_timeout = request_timeout).serve(Sqlite::default()),
+    )
+    .unwrap();
+    eventually("a leader", || raft.leadership());
+    test(&raft, &list);
+    assert!(raft.status().running);
+    block_on(raft.shutdown());
+}
+
+#[track_caller]
+fn wait_for_running(test: usize, count: usize) {
+    eventually("the endless queries", || {
+        (RUNNING[test].load(Ordering::Relaxed) == count).then_some(())
+    });
+}
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[test]
+fn endless_subscription_delays_no_command_and_ends_with_its_caller() {
+    with_node(HOUR, |raft, _| {
+        let mut endless = raft.subscribe(&Some(0));
+        assert!(endless.next().now_or_never().is_none());
+        wait_for_running(0, 1);
+        let mut counts = raft.subscribe(&None);
+        for count in 1..=5 {
+            block_on(raft.propose(())).unwrap().unwrap();
+            assert_eq!(block_on(counts.next()).unwrap().unwrap().answer, Ok(count.to_string()));
+        }
+        drop(endless);
+        wait_for_running(0, 0);
+    });
+}
+
+#[test]
+fn query_ends_when_its_client_disconnects() {
+    with_node(HOUR, |_, list| {
+        let client = raft_rsm::ConnectOptions::new(list)
+            .deadline(HOUR)
+            .call_timeout(HOUR)
+            .connect::<Sqlite<Search>>();
+        let mut query = client.query(&Some(1)).boxed();
+        eventually("the query", || {
+            assert!((&mut query).now_or_never().is_none());
+            (RUNNING[1].load(Ordering::Relaxed) == 1).then_some(())
+        });
+        drop(query);
+        drop(client);
+        wait_for_running(1, 0);
+    });
+}
+
+#[test]
+fn query_ends_at_its_deadline() {
+    with_node(Duration::from_millis(300), |raft, _| {
+        assert_eq!(block_on(raft.query(Some(2))), Err(QueryError::TimedOut));
+        wait_for_running(2, 0);
+    });
+}
