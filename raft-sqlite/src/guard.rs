@@ -100,7 +100,7 @@ pub(crate) struct Seen {
     /// Why the call must fail, even if it has handled all errors.
     pub(crate) fault: Option<&'static str>,
     /// Why the latest statement was refused.
-    refusal: Option<&'static str>,
+    refusal: Option<String>,
 }
 
 /// A call of the user's code.
@@ -181,9 +181,10 @@ impl Guard {
         let result = result.unwrap_or_else(|panic| resume_unwind(panic));
         let explain = |error: SqlError| match seen
             .refusal
+            .clone()
             .filter(|_| error.primary_code() == ffi::SQLITE_AUTH)
         {
-            Some(reason) => SqlError { message: reason.to_owned(), ..error },
+            Some(reason) => SqlError { message: reason, ..error },
             None => error,
         };
         (result.map_err(explain), seen)
@@ -279,9 +280,12 @@ impl Call {
         if is_migration && has_no_effect_in_migration(action) {
             return Authorization::Ignore;
         }
+        if is_migration && is_pragma(action, "legacy_alter_table") {
+            return Authorization::Allow;
+        }
         // Full-text tables use this pragma too, but they name their database.
-        let reads_data_version = context.database_name.is_none()
-            && matches!(action, Pragma { pragma_name, .. } if pragma_name.eq_ignore_ascii_case("data_version"));
+        let reads_data_version =
+            context.database_name.is_none() && is_pragma(action, "data_version");
         let refusal = match refusal(context) {
             Some(TEMPORARY) if is_migration => None,
             None if reads_data_version && self.clock.date.is_some() => {
@@ -289,8 +293,12 @@ impl Call {
             }
             refusal => refusal,
         };
-        if refusal.is_some() {
-            self.seen.refusal = refusal;
+        if let Some(reason) = refusal {
+            // The error of a command is its response, which must stay the same on all nodes.
+            self.seen.refusal = Some(match (action, is_migration) {
+                (Pragma { pragma_name, .. }, true) => format!("{reason}: {pragma_name}"),
+                _ => reason.to_owned(),
+            });
             return Authorization::Deny;
         }
         self.seen.has_prepared_table |= matches!(
@@ -303,12 +311,13 @@ impl Call {
 
 /// The migrations of other tools have these statements. Here each migration is a transaction without foreign keys.
 fn has_no_effect_in_migration(action: AuthAction<'_>) -> bool {
-    if let AuthAction::Pragma { pragma_name, .. } = action {
-        return ["foreign_keys", "defer_foreign_keys"]
-            .iter()
-            .any(|it| it.eq_ignore_ascii_case(pragma_name));
-    }
-    matches!(action, AuthAction::Transaction { operation } if operation != TransactionOperation::Rollback)
+    is_pragma(action, "foreign_keys")
+        || is_pragma(action, "defer_foreign_keys")
+        || matches!(action, AuthAction::Transaction { operation } if operation != TransactionOperation::Rollback)
+}
+
+fn is_pragma(action: AuthAction<'_>, name: &str) -> bool {
+    matches!(action, AuthAction::Pragma { pragma_name, .. } if pragma_name.eq_ignore_ascii_case(name))
 }
 
 pub(crate) const TEMPORARY: &str =

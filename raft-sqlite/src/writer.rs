@@ -12,7 +12,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
-use rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
+use rusqlite::config::DbConfig::{SQLITE_DBCONFIG_ENABLE_FKEY, SQLITE_DBCONFIG_LEGACY_ALTER_TABLE};
 use rusqlite::{Connection, ffi};
 
 use crate::guard::{Clock, Guard, Role, Seen, TEMPORARY, prepare_own, run_own};
@@ -152,6 +152,8 @@ impl Writer {
             connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, false)?;
             let migrated = run(connection);
             connection.set_db_config(SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
+            // A migration may set this, but a restart would forget it.
+            connection.set_db_config(SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, false)?;
             migrated.and_then(|()| check_foreign_keys(connection))
         });
         let kind = Kind::Migration(version);

@@ -83,3 +83,61 @@ fn idle_group_closes_its_files_and_opens_them_again() {
     );
     block_on(host.shutdown());
 }
+
+#[cfg(target_os = "linux")]
+mod many {
+    use std::process::Command;
+    use std::{env, fs};
+
+    use futures::{StreamExt, stream};
+    use test_support::{eventually, is_long, short_or_long};
+
+    use super::*;
+
+    const REPLICA_KIB_MAX: u64 = 32;
+
+    #[test]
+    fn more_groups_than_descriptors_work_and_sleep() {
+        let script = format!(
+            "ulimit -n {} && exec \"$0\" --exact hosts::many::with_few_descriptors --ignored --nocapture",
+            short_or_long(256, 1024)
+        );
+        let mut command = Command::new("sh");
+        command.args(["-c", &script]).arg(env::current_exe().unwrap());
+        let output = command.output().unwrap();
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        println!("{text}");
+        assert!(text.contains("1 passed"));
+    }
+
+    #[test]
+    #[ignore = "another test runs it as a process"]
+    fn with_few_descriptors() {
+        let list = test_support::free_members(1).parse().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let options = HostOptions::new(ClusterId(1), &list, NodeId(1), dir.path());
+        let host = block_on(options.machine(|_| <Machine>::default()).serve()).unwrap();
+        let client = ConnectOptions::new(&list).deadline(Duration::from_secs(60)).connect_hosts();
+        let fill = async |id| {
+            client.create::<Machine>(GroupId(id), &[NodeId(1)]).await.unwrap();
+            let insert = "INSERT INTO notes DEFAULT VALUES\nSELECT count(*) FROM notes".to_owned();
+            let group = client.group::<Machine>(GroupId(id));
+            assert_eq!(group.propose_once(b"first", &insert).await.unwrap().unwrap(), "1");
+        };
+        let count = short_or_long(300, 10_000);
+        let before_kib = resident_kib();
+        block_on(stream::iter(0..count).for_each_concurrent(16, fill));
+        eventually("closed files", || (open_databases(dir.path()) == 0).then_some(()));
+        let replica_kib = resident_kib().saturating_sub(before_kib) / count;
+        println!("{count} groups sleep with {replica_kib} KiB each");
+        // With few groups, the memory that they share hides that of each one.
+        assert!(!is_long() || replica_kib <= REPLICA_KIB_MAX);
+        block_on(host.shutdown());
+    }
+
+    fn resident_kib() -> u64 {
+        let status = fs::read_to_string("/proc/self/status").unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
+        line.trim().trim_end_matches(" kB").parse().unwrap()
+    }
+}

@@ -322,6 +322,27 @@ fn migration_may_have_the_statements_of_other_tools() {
 }
 
 #[test]
+fn legacy_renaming_lasts_until_the_end_of_its_migration() {
+    migrations!(Legacy: "CREATE TABLE a (x); CREATE VIEW v AS SELECT x FROM a;
+        PRAGMA legacy_alter_table = ON; ALTER TABLE a RENAME TO old; CREATE TABLE a (x)",
+        "ALTER TABLE a RENAME TO b");
+    let machine = &mut Sqlite::<Legacy>::default();
+    let view = "SELECT sql FROM sqlite_schema WHERE name = 'v'";
+    assert!(machine.query(view.to_owned()).unwrap().ends_with("FROM a"));
+    let context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
+    raft_rsm::testing::while_in_force(2, || machine.migrate(&context));
+    assert!(machine.query(view.to_owned()).unwrap().ends_with(r#"FROM \"b\""#));
+}
+
+#[test]
+fn refused_pragma_of_a_migration_is_named() {
+    migrations!(Tuned: "PRAGMA synchronous = OFF");
+    let folder = tempfile::tempdir().unwrap();
+    let error = Sqlite::<Tuned>::default().open(Some(folder.path())).unwrap_err();
+    assert!(error.to_string().ends_with("is not replicated: synchronous"), "{error}");
+}
+
+#[test]
 fn command_after_a_handled_rollback_has_a_fixed_error() {
     let machine = &mut Machine::default();
     apply(machine, "INSERT INTO notes (text) VALUES ('a')").unwrap();
