@@ -13,7 +13,7 @@ mod machine;
 mod storage;
 
 pub(crate) use self::database::{DATABASE_FAILED, Database};
-pub(crate) use self::folder::{FOLDER_FILE, Folder, last_in_file};
+pub(crate) use self::folder::{FOLDER_FILE, Features, Folder, last_in_file};
 pub(crate) use self::ledger::Ledger;
 pub use self::ledger::Told;
 pub use self::machine::ObservedMachine;

@@ -221,13 +221,12 @@ impl Guard {
     }
 
     fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
-        self.in_call(|call| call.authorize(context)).unwrap_or_else(|| {
-            // The statements in the image of a snapshot must not reach other files either.
-            match matches!(context.action, AuthAction::Attach { .. }) {
-                true => Authorization::Deny,
-                false => Authorization::Allow,
-            }
-        })
+        // The statements in the image of a snapshot must not reach other files either.
+        let outside_call = match matches!(context.action, AuthAction::Attach { .. }) {
+            true => Authorization::Deny,
+            false => Authorization::Allow,
+        };
+        self.in_call(|call| call.authorize(context)).unwrap_or(outside_call)
     }
 }
 

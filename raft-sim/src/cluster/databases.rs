@@ -16,7 +16,7 @@ use super::start::DATA;
 use crate::disk::Disk;
 use crate::event::Event;
 use crate::model::machine::create;
-use crate::observed::{Database, FOLDER_FILE, Folder, ObservedMachine, Observer};
+use crate::observed::{Database, FOLDER_FILE, Features, Folder, ObservedMachine, Observer};
 
 const WITHOUT: &str = "program without the database";
 
@@ -97,7 +97,8 @@ impl<M: StateMachine> Cluster<M> {
         let (listener, ledger) = (Arc::clone(&shared.listener), Arc::clone(&shared.ledger));
         let observer =
             Observer::new(node, shared.executor.clone(), listener, Arc::new(|| ()), ledger);
-        let folder = Folder::new(disk.clone(), Arc::clone(&shared.machine), None, false);
+        let folder =
+            Folder::new(disk.clone(), Arc::clone(&shared.machine), None, Features::default());
         ObservedMachine::new(Arc::new(Mutex::new((shared.machine)())), observer).with_folder(folder)
     }
 
@@ -157,8 +158,8 @@ impl<M: StateMachine> Cluster<M> {
             if !databases.commit {
                 return Ok((machine.with_database(database)?, inner));
             }
-            let has_reader = self.random_of(id, "reader").chance(0.8);
-            let folder = Folder::new(disk.clone(), Arc::clone(factory), Some(database), has_reader);
+            let features = Features::draw(0.8, &mut self.random_of(id, "reader"));
+            let folder = Folder::new(disk.clone(), Arc::clone(factory), Some(database), features);
             return Ok((machine.with_folder(folder), inner));
         }
         let what = match database.may_return {

@@ -12,7 +12,7 @@ use raft_rsm::{Consistency, NodeId};
 use super::chain::{Chain, Checks};
 use super::{Counts, Setup, World, lock};
 use crate::Random;
-use crate::observed::{Folder, ObservedMachine};
+use crate::observed::{Features, Folder, ObservedMachine};
 
 type Machine = ObservedMachine<Chain>;
 
@@ -56,7 +56,7 @@ fn add_machine(
                 probe.disk.clone(),
                 Arc::new(new),
                 None,
-                random.chance(0.5),
+                Features::draw(0.5, &mut random),
             )),
             false => machine,
         }

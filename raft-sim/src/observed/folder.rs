@@ -15,6 +15,7 @@ use super::{Database, Observer};
 use crate::disk::{DatabaseFile, Disk};
 use crate::event::{Digest, Event};
 use crate::model::machine::{create, save};
+use crate::random::Random;
 use crate::workload::Factory;
 
 /// The path of the database on the disk of each node.
@@ -25,11 +26,32 @@ pub(crate) struct Folder<M> {
     factory: Factory<M>,
     /// Holds only [`Database::may_return`], which must outlast a damaged database. The first save writes it.
     marker: Option<Database>,
-    has_reader: bool,
+    pub(super) features: Features,
+    /// The number of commands since the latest commit or save.
+    pub(super) uncommitted: u32,
     /// `None` unless the node has opened the database.
     file: Option<DatabaseFile>,
     bookmark: Vec<u8>,
     committed: Arc<Mutex<Committed<M>>>,
+}
+
+/// The optional parts of a [`raft_rsm::Database`] that a folder offers.
+#[derive(Copy, Clone, Debug, Default)]
+pub(crate) struct Features {
+    has_reader: bool,
+    pub(super) uses_read_scopes: bool,
+    /// The database asks for a commit after this many commands.
+    pub(super) uncommitted_max: Option<u32>,
+}
+
+impl Features {
+    pub(crate) fn draw(reader_probability: f64, random: &mut Random) -> Features {
+        Features {
+            has_reader: random.chance(reader_probability),
+            uses_read_scopes: random.chance(0.5),
+            uncommitted_max: *random.choose(&[None, None, Some(1), Some(6)]),
+        }
+    }
 }
 
 /// The image of the latest commit, and a machine that a query has restored from it.
@@ -44,10 +66,19 @@ impl<M: StateMachine> Folder<M> {
         disk: Disk,
         factory: Factory<M>,
         marker: Option<Database>,
-        has_reader: bool,
+        features: Features,
     ) -> Folder<M> {
         let committed = Arc::new(Mutex::new(Committed { image: None, copy: None }));
-        Folder { disk, factory, marker, has_reader, file: None, bookmark: Vec::new(), committed }
+        Folder {
+            disk,
+            factory,
+            marker,
+            features,
+            uncommitted: 0,
+            file: None,
+            bookmark: Vec::new(),
+            committed,
+        }
     }
 
     /// Replaces `machine` by one with the state in `folder`, and returns the bookmark.
@@ -99,6 +130,7 @@ impl<M: StateMachine> Folder<M> {
         });
         written?;
         self.bookmark = bookmark;
+        self.uncommitted = 0;
         *lock(&self.committed) = Committed { image: Some(image), copy: None };
         Ok(())
     }
@@ -113,7 +145,7 @@ impl<M: StateMachine> Folder<M> {
             copy.get_or_insert_with(restore).query(query)
         };
         let own = machine.database().and_then(|own| own.reader());
-        own.or(Some(Arc::new(from_image))).filter(|_| self.has_reader)
+        own.or(Some(Arc::new(from_image))).filter(|_| self.features.has_reader)
     }
 }
 

@@ -1,5 +1,6 @@
 //! An [`ObservedMachine`] is a state machine that reports each command that it applies.
 
+use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,7 +8,9 @@ use std::time::Duration;
 
 use raft_rsm::raft_core::{EntryId, LogIndex};
 use raft_rsm::wire::encode_command;
-use raft_rsm::{Admission, Authorization, Context, Reader, Rules, SnapshotView, StateMachine};
+use raft_rsm::{
+    Admission, Authorization, Context, ReadScope, Reader, Rules, SnapshotView, StateMachine,
+};
 
 use super::database::last_of;
 use super::{Database, Folder, Observer};
@@ -130,8 +133,29 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
         // The reader does not get the time, because a model cannot know a node's estimate of it.
         Some(Arc::new(move |query, _| {
             ledger.count("queries from read views");
+            // No commit can run beside this call, so the view is that of the pinned index.
+            let begin = || Ok::<(), Infallible>(());
+            let Ok(()) = ReadScope::current().map_or(Ok(()), |scope| {
+                ledger.count("queries in read scopes");
+                scope.pin(begin)
+            });
             reader(query, Duration::ZERO)
         }))
+    }
+
+    fn uses_read_scopes(&self) -> bool {
+        self.folder.as_ref().is_some_and(|folder| folder.features.uses_read_scopes)
+    }
+
+    fn wants_commit(&self) -> bool {
+        let is_long = |folder: &Folder<M>| {
+            folder.features.uncommitted_max.is_some_and(|max| folder.uncommitted >= max)
+        };
+        let wants_commit = self.folder.as_ref().is_some_and(is_long);
+        if wants_commit {
+            self.observer.ledger.count("commits that a database asks for");
+        }
+        wants_commit
     }
 }
 
@@ -173,6 +197,9 @@ impl<M: StateMachine> StateMachine for ObservedMachine<M> {
         let needs_command = ledger.needs_command(context);
         let encoded = needs_command.then(|| postcard::to_allocvec(&command).ok()).flatten();
         let response = self.rules.apply_to(|| self.machine().apply(context, command));
+        if let Some(folder) = &mut self.folder {
+            folder.uncommitted = folder.uncommitted.saturating_add(1);
+        }
         let answered = Digest::of_value(&response);
         if let Some(encoded) = encoded {
             ledger.applied(context, encoded, answered);

@@ -133,6 +133,8 @@ fn swarm(seeds: Range<u64>) {
         "runs with databases that only save",
         "runs with databases that commit",
         "queries from read views",
+        "queries in read scopes",
+        "commits that a database asks for",
         "commits on a full disk",
     ] {
         let happened = counts.workload.get(kind).copied();

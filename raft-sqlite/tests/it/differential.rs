@@ -36,6 +36,8 @@ enum Step {
     Try(String),
     /// The command only notes whether the statement can be prepared, and the number of its columns.
     Prepare(String),
+    /// A query interrupts the statement after its first row.
+    Interrupt(String),
     /// The command fails with all that it has noted.
     Refuse,
 }
@@ -50,6 +52,14 @@ fn run(connection: &Connection, steps: &[Step]) -> Result<Vec<String>, SqlError>
                 Ok(statement) => statement.column_count().to_string(),
                 Err(error) => SqlError::from(error).message,
             },
+            Step::Interrupt(sql) => {
+                let mut statement = connection.prepare_cached(sql)?;
+                let mut rows = statement.raw_query();
+                while rows.next()?.is_some() {
+                    connection.get_interrupt_handle().interrupt();
+                }
+                String::new()
+            }
             Step::Refuse => return Err(SqlError::new(notes.join("\n"))),
         });
     }
@@ -150,11 +160,12 @@ fn dump(query: impl Fn(&str) -> String) -> Vec<String> {
     dump
 }
 
-/// The number of statements, and of the refused commands by their reason.
 #[derive(Debug, Default)]
 struct Counts {
     commands: u64,
     succeeded: u64,
+    statements: u64,
+    /// The number of refused statements, by their reason.
     refused: BTreeMap<&'static str, u64>,
 }
 
@@ -183,7 +194,8 @@ fn check_program(seed: u64, counts: &mut Counts, history: &mut Vec<String>) {
         others.iter().for_each(|other| assert_eq!(*other, first));
         counts.commands += 1;
         counts.succeeded += u64::from(first.is_ok());
-        if let Some(reason) = plain.compare(&command, &first) {
+        counts.statements += command.iter().filter(|it| !matches!(it, Step::Refuse)).count() as u64;
+        for reason in plain.compare(&command, &first) {
             *counts.refused.entry(reason).or_default() += 1;
         }
         let query = generator.query();

@@ -25,14 +25,22 @@ const STATE: &str = r#"CREATE TABLE "odd ""name" (rowid, "b c" REAL, doubled AS 
     CREATE VIEW long_notes AS SELECT text FROM notes WHERE length(text) > 3
     CREATE INDEX by_length ON notes (length(text))
     INSERT INTO notes (text) VALUES ('quick brown fox')
-    ALTER TABLE notes ADD COLUMN color DEFAULT 'red'"#;
+    ALTER TABLE notes ADD COLUMN color DEFAULT 'red'
+    CREATE TABLE events (body, size AS (length(body)) UNIQUE, source DEFAULT "mail")
+    INSERT INTO events (body) VALUES ('{"kind": 1}'), ('no JSON'), ('{"kind": 22}')
+    ALTER TABLE events ADD COLUMN kind AS (body ->> 'kind')
+    ALTER TABLE events ADD COLUMN next AS (kind + 1)
+    ALTER TABLE events ADD COLUMN seen
+    INSERT INTO events (body, seen) VALUES ('{"kind": 333}', 'yes')
+    CREATE INDEX by_kind ON events (kind) WHERE json_valid(body)"#;
 
 const LATER: &str = "INSERT INTO counted DEFAULT VALUES
     INSERT INTO notes (text) VALUES ('lazy fox')
     DELETE FROM parents WHERE key = 'k'
     INSERT INTO search (search) VALUES ('integrity-check')";
 
-const QUERIES: [&str; 11] = [
+const QUERIES: [&str; 12] = [
+    "SELECT * FROM events WHERE json_valid(body) AND kind > 0",
     "SELECT * FROM docs",
     r#"SELECT _rowid_, * FROM "odd ""name""#,
     "SELECT * FROM parents",
@@ -43,7 +51,9 @@ const QUERIES: [&str; 11] = [
     "SELECT * FROM long_notes, notes",
     "SELECT name, sql FROM sqlite_schema ORDER BY name",
     "PRAGMA user_version",
-    "PRAGMA integrity_check",
+    // The check of `events` would compute its columns for all rows.
+    "SELECT integrity_check FROM pragma_table_list AS own, pragma_integrity_check(own.name) \
+     WHERE own.schema = 'main' AND own.name <> 'events'",
 ];
 
 fn image(machine: &mut Machine) -> Vec<u8> {

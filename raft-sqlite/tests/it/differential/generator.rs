@@ -93,7 +93,7 @@ impl Generator {
 
     pub(super) fn query(&mut self) -> Vec<Step> {
         let sql = if self.random.chance(0.7) { self.select() } else { self.statement() };
-        vec![Step::Try(sql)]
+        vec![if self.random.chance(0.2) { Step::Interrupt(sql) } else { Step::Try(sql) }]
     }
 
     fn step(&mut self) -> Step {

@@ -8,8 +8,11 @@ use super::{Step, run};
 use crate::rows;
 
 /// A part of each message with which a machine refuses SQL that plain SQLite may accept.
-const REFUSALS: [&str; 9] = [
-    "differs between nodes",
+const REFUSALS: [&str; 12] = [
+    "it is random",
+    "it reads the time zone",
+    "it describes this node's SQLite",
+    "this PRAGMA differs between nodes",
     "not replicated",
     "deferred foreign key",
     "only a migration may change it",
@@ -44,18 +47,18 @@ impl Plain {
         rows(&self.0, sql).unwrap_or_else(|error| error.message)
     }
 
-    /// Runs `command`, and checks that a machine has given the same response. Returns the reason if the machine has
-    /// refused a statement.
+    /// Runs `command`, and checks that a machine has given the same response. Returns the reason for each statement
+    /// that the machine has refused.
     pub(super) fn compare(
         &self,
         command: &[Step],
         response: &Result<Vec<String>, SqlError>,
-    ) -> Option<&'static str> {
+    ) -> Vec<&'static str> {
         let notes = response.clone().unwrap_or_else(|error| vec![error.message]);
         let refusal_in = |note: &String| REFUSALS.into_iter().find(|words| note.contains(words));
-        let refusal = notes.iter().find_map(refusal_in);
-        if response.is_err() && refusal.is_some() {
-            return refusal;
+        let refusals = Vec::from_iter(notes.iter().filter_map(refusal_in));
+        if response.is_err() && !refusals.is_empty() {
+            return refusals;
         }
         // A refused statement has no effect, so the other ones must behave as if it were not there.
         let is_kept = |at: &usize| response.is_err() || refusal_in(&notes[*at]).is_none();
@@ -78,6 +81,6 @@ impl Plain {
             }
             _ => assert_eq!(own, expected, "plain SQLite differs"),
         }
-        refusal
+        refusals
     }
 }
