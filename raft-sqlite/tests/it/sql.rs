@@ -330,7 +330,7 @@ fn legacy_renaming_lasts_until_the_end_of_its_migration() {
     let view = "SELECT sql FROM sqlite_schema WHERE name = 'v'";
     assert!(machine.query(view.to_owned()).unwrap().ends_with("FROM a"));
     let context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
-    testing::while_in_force(2, || machine.migrate(&context));
+    while_in_force(2, || machine.migrate(&context));
     assert!(machine.query(view.to_owned()).unwrap().ends_with(r#"FROM \"b\""#));
 }
 
