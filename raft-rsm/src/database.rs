@@ -105,11 +105,11 @@ pub trait Database<Query, Answer> {
         false
     }
 
-    /// Returns the first version of the machine whose migration needs [`crate::Context::date`]. A node that holds the
-    /// version of the library back does not offer it, because the migration would stop all nodes.
+    /// Returns the versions of the machine whose migrations need [`crate::Context::date`], in ascending order. A node that
+    /// holds the version of the library back does not offer them, because such a migration would stop all nodes.
     #[doc(hidden)]
-    fn first_dated_version(&self) -> Option<u32> {
-        None
+    fn dated_versions(&self) -> Vec<u32> {
+        Vec::new()
     }
 
     /// A host calls this method before [`Database::open`]. The database is then one of thousands in its process.

@@ -206,7 +206,7 @@ impl Folder {
             "{problem} (to use it as it is, delete {} and {CHECKSUMS} beside it)",
             marker.display()
         );
-        match fs::write(&marker, &problem) {
+        match wait_for_descriptors(|| fs::write(&marker, &problem)) {
             Ok(()) => format!(
                 "{problem}; restart the node, which then rebuilds the database if its log or another node has the state"
             ),

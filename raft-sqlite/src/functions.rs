@@ -16,7 +16,7 @@ use rusqlite::{Connection, Error, params_from_iter};
 
 use crate::guard::Guard;
 use crate::lock;
-use crate::tokens::{Token, calls, tokens};
+use crate::tokens::{Token, calls};
 
 const CLOCK: &str =
     "it reads the clock or the time zone; use log_time(), or put the time into the command";
@@ -78,12 +78,23 @@ pub(crate) fn refusal(name: &str, is_with_zone: bool) -> Option<String> {
     differing.map(|(_, reason)| reason).or(zone).map(|reason| differs(name, reason))
 }
 
-/// Returns whether a call of the function `name` in `statement` may need the date. `is_with_now` tells whether a text
-/// in its program means the present.
-pub(crate) fn may_read_clock(name: &str, is_with_now: bool, statement: &str) -> bool {
-    let is_unsteady = || has_unsteady_call(&Vec::from_iter(tokens(statement)));
-    KEYWORDS.iter().any(|(keyword, _)| *keyword == name)
-        || (DATES.contains(&name) && (is_with_now || is_unsteady()))
+pub(crate) fn always_differs(name: &str) -> bool {
+    DIFFERING.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
+}
+
+/// Returns whether a program that calls these functions may need the date. `has_present` tells whether a date
+/// function may get the present as its time.
+pub(crate) fn may_read_clock(names: &[&str], has_present: impl FnOnce() -> bool) -> bool {
+    KEYWORDS.iter().any(|(keyword, _)| names.contains(keyword))
+        || (DATES.iter().any(|date| names.contains(date)) && has_present())
+}
+
+/// Returns whether a date function gets no time value, and so takes the present.
+pub(crate) fn has_call_without_time(tokens: &[Token<'_>]) -> bool {
+    calls(tokens).any(|(name, arguments)| {
+        DATES.iter().any(|date| name.is_named(date))
+            && arguments.len() <= usize::from(name.is_named("strftime"))
+    })
 }
 
 /// Returns whether a date function gets the modifier `'utc'` for another time than the present.
@@ -102,11 +113,11 @@ pub(crate) fn has_unsteady_call(tokens: &[Token<'_>]) -> bool {
     let is_clock = |token: &Token<'_>| NOW.iter().chain(&ZONES).any(|word| token.is_named(word));
     let has_keyword = tokens.iter().any(|it| KEYWORDS.iter().any(|(word, _)| it.is_keyword(word)));
     has_keyword
+        || has_call_without_time(tokens)
         || calls(tokens).any(|(name, arguments)| {
             let is_date = DATES.iter().any(|date| name.is_named(date));
-            let lacks_time = arguments.len() <= usize::from(name.is_named("strftime"));
             DIFFERING.iter().any(|(own, _)| name.is_named(own))
-                || (is_date && (lacks_time || arguments.iter().any(is_clock)))
+                || (is_date && arguments.iter().any(is_clock))
         })
 }
 

@@ -10,10 +10,10 @@ use raft_rsm::ReadScope;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
 use rusqlite::trace::{TraceEvent, TraceEventCodes};
-use rusqlite::{CachedStatement, Connection, ffi};
+use rusqlite::{CachedStatement, Connection, InterruptHandle, ffi};
 
 use crate::functions::{DateFunctions, has_unsteady_call};
-use crate::schema::Schema;
+use crate::schema::{Schema, has_deferred_key};
 use crate::tokens::{calls, tokens};
 use crate::{SqlError, lock, shadows};
 
@@ -55,6 +55,7 @@ pub(crate) fn prepare_own<'c>(
 /// A running query looks for its caller after this many steps of SQLite.
 const STEPS_PER_CHECK: i32 = 10_000;
 
+pub(crate) const ROLLED_BACK: &str = "a statement has rolled the command back";
 pub(crate) const LAST_ROWID: &str =
     "the rowid 9223372036854775807 is refused, because SQLite would pick later ones at random";
 const SHADOW_TABLE: &str =
@@ -89,11 +90,12 @@ pub(crate) struct Seen {
     pub(crate) has_prepared_table: bool,
     /// Whether a statement has run that changes the schema in any way.
     pub(crate) has_changed_schema: bool,
+    /// Whether such a statement has a deferred foreign key. Its violations count even after it is dropped.
+    pub(crate) has_deferred_key: bool,
     /// The shadow tables that such statements have created.
     new_shadow_tables: Vec<String>,
-    /// Whether a statement has rolled back the whole transaction, and whether another one has run after it.
+    /// Whether a statement has rolled back the whole transaction.
     pub(crate) has_rolled_back: bool,
-    pub(crate) has_run_after_rollback: bool,
     /// Whether a function has asked for the date, and those that have got or were refused `'now'`.
     pub(crate) has_asked_date: bool,
     pub(crate) now_in: DateFunctions,
@@ -108,6 +110,8 @@ struct Call {
     role: Role,
     clock: Clock,
     seen: Seen,
+    /// Interrupts the connection at a rollback: see [`Guard::until_rollback`].
+    at_rollback: Option<InterruptHandle>,
 }
 
 /// The state that the hooks of one connection share.
@@ -144,7 +148,10 @@ impl Guard {
         // After `OR ROLLBACK` has ended the transaction, a further statement would commit by itself.
         connection.commit_hook(Some(move || for_commits.is_command()))?;
         connection.rollback_hook(Some(move || {
-            _ = for_rollbacks.in_call(|call| call.seen.has_rolled_back = true)
+            for_rollbacks.in_call(|call| {
+                call.seen.has_rolled_back = true;
+                call.at_rollback.iter().for_each(InterruptHandle::interrupt);
+            });
         }))?;
         connection.update_hook(Some(move |_, _: &str, _: &str, rowid| {
             if rowid == i64::MAX {
@@ -174,7 +181,7 @@ impl Guard {
         work: impl FnOnce() -> Result<T, SqlError>,
     ) -> (Result<T, SqlError>, Seen) {
         self.is_command.store(!matches!(role, Role::Query(_)), Ordering::Relaxed);
-        *lock(&self.call) = Some(Call { role, clock, seen: Seen::default() });
+        *lock(&self.call) = Some(Call { role, clock, seen: Seen::default(), at_rollback: None });
         let result = catch_unwind(AssertUnwindSafe(work));
         self.is_command.store(false, Ordering::Relaxed);
         let seen = lock(&self.call).take().map(|call| call.seen).unwrap_or_default();
@@ -188,6 +195,25 @@ impl Guard {
             None => error,
         };
         (result.map_err(explain), seen)
+    }
+
+    /// Runs `work` within [`Guard::run`]. After a rollback, each statement fails before it looks at the database.
+    pub(crate) fn until_rollback<T>(
+        &self,
+        connection: &Connection,
+        work: impl FnOnce() -> Result<T, SqlError>,
+    ) -> Result<T, SqlError> {
+        // A cached statement would fail later than one that is prepared.
+        connection.set_prepared_statement_cache_capacity(0);
+        // An interrupt lasts only while some statement runs.
+        let mut statement = connection.prepare("SELECT 1")?;
+        let mut running = statement.raw_query();
+        running.next()?;
+        self.in_call(|call| call.at_rollback = Some(connection.get_interrupt_handle()));
+        work().map_err(|error| match error.code == ffi::SQLITE_INTERRUPT {
+            true => SqlError::new(ROLLED_BACK),
+            false => error,
+        })
     }
 
     pub(crate) fn is_command(&self) -> bool {
@@ -216,8 +242,7 @@ impl Guard {
     }
 
     fn is_abandoned(&self) -> bool {
-        let is_abandoned = |call: &mut Call| matches!(&call.role, Role::Query(Some(scope)) if scope.is_abandoned());
-        self.in_call(is_abandoned) == Some(true)
+        self.in_call(|call| call.is_abandoned()) == Some(true)
     }
 
     fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
@@ -231,9 +256,12 @@ impl Guard {
 }
 
 impl Call {
+    fn is_abandoned(&self) -> bool {
+        matches!(&self.role, Role::Query(Some(scope)) if scope.is_abandoned())
+    }
+
     /// Records that a statement begins to run. Unlike the authorizer, this also sees cached statements.
     fn begins(&mut self, sql: &str, is_nested: bool) {
-        self.seen.has_run_after_rollback |= self.seen.has_rolled_back;
         // SQLite passes the statements of triggers and of virtual tables as comments, some with several lines.
         if is_nested {
             return;
@@ -257,6 +285,7 @@ impl Call {
             self.seen.fault = Some(SHADOW_TABLE);
         }
         self.seen.has_changed_schema |= changes_schema;
+        self.seen.has_deferred_key |= changes_schema && has_deferred_key(&tokens);
         self.seen.new_shadow_tables.extend(shadows::created_by(&tokens));
         // SQLite checks the old rows for a new constraint of a table with its own functions, and not with ours.
         let adds_constraint = first.is_keyword("ALTER")
@@ -275,6 +304,10 @@ impl Call {
     fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
         use AuthAction::{AlterTable, CreateTable, CreateView, CreateVtable, Pragma};
         let action = context.action;
+        // SQLite counts the steps of each statement apart, so it never asks whether a short one may go on.
+        if self.is_abandoned() {
+            return Authorization::Deny;
+        }
         let is_migration = matches!(self.role, Role::Migration);
         if is_migration && has_no_effect_in_migration(action) {
             return Authorization::Ignore;

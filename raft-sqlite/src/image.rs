@@ -7,6 +7,7 @@
 //! The pages are those of an SQLite file. So a restore runs no SQL, and cannot fail at a row that the original has
 //! accepted. Until version 2 of the library is in force, members may know only format 1: see `image/statements.rs`.
 
+mod insert;
 pub(crate) mod statements;
 
 use std::io::{self, Read, Write};

@@ -121,6 +121,14 @@ pub trait SqlMachine: 'static {
     /// nodes stop. Correct it then, and start them again.
     const MIGRATIONS: &'static [&'static str];
 
+    /// Returns the SQL of the migration to `version`. The tests of this crate replace it by generated statements.
+    #[doc(hidden)]
+    #[must_use]
+    fn migration(version: u32) -> String {
+        let found = (1..).zip(Self::MIGRATIONS).find(|(to, _)| *to == version);
+        found.map_or("", |(_, sql)| sql).to_owned()
+    }
+
     /// Applies a command in its own (nested) transaction. Every node must make the same changes.
     ///
     /// `CURRENT_TIMESTAMP` and `'now'` give [`Context::date`], and the SQL function `log_time()` returns

@@ -119,6 +119,12 @@ impl<M: SqlMachine> StateMachine for Sqlite<M> {
     }
 
     fn query_with_time(&self, query: M::Query, log_time: Duration) -> Self::Answer {
+        // A closed database may lack the room to open. That fails only this query.
+        if let Some(Err(error)) = self.store().folder().map(|_| self.store().open_file())
+            && error.kind() == io::ErrorKind::StorageFull
+        {
+            return Err(SqlError::new(error.to_string()));
+        }
         let role = Role::Query(ReadScope::current());
         let clock = Clock { log_time, date: None };
         let answer = self
@@ -253,8 +259,8 @@ impl<M: SqlMachine> Database<M::Query, Result<M::Answer, SqlError>> for Sqlite<M
         self.store.get().is_some_and(|store| store.wants_commit.load(Ordering::Relaxed))
     }
 
-    fn first_dated_version(&self) -> Option<u32> {
-        migrations::trial::<M>().ok()?.first_dated
+    fn dated_versions(&self) -> Vec<u32> {
+        migrations::trial::<M>().map(|found| Vec::from_iter(found.dated)).unwrap_or_default()
     }
 
     fn share_process(&mut self) {

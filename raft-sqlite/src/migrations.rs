@@ -1,7 +1,7 @@
 //! Runs the migrations of a service, and checks them when a node starts.
 
 use std::any::TypeId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::{Batch, Connection};
 
 use crate::guard::Clock;
-use crate::tokens::tokens;
+use crate::tokens::{self, tokens};
 use crate::writer::Writer;
 use crate::{SqlError, SqlMachine, functions, lock};
 
@@ -25,16 +25,12 @@ const TRIAL_CLOCK: Clock = Clock { log_time: Duration::ZERO, date: Some(UNIX_EPO
 pub(crate) struct Findings {
     /// The calls that would fail for real rows, each with the version of its migration.
     refused: Vec<(u32, String)>,
-    /// The first migration that may need the date, apart from that to version 1.
-    pub(crate) first_dated: Option<u32>,
+    /// The versions that may need the date. The first migration can wait for it, but then the second one cannot run.
+    pub(crate) dated: BTreeSet<u32>,
 }
 
 pub(crate) fn latest<M: SqlMachine>() -> u32 {
     u32::try_from(M::MIGRATIONS.len()).unwrap_or(u32::MAX).max(1)
-}
-
-fn sql_of<M: SqlMachine>(version: u32) -> &'static str {
-    (1..).zip(M::MIGRATIONS).find(|(to, _)| *to == version).map_or("", |(_, sql)| sql)
 }
 
 fn failed(version: u32, error: SqlError) -> SqlError {
@@ -47,8 +43,8 @@ pub(crate) fn run<M: SqlMachine>(
     clock: Clock,
     version: u32,
 ) -> Result<bool, SqlError> {
-    let sql = sql_of::<M>(version);
-    match writer.migrate(clock, version, move |connection| Ok(connection.execute_batch(sql)?))? {
+    let sql = M::migration(version);
+    match writer.migrate(clock, version, move |connection| Ok(connection.execute_batch(&sql)?))? {
         (Ok(()), _) => Ok(true),
         (Err(_), true) if version == 1 && clock.date.is_none() => Ok(false),
         (Err(error), _) => Err(failed(version, error)),
@@ -70,7 +66,8 @@ pub(crate) fn try_all<M: SqlMachine>(
     for version in 1..=latest::<M>() {
         let found = Arc::clone(&findings);
         let run = move |connection: &Connection| {
-            let mut batch = Batch::new(connection, sql_of::<M>(version));
+            let sql = M::migration(version);
+            let mut batch = Batch::new(connection, &sql);
             while let Some(mut statement) = batch.next()? {
                 // The error of a statement shows when it runs.
                 let _ = examine(
@@ -83,7 +80,9 @@ pub(crate) fn try_all<M: SqlMachine>(
             }
             Ok(())
         };
-        writer.migrate(TRIAL_CLOCK, version, run)?.0.map_err(|error| failed(version, error))?;
+        let (migrated, has_asked_date) = writer.migrate(TRIAL_CLOCK, version, run)?;
+        migrated.map_err(|error| failed(version, error))?;
+        lock(&findings).dated.extend(has_asked_date.then_some(version.max(2)));
         after(version, &writer.connection)?;
     }
     Ok(lock(&findings).clone())
@@ -125,21 +124,43 @@ fn examine(
     let steps: Vec<(String, String)> = steps.collect::<Result<_, _>>()?;
     let has_text =
         |text| steps.iter().any(|(code, it)| code == "String8" && it.eq_ignore_ascii_case(text));
+    let words = Vec::from_iter(tokens(statement));
     // The program does not tell which call gets a text, and `UTC` is a common value too.
-    let is_with_zone =
-        has_text("localtime") || functions::converts_to_utc(&Vec::from_iter(tokens(statement)));
+    let is_with_zone = has_text("localtime") || functions::converts_to_utc(&words);
     let calls = steps.iter().filter(|(code, _)| ["Function", "PureFunc"].contains(&code.as_str()));
-    for name in calls.filter_map(|(_, call)| Some(call.split_once('(')?.0)) {
-        found
-            .refused
-            .extend(functions::refusal(name, is_with_zone).map(|problem| (version, problem)));
-        if version > 1
-            && functions::may_read_clock(name, has_text("now") || has_text("subsec"), statement)
-        {
-            found.first_dated.get_or_insert(version);
-        }
+    let mut names = Vec::from_iter(calls.filter_map(|(_, call)| Some(call.split_once('(')?.0)));
+    // The program of an added column does not show the calls in its default or in its constraint.
+    if words.first().is_some_and(|it| it.is_keyword("ALTER")) {
+        names.extend(
+            tokens::calls(&words)
+                .filter_map(|(name, _)| name.word())
+                .filter(|it| functions::always_differs(it)),
+        );
+    }
+    let refusals = names.iter().filter_map(|name| functions::refusal(name, is_with_zone));
+    found.refused.extend(refusals.map(|problem| (version, problem)));
+    let has_present = || {
+        has_text("now")
+            || has_text("subsec")
+            || functions::has_unsteady_call(&words)
+            || has_call_without_time(connection)
+    };
+    if version > 1 && functions::may_read_clock(&names, has_present) {
+        found.dated.insert(version);
     }
     Ok(())
+}
+
+/// Returns whether a default, a view or a trigger has a call such as `unixepoch()`. A program shows no text for it.
+fn has_call_without_time(connection: &Connection) -> bool {
+    let has_call = |sql: String| functions::has_call_without_time(&Vec::from_iter(tokens(&sql)));
+    let search = |mut select: rusqlite::Statement<'_>| {
+        Ok(select.query_map([], |row| row.get(0))?.flatten().any(has_call))
+    };
+    connection
+        .prepare("SELECT sql FROM sqlite_schema WHERE sql NOT NULL")
+        .and_then(search)
+        .unwrap_or(true)
 }
 
 /// Returns the versions up to `version` whose migration has changed since it ran in `folder`. Records the others.

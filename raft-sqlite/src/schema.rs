@@ -64,7 +64,7 @@ impl Schema {
     }
 }
 
-fn has_deferred_key(tokens: &[Token<'_>]) -> bool {
+pub(crate) fn has_deferred_key(tokens: &[Token<'_>]) -> bool {
     let Some(first) = tokens.iter().position(|it| it.is_keyword("REFERENCES")) else {
         return false;
     };

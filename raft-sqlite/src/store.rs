@@ -156,10 +156,7 @@ impl Store {
         if !folder.has_database() {
             return Err(replaced());
         }
-        // A new WAL needs a little room.
-        let is_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
-        let mut open =
-            wait_while(is_full, || self.open_files(folder)).map_err(|error| self.failure(error))?;
+        let mut open = self.open_files(folder).map_err(|error| self.failure(error))?;
         let is_same = open.file.pages.position().0 == *commit;
         let redone = match is_same {
             true => open.writer.redo(std::mem::take(changes)).map_err(SqlError::into_io),
@@ -169,13 +166,19 @@ impl Store {
         redone.inspect_err(|_| self.close(state))
     }
 
+    /// Like [`Store::wake`], for work that must not fail. SQLite creates its shared memory anew, and another program may
+    /// take the room of the old one.
+    fn wake_patiently(self: &Arc<Store>, state: &mut State) -> io::Result<()> {
+        wait_while(|error| error.kind() == io::ErrorKind::StorageFull, || self.wake(state))
+    }
+
     /// Runs `work`. Its error means that the database has failed.
     pub(crate) fn with_writer<T>(
         self: &Arc<Store>,
         work: impl FnOnce(&mut Writer) -> Result<T, SqlError>,
     ) -> io::Result<T> {
         let mut state = lock(&self.state);
-        self.wake(&mut state)?;
+        self.wake_patiently(&mut state)?;
         let writer = match &mut *state {
             State::Detached(writer) => writer,
             State::Open(open) => &mut open.writer,
@@ -190,7 +193,7 @@ impl Store {
     /// Commits, and adds `frame` to the bookmark. A save replaces the bookmark, and syncs.
     pub(crate) fn commit(self: &Arc<Store>, frame: &[u8], is_save: bool) -> io::Result<()> {
         let mut state = lock(&self.state);
-        self.wake(&mut state)?;
+        self.wake_patiently(&mut state)?;
         self.mark_used();
         self.wants_commit.store(false, Ordering::Relaxed);
         // A database in memory has no checksums, and may run in a simulation.
@@ -240,7 +243,7 @@ impl Store {
         }
         let version = writer.set_up().and_then(|()| writer.version()).map_err(SqlError::into_io)?;
         let mut state = lock(&self.state);
-        self.wake(&mut state)?;
+        self.wake_patiently(&mut state)?;
         *state = State::Detached(Box::new(writer));
         self.lacks_schema.store(version == 0, Ordering::Relaxed);
         Ok(())
@@ -368,11 +371,14 @@ impl Store {
         let State::Open(open) = std::mem::replace(&mut *state, State::Ended) else { return false };
         let Open { checkpoints, writer, file } = *open;
         let (commit, wal_pages) = file.pages.position();
-        let _ = writer
-            .connection
-            .set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, wal_pages <= KEPT_WAL_PAGES);
         file.close();
         drop(checkpoints);
+        // The files of the WAL stay, so that the database can also be opened on a full disk.
+        let _ = writer.connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+        if wal_pages > KEPT_WAL_PAGES {
+            let _ = writer.connection.busy_timeout(Duration::ZERO);
+            let _ = writer.connection.execute_batch("PRAGMA main.wal_checkpoint(TRUNCATE)");
+        }
         *state = State::Idle(commit, writer.close());
         true
     }

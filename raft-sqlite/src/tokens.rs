@@ -10,7 +10,11 @@ pub(crate) enum Token<'s> {
     Mark(char),
 }
 
-impl Token<'_> {
+impl<'s> Token<'s> {
+    pub(crate) fn word(self) -> Option<&'s str> {
+        if let Token::Word(word) = self { Some(word) } else { None }
+    }
+
     pub(crate) fn is_keyword(self, keyword: &str) -> bool {
         matches!(self, Token::Word(word) if word.eq_ignore_ascii_case(keyword))
     }
@@ -21,7 +25,13 @@ impl Token<'_> {
     }
 }
 
-pub(crate) fn tokens(mut sql: &str) -> impl Iterator<Item = Token<'_>> {
+pub(crate) fn tokens(sql: &str) -> impl Iterator<Item = Token<'_>> {
+    tokens_with_ends(sql).map(|(token, _)| token)
+}
+
+/// Returns each token with the offset of the byte after it.
+pub(crate) fn tokens_with_ends(mut sql: &str) -> impl Iterator<Item = (Token<'_>, usize)> {
+    let length = sql.len();
     std::iter::from_fn(move || {
         sql = skip_blanks(sql);
         let first = sql.chars().next()?;
@@ -39,7 +49,7 @@ pub(crate) fn tokens(mut sql: &str) -> impl Iterator<Item = Token<'_>> {
             _ => (Token::Mark(first), after),
         };
         sql = rest;
-        Some(token)
+        Some((token, length - rest.len()))
     })
 }
 

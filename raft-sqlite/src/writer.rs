@@ -7,6 +7,9 @@
 //!   transaction if the disk is full, and for `OR ROLLBACK`. The writer then repeats the earlier commands.
 //! - A cached statement does not notice a new schema until it runs. So a command that turns out to change the schema
 //!   runs again, without a cache.
+//! - After such a rollback, a command would see this node's latest commit. So it runs again, and all its statements
+//!   after the rollback fail.
+//! - A failed `CREATE VIRTUAL TABLE` leaves its table in the connection, which must then read the schema again.
 //! - A virtual table keeps changes in memory. The writer lets it store them after each command.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -15,7 +18,7 @@ use std::sync::Arc;
 use rusqlite::config::DbConfig::{SQLITE_DBCONFIG_ENABLE_FKEY, SQLITE_DBCONFIG_LEGACY_ALTER_TABLE};
 use rusqlite::{Connection, ffi};
 
-use crate::guard::{Clock, Guard, Role, Seen, TEMPORARY, prepare_own, run_own};
+use crate::guard::{Clock, Guard, ROLLED_BACK, Role, Seen, TEMPORARY, prepare_own, run_own};
 use crate::schema::Schema;
 use crate::{AddFunctions, SqlError, bookmark, functions, quoted};
 
@@ -34,8 +37,6 @@ const SEEMS_DEFERRED: &str = "
     WHERE type = 'table' AND sql LIKE '%REFERENCES%DEFERRABLE%INITIALLY%DEFERRED%'";
 
 const CACHED_STATEMENTS: usize = 256;
-
-const ROLLED_BACK: &str = "a statement has rolled the command back";
 
 /// After a rollback, the writer asks for short transactions during this many commands.
 const WARY_COMMANDS: u32 = 1000;
@@ -127,10 +128,15 @@ impl Writer {
     ) -> Result<Result<T, SqlError>, SqlError> {
         self.wary_commands = self.wary_commands.saturating_sub(1);
         let mut kind = Kind::Rows;
-        let (mut result, seen) = self.attempt(clock, kind, work)?;
+        let (mut result, mut seen) = self.attempt(clock, kind, work)?;
         if must_run_again(clock, kind, &seen) {
             kind = Kind::Schema;
-            (result, _) = self.attempt(clock, kind, &again)?;
+            (result, seen) = self.attempt(clock, kind, &again)?;
+        }
+        if seen.has_rolled_back && clock.date.is_some() {
+            let guard = Arc::clone(&self.guard);
+            let until_rollback = |it: &Connection| guard.until_rollback(it, || again(it));
+            (result, _) = self.attempt(clock, kind, until_rollback)?;
         }
         if result.is_ok() {
             let work = Box::new(move |connection: &Connection| again(connection).map(drop));
@@ -192,12 +198,12 @@ impl Writer {
         if seen.has_rolled_back {
             self.wary_commands = WARY_COMMANDS;
             self.repeat()?;
-            return Ok((Err(error_after_rollback(result.err(), clock, &seen)), seen));
+            return Ok((Err(result.err().unwrap_or_else(|| SqlError::new(ROLLED_BACK))), seen));
         }
         let result = match result {
             // The caller discards this result.
             Ok(_) if must_run_again(clock, kind, &seen) => Err(SqlError::new(ROLLED_BACK)),
-            Ok(value) => unless_local(self.complete(clock, kind, &schema, &seen))?.map(|()| value),
+            Ok(value) => unless_local(self.complete(clock, kind, &seen))?.map(|()| value),
             Err(error) => Err(error),
         };
         if result.is_err() {
@@ -205,7 +211,7 @@ impl Writer {
         }
         self.run("RELEASE _raft_command")?;
         if seen.fault.is_some() {
-            self.reconnect_virtual_tables()?;
+            self.reload_schema()?;
         }
         if has_new_schema {
             self.forget_schema();
@@ -227,20 +233,18 @@ impl Writer {
     }
 
     /// Completes a change whose own code has succeeded. An error undoes it.
-    fn complete(
-        &mut self,
-        clock: Clock,
-        kind: Kind,
-        before: &Schema,
-        seen: &Seen,
-    ) -> Result<(), SqlError> {
+    fn complete(&mut self, clock: Clock, kind: Kind, seen: &Seen) -> Result<(), SqlError> {
         let schema = self.schema()?;
         let deferred = match kind {
             Kind::Rows if seen.has_prepared_table && clock.date.is_none() => {
                 self.first_name(SEEMS_DEFERRED)?
             }
             Kind::Rows => None,
-            Kind::Schema | Kind::Migration(_) => schema.deferred.clone(),
+            Kind::Schema => {
+                let dropped = || seen.has_deferred_key.then(|| "of this command".to_owned());
+                schema.deferred.clone().or_else(dropped)
+            }
+            Kind::Migration(_) => schema.deferred.clone(),
         };
         if let Some(table) = deferred {
             return Err(deferred_key(&table));
@@ -261,18 +265,14 @@ impl Writer {
             }
             self.connection.pragma_update(None, "user_version", version)?;
         }
-        // A dropped virtual table also leaves marks on the tables that looked like its shadow tables.
-        if kind != Kind::Rows
-            && self.has_date
-            && (schema.has_virtual_tables || before.has_virtual_tables)
-        {
-            self.reconnect_virtual_tables()?;
+        if kind != Kind::Rows && self.has_date {
+            self.reload_schema()?;
         }
         Ok(())
     }
 
-    /// Lets the virtual tables read their shadow tables again, which a statement may have changed.
-    fn reconnect_virtual_tables(&self) -> Result<(), SqlError> {
+    /// Reads the schema as a restarted node would. The virtual tables then read their shadow tables again.
+    fn reload_schema(&self) -> Result<(), SqlError> {
         Ok(self.connection.execute_batch("PRAGMA writable_schema = RESET")?)
     }
 
@@ -412,17 +412,6 @@ fn unless_local<T>(result: Result<T, SqlError>) -> Result<Result<T, SqlError>, S
         Err(error) if error.is_local() && !is_own_fault(error.code) => Err(error),
         result => Ok(result),
     }
-}
-
-/// After a rollback, a command sees the state of this node's latest commit. So its own error counts only if it has
-/// not looked at that state.
-fn error_after_rollback(own: Option<SqlError>, clock: Clock, seen: &Seen) -> SqlError {
-    let is_replicated = |error: &SqlError| {
-        !seen.has_run_after_rollback
-            && [0, ffi::SQLITE_CONSTRAINT, ffi::SQLITE_FULL].contains(&error.primary_code())
-    };
-    own.filter(|error| clock.date.is_none() || is_replicated(error))
-        .unwrap_or_else(|| SqlError::new(ROLLED_BACK))
 }
 
 pub(crate) fn check_foreign_keys(connection: &Connection) -> Result<(), SqlError> {

@@ -164,7 +164,7 @@ impl Driver {
             options.apply_inline_max = INLINE_MAX;
         }
         let mut state = State::new(node, options, own_version, io.now());
-        state.first_dated_version = machine.first_dated_version();
+        state.dated_versions = machine.dated_versions();
         state.awaits_rules = machine.commits() && !state.options.holds_library_back();
         let listed = io.parts.connector.as_ref().map(|connector| connector.nodes());
         let duties =

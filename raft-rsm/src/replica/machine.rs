@@ -151,7 +151,7 @@ pub(crate) trait Machine: Any + Send {
     fn marks_failures(&mut self) -> bool;
     fn uses_read_scopes(&mut self) -> bool;
     fn wants_commit(&mut self) -> bool;
-    fn first_dated_version(&mut self) -> Option<u32>;
+    fn dated_versions(&mut self) -> Vec<u32>;
     fn reader(&mut self) -> Option<Reader>;
 }
 
@@ -257,8 +257,8 @@ impl<M: StateMachine> Machine for M {
         self.database().is_some_and(|database| database.uses_read_scopes())
     }
 
-    fn first_dated_version(&mut self) -> Option<u32> {
-        self.database()?.first_dated_version()
+    fn dated_versions(&mut self) -> Vec<u32> {
+        self.database().map(|database| database.dated_versions()).unwrap_or_default()
     }
 
     fn wants_commit(&mut self) -> bool {

@@ -15,9 +15,10 @@ use std::io::{self, Read, Write};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, Statement};
 
+use super::insert::Insert;
 use super::{invalid, read_array};
 use crate::error::to_io;
-use crate::{SqlError, quoted};
+use crate::quoted;
 
 pub(super) const FORMAT: u8 = 1;
 const END: u8 = 0;
@@ -42,12 +43,6 @@ const RESTORE: &str = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraint
 /// The reset makes virtual tables read their data again.
 const RESTORED: &str =
     "COMMIT; PRAGMA ignore_check_constraints = OFF; PRAGMA writable_schema = RESET";
-
-/// The later columns come first, because they may depend on earlier ones.
-const DROP_VIRTUAL_COLUMNS: &str = r#"
-    SELECT printf('ALTER TABLE "%w" DROP COLUMN "%w"', own.name, info.name)
-    FROM sqlite_schema AS own, pragma_table_xinfo(own.name) AS info
-    WHERE own.type = 'table' AND own.rootpage > 0 AND info.hidden = 2 ORDER BY info.cid DESC"#;
 
 struct Table {
     name: String,
@@ -166,63 +161,27 @@ fn select<T>(
 /// Fills the empty database of `connection` from the rest of an image, after its format.
 pub(crate) fn read(connection: &Connection, image: &mut dyn Read) -> io::Result<()> {
     connection.execute_batch(RESTORE).map_err(to_io)?;
-    let mut insert = None;
+    let mut insert: Option<Insert<'_>> = None;
     let mut buffer = Vec::new();
-    let mut whole_schema = None;
     loop {
         let [tag] = read_array(image)?;
-        if let Some(schema) = whole_schema.take_if(|_| tag != ROW) {
-            put_back(connection, schema)?;
+        if let Some(insert) = insert.as_mut().filter(|_| tag != ROW) {
+            insert.end()?;
         }
         match tag {
             END => break,
             RUN => connection.execute_batch(read_sql(image, &mut buffer)?).map_err(to_io)?,
-            PREPARE => {
-                insert = Some(connection.prepare(read_sql(image, &mut buffer)?).map_err(to_io)?);
-            }
+            PREPARE => insert = Some(Insert::new(connection, read_sql(image, &mut buffer)?)?),
             ROW => {
                 let insert = insert.as_mut().ok_or_else(|| invalid("a row has no statement"))?;
-                bind_row(image, insert, &mut buffer)?;
-                match insert.raw_execute().map_err(SqlError::from) {
-                    Err(error) if !error.is_local() && whole_schema.is_none() => {
-                        whole_schema = Some(drop_virtual_columns(connection)?);
-                        insert.raw_execute().map_err(to_io)?
-                    }
-                    inserted => inserted.map_err(SqlError::into_io)?,
-                };
+                bind_row(image, &mut insert.statement, &mut buffer)?;
+                insert.run()?;
             }
             _ => return Err(invalid(&format!("a record has the unknown kind {tag}"))),
         }
     }
     drop(insert);
     connection.execute_batch(RESTORED).map_err(to_io)
-}
-
-/// The rowid and the statement of each object in `sqlite_schema`.
-type SchemaTexts = Vec<(i64, String)>;
-
-/// SQLite computes a virtual column for each new row, but not when the column is added. So the column may fail for
-/// an older row. It is not stored, so a table without it writes the same rows. Returns the schema as it was.
-fn drop_virtual_columns(connection: &Connection) -> io::Result<SchemaTexts> {
-    let texts = "SELECT rowid, sql FROM sqlite_schema WHERE sql NOT NULL";
-    let schema = select(connection, texts, |row| row.try_into())?;
-    for sql in select(connection, DROP_VIRTUAL_COLUMNS, |row| row.get::<_, String>(0))? {
-        // SQLite refuses to drop a column that a constraint needs. Such a column was computed for all rows.
-        match connection.execute_batch(&sql).map_err(SqlError::from) {
-            Err(error) if error.is_local() => return Err(error.into_io()),
-            Ok(()) | Err(_) => {}
-        }
-    }
-    Ok(schema)
-}
-
-fn put_back(connection: &Connection, schema: SchemaTexts) -> io::Result<()> {
-    connection.execute_batch("PRAGMA writable_schema = ON").map_err(to_io)?;
-    for object in schema {
-        let update = "UPDATE sqlite_schema SET sql = ?2 WHERE rowid = ?1";
-        connection.execute(update, object).map_err(to_io)?;
-    }
-    connection.execute_batch("PRAGMA writable_schema = RESET").map_err(to_io)
 }
 
 fn bind_row(

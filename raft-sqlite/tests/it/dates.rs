@@ -93,3 +93,14 @@ fn migration_with_a_date_is_not_offered_without_one() {
     cluster.wait_until("the second version", || leader.status().version == 2);
     assert_eq!(block_on(leader.propose("SELECT at FROM t".to_owned())), Ok(Ok("1".to_owned())));
 }
+
+#[test]
+fn each_version_that_needs_the_date_is_known() {
+    migrations!(Copied:
+        "CREATE TABLE t (a, at DEFAULT (unixepoch())); INSERT INTO t (a) VALUES (1); CREATE TABLE old (a)",
+        "SELECT 2",
+        "SELECT 3",
+        "INSERT INTO t (a) SELECT a FROM old"
+    );
+    assert_eq!(raft_rsm::Database::dated_versions(&Sqlite::<Copied>::default()), [2, 4]);
+}

@@ -1,11 +1,12 @@
 //! Runs generated programs on three machines and on plain SQLite, and compares the results.
 //!
-//! One machine runs on. One commits and restarts at random, and one is replaced by its own snapshots. Queries and
+//! One machine runs on. One commits and restarts at random, and one is replaced by its own snapshots, of both formats. Queries and
 //! digests come in between. `SQL_SEEDS=0..50000` sets the programs.
 
 mod generator;
 mod plain;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -20,9 +21,14 @@ use test_support::short_or_long;
 
 use self::generator::Generator;
 use self::plain::Plain;
-use crate::rows;
+use crate::{as_released, rows};
 
 const COMMANDS: u64 = 40;
+
+thread_local! {
+    /// The generated part of the migration that runs.
+    static GENERATED: RefCell<String> = const { RefCell::new(String::new()) };
+}
 
 /// A machine whose commands and queries are lists of [`Step`]s.
 struct Programs;
@@ -73,6 +79,13 @@ impl SqlMachine for Programs {
     type Answer = Vec<String>;
 
     const MIGRATIONS: &[&str] = &generator::MIGRATIONS;
+
+    fn migration(version: u32) -> String {
+        // A database in memory runs the first migration only when it is used.
+        let generated =
+            if version > 1 { GENERATED.with_borrow(Clone::clone) } else { String::new() };
+        format!("{}; {generated}", Self::MIGRATIONS[version as usize - 1])
+    }
 
     fn apply(db: &Connection, _: &Context, steps: Vec<Step>) -> Result<Vec<String>, SqlError> {
         run(db, &steps)
@@ -133,7 +146,9 @@ impl Replica {
             }
             Life::IsRestored if random.chance(0.2) => {
                 let mut image = Vec::new();
-                self.machine.snapshot().write_to(&mut image).unwrap();
+                let snapshot = || self.machine.snapshot();
+                let view = if random.chance(0.3) { as_released(snapshot) } else { snapshot() };
+                view.write_to(&mut image).unwrap();
                 *self = Replica::new(Life::IsRestored, random.chance(0.5));
                 self.machine.restore(&mut &image[..]).unwrap();
                 self.machine.save(b"restored").unwrap();
@@ -146,8 +161,11 @@ impl Replica {
 /// Returns the schema, and the rows of all tables apart from those in which virtual tables keep their data.
 fn dump(query: impl Fn(&str) -> String) -> Vec<String> {
     let own = r"name NOT LIKE '\_raft\_%' ESCAPE '\'";
+    // The restore of an image of format 1 lets each module create its tables anew, and a renamed one has other quotes.
+    let is_shadow = "name IN (SELECT name FROM pragma_table_list WHERE type = 'shadow')";
+    let sql = format!(r#"iif({is_shadow}, replace(replace(sql, '"', ''), char(39), ''), sql)"#);
     let mut dump =
-        vec![query(&format!("SELECT name, sql FROM sqlite_schema WHERE {own} ORDER BY name"))];
+        vec![query(&format!("SELECT name, {sql} FROM sqlite_schema WHERE {own} ORDER BY name"))];
     let names = query(&format!(
         "SELECT hex(name) FROM pragma_table_list WHERE schema = 'main' AND type IN ('table', 'virtual') \
          AND name <> 'sqlite_schema' AND {own} ORDER BY name"
@@ -169,7 +187,10 @@ struct Counts {
     refused: BTreeMap<&'static str, u64>,
 }
 
-fn check_program(seed: u64, counts: &mut Counts, history: &mut Vec<String>) {
+/// `skipped` are the indexes of the commands that are left out.
+fn check_program(seed: u64, skipped: &[u64], counts: &mut Counts, history: &mut Vec<String>) {
+    // A failed program may have left its migration.
+    GENERATED.take();
     let mut generator = Generator::new(Random::new(seed));
     let mut random = Random::new(seed).fork("lives");
     let mut replicas = [Life::RunsOn, Life::Restarts, Life::IsRestored]
@@ -181,14 +202,17 @@ fn check_program(seed: u64, counts: &mut Counts, history: &mut Vec<String>) {
             Context { index: LogIndex(index), term: Term(1), time: Duration::from_secs(index) };
         if random.chance(0.05) && version < Sqlite::<Programs>::version() {
             version += 1;
-            history.push(format!("the migration to version {version}"));
+            let generated = plain.migrate(version, generator.migration());
+            history.push(format!("the migration to version {version}: {generated}"));
+            GENERATED.set(generated);
             replicas
                 .iter_mut()
                 .for_each(|it| while_in_force(version, || it.machine.migrate(&context)));
-            plain.migrate(version);
+            GENERATED.take();
         }
-        let command = generator.command();
-        history.push(format!("{command:?}"));
+        let command = Some(generator.command()).filter(|_| !skipped.contains(&index));
+        history.extend(command.iter().map(|steps| format!("{index}: {steps:?}")));
+        let command = command.unwrap_or_default();
         let [first, others @ ..] =
             replicas.each_mut().map(|it| it.machine.apply(&context, command.clone()));
         others.iter().for_each(|other| assert_eq!(*other, first));
@@ -201,8 +225,6 @@ fn check_program(seed: u64, counts: &mut Counts, history: &mut Vec<String>) {
         let query = generator.query();
         replicas.iter_mut().for_each(|it| it.pause(&mut random, &query, &context));
     }
-    // SQLite forgets which tables have looked like shadow tables of a dropped one.
-    plain.query("PRAGMA writable_schema = RESET");
     let expected = dump(|sql| plain.query(sql));
     for Replica { life, machine, .. } in &mut replicas {
         let query = |sql: &str| machine.query(vec![Step::Try(sql.to_owned())]).unwrap().concat();
@@ -217,6 +239,27 @@ fn check_program(seed: u64, counts: &mut Counts, history: &mut Vec<String>) {
     }
 }
 
+/// Returns the commands up to a failure, and the reason if a machine has stopped.
+fn failure_of(seed: u64, skipped: &[u64], counts: &mut Counts) -> Option<String> {
+    let mut history = Vec::new();
+    let check = || check_program(seed, skipped, counts, &mut history);
+    let panic = catch_unwind(AssertUnwindSafe(check)).err()?;
+    history.extend(panic.downcast_ref::<std::io::Error>().map(ToString::to_string));
+    Some(history.join("\n"))
+}
+
+/// Leaves out each command without which the program still fails.
+fn shortest_failure(seed: u64) -> String {
+    let mut skipped = Vec::new();
+    for index in (1..=COMMANDS).rev() {
+        skipped.push(index);
+        if failure_of(seed, &skipped, &mut Counts::default()).is_none() {
+            skipped.pop();
+        }
+    }
+    failure_of(seed, &skipped, &mut Counts::default()).unwrap_or_default()
+}
+
 #[test]
 fn generated_programs_show_no_difference() {
     let seeds =
@@ -225,14 +268,10 @@ fn generated_programs_show_no_difference() {
     let mut counts = Counts::default();
     let mut failed = Vec::new();
     for seed in first.parse().unwrap()..end.parse().unwrap() {
-        let mut history = Vec::new();
-        if let Err(panic) =
-            catch_unwind(AssertUnwindSafe(|| check_program(seed, &mut counts, &mut history)))
-        {
-            let stop = panic.downcast_ref::<std::io::Error>();
-            println!("seed {seed} has failed: {stop:?}");
+        if failure_of(seed, &[], &mut counts).is_some() {
+            println!("seed {seed} has failed");
             if failed.is_empty() {
-                println!("{}", history.join("\n"));
+                println!("{}", shortest_failure(seed));
             }
             failed.push(seed);
         }

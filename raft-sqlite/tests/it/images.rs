@@ -26,11 +26,11 @@ const STATE: &str = r#"CREATE TABLE "odd ""name" (rowid, "b c" REAL, doubled AS 
     CREATE INDEX by_length ON notes (length(text))
     INSERT INTO notes (text) VALUES ('quick brown fox')
     ALTER TABLE notes ADD COLUMN color DEFAULT 'red'
-    CREATE TABLE events (body, size AS (length(body)) UNIQUE, source DEFAULT "mail")
+    CREATE TABLE events (body, size AS (length(body)) UNIQUE, twice AS ("size" * 2) STORED)
     INSERT INTO events (body) VALUES ('{"kind": 1}'), ('no JSON'), ('{"kind": 22}')
     ALTER TABLE events ADD COLUMN kind AS (body ->> 'kind')
     ALTER TABLE events ADD COLUMN next AS (kind + 1)
-    ALTER TABLE events ADD COLUMN seen
+    ALTER TABLE events ADD COLUMN seen CHECK (seen IS NULL OR kind > 0)
     INSERT INTO events (body, seen) VALUES ('{"kind": 333}', 'yes')
     CREATE INDEX by_kind ON events (kind) WHERE json_valid(body)"#;
 
@@ -39,8 +39,9 @@ const LATER: &str = "INSERT INTO counted DEFAULT VALUES
     DELETE FROM parents WHERE key = 'k'
     INSERT INTO search (search) VALUES ('integrity-check')";
 
-const QUERIES: [&str; 12] = [
+const QUERIES: [&str; 13] = [
     "SELECT * FROM events WHERE json_valid(body) AND kind > 0",
+    "SELECT size, twice FROM events",
     "SELECT * FROM docs",
     r#"SELECT _rowid_, * FROM "odd ""name""#,
     "SELECT * FROM parents",

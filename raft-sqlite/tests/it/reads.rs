@@ -12,7 +12,10 @@ use test_support::{eventually, free_members};
 use crate::rows;
 
 /// For each test, the number of its endless queries that run.
-static RUNNING: [AtomicUsize; 3] = [const { AtomicUsize::new(0) }; 3];
+static RUNNING: [AtomicUsize; 4] = [const { AtomicUsize::new(0) }; 4];
+
+/// The query of this test repeats a short statement.
+const SHORT_STATEMENTS: usize = 3;
 
 /// A command adds a row to a full-text table. A query counts them, or runs for ever if it names a test.
 struct Search;
@@ -32,6 +35,7 @@ impl SqlMachine for Search {
     fn query(db: &Connection, test: Option<usize>) -> Result<String, SqlError> {
         let Some(test) = test else { return rows(db, "SELECT count(*) FROM search ('bolt')") };
         RUNNING[test].fetch_add(1, Ordering::Relaxed);
+        while test == SHORT_STATEMENTS && db.query_one("SELECT 1", [], |_| Ok(())).is_ok() {}
         let answer = rows(
             db,
             "WITH up (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM up) SELECT max(n) FROM up",
@@ -103,7 +107,9 @@ fn query_ends_when_its_client_disconnects() {
 #[test]
 fn query_ends_at_its_deadline() {
     with_node(Duration::from_millis(300), |raft, _| {
-        assert_eq!(block_on(raft.query(Some(2))), Err(QueryError::TimedOut));
-        wait_for_running(2, 0);
+        for test in [2, SHORT_STATEMENTS] {
+            assert_eq!(block_on(raft.query(Some(test))), Err(QueryError::TimedOut));
+            wait_for_running(test, 0);
+        }
     });
 }

@@ -356,6 +356,44 @@ fn command_after_a_handled_rollback_has_a_fixed_error() {
 }
 
 #[test]
+fn handled_rollback_does_not_show_the_latest_commit() {
+    let responses = [false, true].map(|commits| {
+        let machine = &mut Machine::default();
+        apply(machine, "CREATE TABLE late (a UNIQUE)\nINSERT INTO late VALUES (1)").unwrap();
+        if commits {
+            machine.commit(b"frame").unwrap();
+        }
+        apply(machine, "?INSERT OR ROLLBACK INTO late VALUES (1)\nSELECT * FROM late")
+    });
+    assert_eq!(responses[0], responses[1]);
+}
+
+#[test]
+fn failed_virtual_table_leaves_nothing_in_the_connection() {
+    let machine = &mut Machine::default();
+    apply(machine, "?CREATE VIRTUAL TABLE search USING fts4 (a, wrong = 1)").unwrap();
+    assert_fails(machine, "SELECT * FROM search", "no such table");
+}
+
+#[test]
+fn deferred_key_is_refused_even_if_its_command_drops_it() {
+    let machine = &mut Machine::default();
+    let lines = "CREATE TABLE late (a, note REFERENCES notes DEFERRABLE INITIALLY DEFERRED)
+        INSERT INTO late VALUES (1, 99)
+        ALTER TABLE late DROP COLUMN note";
+    assert_fails(machine, lines, "deferred foreign key");
+    machine.commit(b"frame").unwrap();
+}
+
+#[test]
+fn added_column_with_a_refused_call_prevents_the_start() {
+    migrations!(Tokens: "CREATE TABLE t (a)", "ALTER TABLE t ADD COLUMN token DEFAULT (randomblob(16))");
+    let dir = tempfile::tempdir().unwrap();
+    let error = Sqlite::<Tokens>::default().open(Some(dir.path())).unwrap_err();
+    assert!(error.to_string().contains("randomblob() differs"), "{error}");
+}
+
+#[test]
 fn added_functions_work_on_each_connection() {
     let (machine, dir) = (&mut Machine::default(), tempfile::tempdir().unwrap());
     machine.open(Some(dir.path())).unwrap();

@@ -21,6 +21,9 @@ use crate::replica::sessions::Sessions;
 use crate::sync::lock;
 use crate::versions::Rules;
 
+/// A database that has asked for a commit is expected to ask again within this many entries.
+const EAGER_ENTRIES: u64 = 1000;
+
 /// After this time without a commit, the applier answers a query itself.
 const COMMIT_WAIT_MAX: Duration = Duration::from_millis(250);
 
@@ -46,6 +49,8 @@ pub(super) struct Commits {
     uses_read_scopes: bool,
     /// Whether the latest commit or save has found the disk full.
     is_full: bool,
+    /// Up to this entry, a leader applies only what its own disk has, so that the database can commit at once.
+    eager_until: LogIndex,
     reader: Option<Reader>,
     /// The work that waits for the next commit, each with the time at which its wait ends.
     waiting: VecDeque<(Read, Duration)>,
@@ -80,6 +85,7 @@ impl Applier {
                 marks_failures: self.machine.marks_failures(),
                 uses_read_scopes: self.machine.uses_read_scopes(),
                 is_full: false,
+                eager_until: LogIndex::ZERO,
                 reader: self.machine.reader(),
                 waiting: VecDeque::new(),
             }));
@@ -219,8 +225,9 @@ impl Applier {
     /// Commits within a batch, because the database has asked for it.
     #[cold]
     pub(super) fn commit_early(&mut self) -> Result<(), StopReason> {
-        let is_full = self.commits.as_ref().is_some_and(|commits| commits.is_full);
-        if is_full { Ok(()) } else { self.commit() }
+        let Some(commits) = self.commits.as_mut().filter(|it| !it.is_full) else { return Ok(()) };
+        commits.eager_until = LogIndex(self.applied.index.0.saturating_add(EAGER_ENTRIES));
+        self.commit()
     }
 
     /// Does `read` as soon as the database has all applied entries.
@@ -260,8 +267,12 @@ impl Applier {
             }
         }
         let is_urgent = |(read, _): &(Read, Duration)| !matches!(read, Read::Waited(_));
-        let waits =
-            self.commits.as_ref().is_some_and(|commits| commits.waiting.iter().any(is_urgent));
+        let is_eager =
+            |commits: &Commits| self.applied.index < commits.eager_until && !commits.is_full;
+        let waits = self
+            .commits
+            .as_ref()
+            .is_some_and(|it| is_eager(it) || it.waiting.iter().any(is_urgent));
         self.shared.queue.set_awaits_commit(waits);
     }
 }

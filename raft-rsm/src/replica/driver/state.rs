@@ -54,8 +54,8 @@ pub(super) struct State {
     /// Whether the first commands of a new cluster wait briefly for the version of the library. Those of a
     /// database may need its rules, such as the date.
     pub(super) awaits_rules: bool,
-    /// The result of [`crate::Database::first_dated_version`].
-    pub(super) first_dated_version: Option<u32>,
+    /// The result of [`crate::Database::dated_versions`].
+    pub(super) dated_versions: Vec<u32>,
     /// Whether the cluster can be told from another one with the same id: see `duties/peers.rs`.
     pub(super) is_founded: bool,
     pub(super) is_on_host: bool,
@@ -108,7 +108,7 @@ impl State {
             clock: LogClock::new(&options.core),
             date: DateClock::default(),
             awaits_rules: false,
-            first_dated_version: None,
+            dated_versions: Vec::new(),
             node,
             priority: std::mem::take(&mut options.priority),
             options: Arc::new(options),
@@ -144,7 +144,7 @@ impl State {
         let holds_library_back = self.options.holds_library_back();
         let lacks_dates = holds_library_back && self.library_version < versions::LIBRARY_WITH_DATES;
         let withheld =
-            self.first_dated_version.filter(|it| lacks_dates && *it > self.active_version);
+            self.dated_versions.iter().find(|it| lacks_dates && **it > self.active_version);
         let machine = withheld.map_or(self.own_version, |it| self.own_version.min(it - 1));
         Program { machine, library: versions::LIBRARY, holds_library_back }
     }

@@ -8,7 +8,7 @@ use raft_sim::Random;
 use super::Step;
 use super::plain::NOW;
 
-/// No command drops or alters the tables of the migrations, so these never fail.
+/// The beginning of each migration. No generated statement drops or alters these tables, so this part never fails.
 pub(super) const MIGRATIONS: [&str; 4] = [
     "CREATE TABLE fixed (a INTEGER PRIMARY KEY, b TEXT UNIQUE ON CONFLICT ROLLBACK, c);
      CREATE TABLE spare (a, b, c);
@@ -59,14 +59,15 @@ const REFUSED: [&str; 10] = [
     "INSERT INTO spare (rowid) VALUES (9223372036854775807)",
 ];
 
-const MODULES: [&str; 9] = [
+const MODULES: [&str; 10] = [
     "fts5 (a, b, c)",
     "fts5 (a, b, c UNINDEXED, tokenize = porter, prefix = 2)",
     "fts5 (a, b, c, content = t)",
     "fts5 (a, b, c, content = v_content)",
     "fts5 (a, b, c, content = '', contentless_delete = 1)",
     "fts4 (a, b, c)",
-    "fts4 (a, b, c, content = u)",
+    "fts4 (a, b, c, content=u)",
+    "fts4 (a, b, c, unknown=1)",
     "fts3 (a, b, c)",
     "rtree (a, b, c)",
 ];
@@ -89,6 +90,21 @@ impl Generator {
         let mut steps = Vec::from_iter((0..count).map(|_| self.step()));
         steps.extend(self.random.chance(0.07).then_some(Step::Refuse));
         steps
+    }
+
+    /// Returns further statements for a migration. It may change shadow tables, but must then know what it does.
+    pub(super) fn migration(&mut self) -> Vec<String> {
+        let kinds = [
+            Self::create_table,
+            Self::create_virtual_table,
+            Self::create_other,
+            Self::alter,
+            Self::drop,
+            Self::insert,
+            Self::update,
+        ];
+        let statements = (0..self.random.index(5)).map(|_| self.random.choose(&kinds)(self));
+        statements.filter(|sql| !sql.contains("v_content")).collect()
     }
 
     pub(super) fn query(&mut self) -> Vec<Step> {

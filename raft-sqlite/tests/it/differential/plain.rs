@@ -32,15 +32,35 @@ impl Plain {
     pub(super) fn new() -> Plain {
         let mut plain = Plain(Connection::open_in_memory().unwrap());
         plain.0.execute_batch("CREATE TEMP TABLE reset (unused)").unwrap();
-        plain.migrate(1);
+        plain.migrate(1, Vec::new());
         plain
     }
 
-    pub(super) fn migrate(&mut self, version: u32) {
-        let sql = MIGRATIONS[version as usize - 1];
+    /// Runs a migration, with those of the further `statements` that succeed. Returns these. A migration that fails
+    /// would stop a machine on purpose.
+    pub(super) fn migrate(&mut self, version: u32, statements: Vec<String>) -> String {
+        let fixed = MIGRATIONS[version as usize - 1];
+        let run = |sql: &str| {
+            self.0.execute_batch(&format!(
+                "BEGIN; REPLACE INTO reset (rowid) VALUES (0); {fixed}; {sql}"
+            ))
+        };
+        self.0.execute_batch("PRAGMA foreign_keys = OFF").unwrap();
+        let mut kept = String::new();
+        for statement in statements {
+            let longer = format!("{kept}{statement}; ");
+            if run(&longer).is_ok() && self.query("PRAGMA foreign_key_check").is_empty() {
+                kept = longer;
+            }
+            // The statement may have ended the transaction.
+            let _ = self.0.execute_batch("ROLLBACK");
+            self.0.execute_batch("PRAGMA writable_schema = RESET").unwrap();
+        }
+        run(&kept).unwrap();
         self.0
-            .execute_batch(&format!("PRAGMA foreign_keys = OFF; {sql}; PRAGMA foreign_keys = ON"))
+            .execute_batch("COMMIT; PRAGMA foreign_keys = ON; PRAGMA writable_schema = RESET")
             .unwrap();
+        kept
     }
 
     pub(super) fn query(&self, sql: &str) -> String {
@@ -70,6 +90,13 @@ impl Plain {
         if !self.0.is_autocommit() {
             self.0.execute_batch(if own.is_ok() { "COMMIT" } else { "ROLLBACK" }).unwrap();
         }
+        // A connection remembers virtual tables that are dropped, or whose creation has failed.
+        if command
+            .iter()
+            .any(|step| matches!(step, Step::Run(sql) | Step::Try(sql) if changes_tables(sql)))
+        {
+            self.0.execute_batch("PRAGMA writable_schema = RESET").unwrap();
+        }
         let expected =
             response.clone().map(|notes| Vec::from_iter(kept.iter().map(|at| notes[*at].clone())));
         match (&own, &expected) {
@@ -83,4 +110,8 @@ impl Plain {
         }
         refusals
     }
+}
+
+fn changes_tables(sql: &str) -> bool {
+    ["CREATE VIRTUAL", "DROP TABLE", "ALTER TABLE"].iter().any(|start| sql.starts_with(start))
 }
