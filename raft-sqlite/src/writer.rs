@@ -307,10 +307,18 @@ impl Writer {
         // The savepoint also ends those that the query leaves open.
         self.run("SAVEPOINT _raft_query")?;
         self.connection.pragma_update(None, "query_only", true)?;
+        let mut write = self.connection.prepare("DELETE FROM temp._raft_reset")?;
         // The node runs on after a panic in a query, so the connection must accept commands again.
         let run = || self.guard.run(role, clock, || work(&self.connection));
         let ran = catch_unwind(AssertUnwindSafe(run));
-        self.connection.pragma_update(None, "query_only", false)?;
+        let allow_writes = || self.connection.pragma_update(None, "query_only", false);
+        if allow_writes().is_err() {
+            // An interrupt lasts while any statement runs, and an R*Tree keeps one open until the transaction ends.
+            // No statement can be prepared now, but an interrupted write ends the transaction.
+            let _ = write.execute([]);
+            allow_writes()?;
+        }
+        drop(write);
         // SQLite rolls back the transaction after some errors, for example if it lacks memory.
         if self.connection.is_autocommit() || self.run("RELEASE _raft_query").is_err() {
             self.repeat()?;

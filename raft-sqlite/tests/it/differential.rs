@@ -261,6 +261,21 @@ fn shortest_failure(seed: u64) -> String {
 }
 
 #[test]
+fn interrupted_query_of_a_changed_rtree_stops_no_machine() {
+    let mut machine = Sqlite::<Programs>::default();
+    let context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
+    let changes = [
+        "CREATE VIRTUAL TABLE w USING rtree (a, b, c)",
+        "INSERT INTO w VALUES (1, 2, 3), (4, 5, 6)",
+    ];
+    for sql in changes {
+        machine.apply(&context, vec![Step::Run(sql.to_owned())]).unwrap();
+    }
+    machine.query(vec![Step::Interrupt("SELECT * FROM w".to_owned())]).unwrap_err();
+    assert_eq!(machine.query(vec![Step::Run("SELECT count(*) FROM w".to_owned())]).unwrap(), ["2"]);
+}
+
+#[test]
 fn generated_programs_show_no_difference() {
     let seeds =
         std::env::var("SQL_SEEDS").unwrap_or_else(|_| format!("0..{}", short_or_long(30, 3000)));

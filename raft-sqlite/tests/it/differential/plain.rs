@@ -8,7 +8,7 @@ use super::{Step, run};
 use crate::rows;
 
 /// A part of each message with which a machine refuses SQL that plain SQLite may accept.
-const REFUSALS: [&str; 12] = [
+const REFUSALS: [&str; 13] = [
     "it is random",
     "it reads the time zone",
     "it describes this node's SQLite",
@@ -18,6 +18,8 @@ const REFUSALS: [&str; 12] = [
     "only a migration may change it",
     "not authorized",
     "has rolled the command back",
+    // Each statement after such a rollback fails in this way.
+    "interrupted",
     "pick later ones at random",
     "old rows",
     "read the clock",
