@@ -60,6 +60,7 @@ pub(crate) const LAST_ROWID: &str =
     "the rowid 9223372036854775807 is refused, because SQLite would pick later ones at random";
 const SHADOW_TABLE: &str =
     "a shadow table has the data of a virtual table, so only a migration may change it";
+const LATE_SHADOW_TABLE: &str = "an FTS3 table needs a further shadow table for this statement; run the statement once in a migration";
 const ADDED_CHECK: &str = "SQLite would check the old rows with this node's own clock or random numbers; \
                            leave that function out of the added constraint";
 
@@ -83,6 +84,18 @@ pub(crate) enum Role {
     Migration,
 }
 
+impl Role {
+    /// Returns the shadow tables at the beginning of a command, if it must not change them.
+    fn shadow_tables(&self, clock: Clock) -> Option<&Vec<String>> {
+        match self {
+            Role::Command(schema) | Role::SchemaCommand(schema) if clock.date.is_some() => {
+                Some(&schema.shadow_tables)
+            }
+            Role::Command(_) | Role::SchemaCommand(_) | Role::Query(_) | Role::Migration => None,
+        }
+    }
+}
+
 /// What the statements of one call have done.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
@@ -94,6 +107,8 @@ pub(crate) struct Seen {
     pub(crate) has_deferred_key: bool,
     /// The shadow tables that such statements have created.
     new_shadow_tables: Vec<String>,
+    /// Whether the latest statement that has begun to run is a `CREATE`.
+    is_in_create: bool,
     /// Whether a statement has rolled back the whole transaction.
     pub(crate) has_rolled_back: bool,
     /// Whether a function has asked for the date, and those that have got or were refused `'now'`.
@@ -268,12 +283,8 @@ impl Call {
         }
         let Some(first) = tokens(sql).next() else { return };
         let changes_schema = ["ALTER", "CREATE", "DROP"].iter().any(|word| first.is_keyword(word));
-        let shadow_tables = match &self.role {
-            Role::Command(schema) | Role::SchemaCommand(schema) if self.clock.date.is_some() => {
-                Some(&schema.shadow_tables)
-            }
-            Role::Command(_) | Role::SchemaCommand(_) | Role::Query(_) | Role::Migration => None,
-        };
+        self.seen.is_in_create = first.is_keyword("CREATE");
+        let shadow_tables = self.role.shadow_tables(self.clock);
         let has_shadows = shadow_tables
             .is_some_and(|old| !old.is_empty() || !self.seen.new_shadow_tables.is_empty());
         if !changes_schema && !has_shadows {
@@ -301,6 +312,16 @@ impl Call {
         }
     }
 
+    /// An FTS3 table creates its table `stat` at its first `merge`. If that is undone, the next commit fails.
+    fn creates_shadow_table_late(&self, action: AuthAction<'_>) -> bool {
+        let AuthAction::CreateTable { table_name } = action else { return false };
+        let Some(old) = self.role.shadow_tables(self.clock) else { return false };
+        let mut shadows = old.iter().chain(&self.seen.new_shadow_tables);
+        !self.seen.is_in_create
+            && table_name.ends_with("_stat")
+            && shadows.any(|it| it.eq_ignore_ascii_case(table_name))
+    }
+
     fn authorize(&mut self, context: &AuthContext<'_>) -> Authorization {
         use AuthAction::{AlterTable, CreateTable, CreateView, CreateVtable, Pragma};
         let action = context.action;
@@ -323,6 +344,7 @@ impl Call {
             None if reads_data_version && self.clock.date.is_some() => {
                 Some("this PRAGMA differs between nodes")
             }
+            None if self.creates_shadow_table_late(action) => Some(LATE_SHADOW_TABLE),
             refusal => refusal,
         };
         if let Some(reason) = refusal {

@@ -394,6 +394,20 @@ fn added_column_with_a_refused_call_prevents_the_start() {
 }
 
 #[test]
+fn undone_merge_of_an_fts3_table_fails_no_commit() {
+    let machine = &mut Machine::default();
+    apply(machine, "CREATE VIRTUAL TABLE old USING fts3 (a)\nINSERT INTO old VALUES ('red')")
+        .unwrap();
+    apply(machine, "INSERT INTO old VALUES ('blue')").unwrap();
+    assert_fails(
+        machine,
+        "INSERT INTO old (old) VALUES ('merge=4,2')\nSELECT unknown",
+        "in a migration",
+    );
+    machine.commit(b"frame").unwrap();
+}
+
+#[test]
 fn added_functions_work_on_each_connection() {
     let (machine, dir) = (&mut Machine::default(), tempfile::tempdir().unwrap());
     machine.open(Some(dir.path())).unwrap();

@@ -8,7 +8,7 @@ use super::{Step, run};
 use crate::rows;
 
 /// A part of each message with which a machine refuses SQL that plain SQLite may accept.
-const REFUSALS: [&str; 13] = [
+const REFUSALS: [&str; 14] = [
     "it is random",
     "it reads the time zone",
     "it describes this node's SQLite",
@@ -16,6 +16,7 @@ const REFUSALS: [&str; 13] = [
     "not replicated",
     "deferred foreign key",
     "only a migration may change it",
+    "a further shadow table",
     "not authorized",
     "has rolled the command back",
     // Each statement after such a rollback fails in this way.
@@ -92,6 +93,8 @@ impl Plain {
         if !self.0.is_autocommit() {
             self.0.execute_batch(if own.is_ok() { "COMMIT" } else { "ROLLBACK" }).unwrap();
         }
+        // A failed command may have handled the refusal of this pragma.
+        self.0.execute_batch("PRAGMA recursive_triggers = OFF").unwrap();
         // A connection remembers virtual tables that are dropped, or whose creation has failed.
         if command
             .iter()
