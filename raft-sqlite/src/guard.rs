@@ -199,8 +199,13 @@ impl Guard {
         *lock(&self.call) = Some(Call { role, clock, seen: Seen::default(), at_rollback: None });
         let result = catch_unwind(AssertUnwindSafe(work));
         self.is_command.store(false, Ordering::Relaxed);
-        let seen = lock(&self.call).take().map(|call| call.seen).unwrap_or_default();
-        let result = result.unwrap_or_else(|panic| resume_unwind(panic));
+        let call = lock(&self.call).take();
+        let runs_again = call.as_ref().is_some_and(Call::has_seen_old_state);
+        let seen = call.map(|call| call.seen).unwrap_or_default();
+        let result = result.unwrap_or_else(|panic| match runs_again {
+            true => Err(SqlError::new(ROLLED_BACK)),
+            false => resume_unwind(panic),
+        });
         let explain = |error: SqlError| match seen
             .refusal
             .clone()
@@ -271,6 +276,15 @@ impl Guard {
 }
 
 impl Call {
+    /// Returns whether a command has gone on after a rollback. Even its panic then depends on this node.
+    fn has_seen_old_state(&self) -> bool {
+        let is_command = matches!(self.role, Role::Command(_) | Role::SchemaCommand(_));
+        is_command
+            && self.seen.has_rolled_back
+            && self.clock.date.is_some()
+            && self.at_rollback.is_none()
+    }
+
     fn is_abandoned(&self) -> bool {
         matches!(&self.role, Role::Query(Some(scope)) if scope.is_abandoned())
     }
@@ -344,7 +358,9 @@ impl Call {
             None if reads_data_version && self.clock.date.is_some() => {
                 Some("this PRAGMA differs between nodes")
             }
-            None if self.creates_shadow_table_late(action) => Some(LATE_SHADOW_TABLE),
+            None if self.creates_shadow_table_late(action) => {
+                Some(*self.seen.fault.insert(LATE_SHADOW_TABLE))
+            }
             refusal => refusal,
         };
         if let Some(reason) = refusal {

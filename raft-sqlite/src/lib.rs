@@ -48,6 +48,7 @@
 // | `machine.rs` | implements the traits of `raft-rsm` |
 // | `store.rs` | the database of one machine, open or closed |
 // | `writer.rs` | the connection that applies commands, and its transaction |
+// | `merges.rs` | keeps a dropped full-text table from failing a commit |
 // | `guard.rs` | keeps a user's statements from breaking the replication |
 // | `functions.rs` | replaces the SQL functions that differ between nodes |
 // | `schema.rs`, `shadows.rs`, `tokens.rs` | what these rules need to know about the schema |
@@ -71,6 +72,7 @@ mod functions;
 mod guard;
 mod image;
 mod machine;
+mod merges;
 mod migrations;
 mod pages;
 mod plain;

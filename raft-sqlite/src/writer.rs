@@ -20,7 +20,7 @@ use rusqlite::{Connection, ffi};
 
 use crate::guard::{Clock, Guard, ROLLED_BACK, Role, Seen, TEMPORARY, prepare_own, run_own};
 use crate::schema::Schema;
-use crate::{AddFunctions, SqlError, bookmark, functions, quoted};
+use crate::{AddFunctions, SqlError, bookmark, functions, merges, quoted};
 
 /// A transaction stays in memory, so a full disk shows only at its commit.
 const SETTINGS: &str = "
@@ -73,6 +73,8 @@ pub(crate) struct Writer {
     uncommitted: Vec<Change>,
     /// The rest of [`WARY_COMMANDS`].
     wary_commands: u32,
+    /// Whether the changes are repeated because a full-text table has failed their commit: see `merges.rs`.
+    suspends_merges: bool,
 }
 
 impl Writer {
@@ -90,6 +92,7 @@ impl Writer {
             has_date: false,
             uncommitted: Vec::new(),
             wary_commands: 0,
+            suspends_merges: false,
         };
         writer.guard.watch_writes(&mut writer.connection)?;
         functions::replace(&writer.connection, &writer.guard)?;
@@ -226,6 +229,9 @@ impl Writer {
         }
         self.open_transaction()?;
         let schema = self.schema()?;
+        if self.suspends_merges {
+            merges::suspend(&self.connection, &schema)?;
+        }
         // Without this, `last_insert_rowid()` and `changes()` would tell where this node has committed.
         self.run("REPLACE INTO temp._raft_reset (rowid) VALUES (0)")?;
         self.run("SAVEPOINT _raft_command")?;
@@ -252,6 +258,9 @@ impl Writer {
         if schema.has_virtual_tables {
             // A full-text table stores its new rows at each savepoint. A later query could not write them.
             self.run("SAVEPOINT _raft_flush")?;
+        }
+        if self.suspends_merges {
+            merges::suspend(&self.connection, &schema)?;
         }
         if kind != Kind::Rows && seen.now_in.overlaps(schema.stored_dates) {
             self.check_stored_dates(clock, &schema)?;
@@ -333,10 +342,18 @@ impl Writer {
         frame: &[u8],
         first_row: Option<i64>,
     ) -> Result<bookmark::CommitId, SqlError> {
-        let committed = self.open_transaction().and_then(|()| {
-            let id = bookmark::write(&self.connection, frame, first_row)?;
-            self.run("COMMIT").map(|()| id)
-        });
+        let try_commit = |writer: &Writer| {
+            writer.open_transaction()?;
+            let id = bookmark::write(&writer.connection, frame, first_row)?;
+            writer.run("COMMIT").map(|()| id)
+        };
+        let mut committed = try_commit(self);
+        if committed.as_ref().is_err_and(|error| error.code == ffi::SQLITE_ERROR) {
+            self.suspends_merges = true;
+            committed = self.repeat().and_then(|()| try_commit(self));
+            self.suspends_merges = false;
+            self.reload_schema()?;
+        }
         match &committed {
             Ok(_) => self.uncommitted = Vec::new(),
             Err(error) if error.is_full() => {

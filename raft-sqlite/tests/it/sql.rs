@@ -408,6 +408,26 @@ fn undone_merge_of_an_fts3_table_fails_no_commit() {
 }
 
 #[test]
+fn dropped_fts4_table_fails_no_commit() {
+    let machine = &mut Machine::default();
+    apply(machine, "CREATE VIRTUAL TABLE old USING fts4 (a)\nINSERT INTO old VALUES ('red')")
+        .unwrap();
+    apply(machine, "INSERT INTO old VALUES ('blue')\nCREATE TABLE other (a)").unwrap();
+    apply(machine, "INSERT INTO old (old) VALUES ('optimize')").unwrap();
+    apply(machine, "DROP TABLE other").unwrap();
+    apply(machine, "DROP TABLE old").unwrap();
+    machine.commit(b"frame").unwrap();
+}
+
+#[test]
+fn panic_after_a_handled_rollback_only_fails_its_command() {
+    let machine = &mut Machine::default();
+    apply(machine, "INSERT INTO notes (text) VALUES ('a')").unwrap();
+    let lines = "?INSERT OR ROLLBACK INTO notes (text) VALUES ('a')\nSELECT 1\n-- panic";
+    assert_fails(machine, lines, "rolled the command back");
+}
+
+#[test]
 fn added_functions_work_on_each_connection() {
     let (machine, dir) = (&mut Machine::default(), tempfile::tempdir().unwrap());
     machine.open(Some(dir.path())).unwrap();

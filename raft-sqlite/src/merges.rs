@@ -1,0 +1,37 @@
+//! Keeps a dropped FTS3 or FTS4 table from failing a commit.
+//!
+//! Such a table may merge its segments when a transaction commits. Suppose that a transaction writes to the table,
+//! changes the schema, and then drops or renames the table. SQLite has then replaced the table's first object by a second
+//! one, but still lets the first one merge, in shadow tables that are gone. The writer repeats such a transaction, and
+//! turns the merges off in each object.
+
+use rusqlite::types::Value;
+use rusqlite::{Connection, OptionalExtension};
+
+use crate::schema::Schema;
+use crate::{SqlError, quoted};
+
+/// The row of the shadow table `stat` that has the setting `automerge`.
+const AUTOMERGE_ID: u8 = 2;
+
+/// Turns the automatic merges off until the connection reads the schema again. The stored setting stays.
+pub(crate) fn suspend(connection: &Connection, schema: &Schema) -> Result<(), SqlError> {
+    for stat in &schema.shadow_tables {
+        let Some(table) = stat.strip_suffix("_stat").map(quoted) else { continue };
+        if !connection.table_exists(None, stat.as_str())? {
+            continue;
+        }
+        let stat = quoted(stat);
+        let select = format!("SELECT value FROM {stat} WHERE id = {AUTOMERGE_ID}");
+        let stored: Option<Value> =
+            connection.query_one(&select, [], |row| row.get(0)).optional()?;
+        connection.execute_batch(&format!(
+            "INSERT INTO {table} ({table}) VALUES ('automerge=0'); DELETE FROM {stat} WHERE id = {AUTOMERGE_ID}"
+        ))?;
+        if let Some(stored) = stored {
+            connection
+                .execute(&format!("INSERT INTO {stat} VALUES ({AUTOMERGE_ID}, ?)"), [stored])?;
+        }
+    }
+    Ok(())
+}
