@@ -71,6 +71,9 @@ pub(crate) struct Writer {
     /// Whether the cached statements were prepared under the rules with a date.
     has_date: bool,
     uncommitted: Vec<Change>,
+    /// Whether the connection has read the schema again since the latest commit. SQLite then no longer knows that a
+    /// rollback outdates the schema, and a full-text table would keep the list of segments that are gone.
+    has_reloaded: bool,
     /// The rest of [`WARY_COMMANDS`].
     wary_commands: u32,
     /// Whether the changes are repeated because a full-text table has failed their commit: see `merges.rs`.
@@ -91,6 +94,7 @@ impl Writer {
             schema: None,
             has_date: false,
             uncommitted: Vec::new(),
+            has_reloaded: false,
             wary_commands: 0,
             suspends_merges: false,
         };
@@ -281,7 +285,8 @@ impl Writer {
     }
 
     /// Reads the schema as a restarted node would. The virtual tables then read their shadow tables again.
-    fn reload_schema(&self) -> Result<(), SqlError> {
+    fn reload_schema(&mut self) -> Result<(), SqlError> {
+        self.has_reloaded = true;
         Ok(self.connection.execute_batch("PRAGMA writable_schema = RESET")?)
     }
 
@@ -355,7 +360,10 @@ impl Writer {
             self.reload_schema()?;
         }
         match &committed {
-            Ok(_) => self.uncommitted = Vec::new(),
+            Ok(_) => {
+                self.uncommitted = Vec::new();
+                self.has_reloaded = false;
+            }
             Err(error) if error.is_full() => {
                 let lost = |cause| SqlError::new(format!("{error}; the changes are lost: {cause}"));
                 self.repeat().map_err(lost)?;
@@ -369,6 +377,9 @@ impl Writer {
     fn repeat(&mut self) -> Result<(), SqlError> {
         if !self.connection.is_autocommit() {
             self.run("ROLLBACK")?;
+        }
+        if self.has_reloaded {
+            self.reload_schema()?;
         }
         let changes = std::mem::take(&mut self.uncommitted);
         // Under the rules without a date, a change of the schema has this kind too.

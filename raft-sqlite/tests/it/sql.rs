@@ -428,6 +428,24 @@ fn panic_after_a_handled_rollback_only_fails_its_command() {
 }
 
 #[test]
+fn rollback_after_a_new_schema_keeps_a_full_text_index() {
+    let machine = &mut Machine::default();
+    apply(
+        machine,
+        "CREATE VIRTUAL TABLE search USING fts5 (a)\nINSERT INTO notes (text) VALUES ('a')",
+    )
+    .unwrap();
+    machine.commit(b"frame").unwrap();
+    let find = "SELECT rowid FROM search ('red')";
+    for line in ["INSERT INTO search VALUES ('red')", "CREATE TABLE IF NOT EXISTS notes (a)", find]
+    {
+        apply(machine, line).unwrap();
+    }
+    assert_fails(machine, "INSERT OR ROLLBACK INTO notes (text) VALUES ('a')", "UNIQUE");
+    assert_eq!(apply(machine, find).unwrap(), "1");
+}
+
+#[test]
 fn added_functions_work_on_each_connection() {
     let (machine, dir) = (&mut Machine::default(), tempfile::tempdir().unwrap());
     machine.open(Some(dir.path())).unwrap();
