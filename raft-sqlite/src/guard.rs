@@ -101,6 +101,8 @@ impl Role {
 pub(crate) struct Seen {
     /// Whether a statement was prepared that creates or alters a table or a view.
     pub(crate) has_prepared_table: bool,
+    /// Whether a statement was prepared that only a query may run.
+    pub(crate) has_prepared_local_read: bool,
     /// Whether a statement has run that changes the schema in any way.
     pub(crate) has_changed_schema: bool,
     /// Whether such a statement has a deferred foreign key. Its violations count even after it is dropped.
@@ -353,6 +355,7 @@ impl Call {
         // Full-text tables use this pragma too, but they name their database.
         let reads_data_version =
             context.database_name.is_none() && is_pragma(action, "data_version");
+        self.seen.has_prepared_local_read |= reads_data_version;
         let refusal = match refusal(context) {
             Some(TEMPORARY) if is_migration => None,
             None if reads_data_version && self.clock.date.is_some() => {

@@ -337,6 +337,11 @@ impl Writer {
         if self.connection.is_autocommit() || self.run("RELEASE _raft_query").is_err() {
             self.repeat()?;
         }
+        // A command must not find a statement in the cache that it could not have prepared itself.
+        let may_be_shared = |seen: &Seen| !seen.has_prepared_local_read && !seen.has_prepared_table;
+        if !ran.as_ref().is_ok_and(|(_, seen)| may_be_shared(seen)) {
+            self.connection.flush_prepared_statement_cache();
+        }
         Ok(ran.unwrap_or_else(|panic| resume_unwind(panic)).0)
     }
 

@@ -337,10 +337,10 @@ impl<'a> Payload<'a> {
     #[inline(always)]
     pub(crate) fn decode(bytes: &'a [u8]) -> Result<Payload<'a>, PayloadError> {
         let mut fields = Fields { all: bytes.len(), rest: bytes };
-        let [kind] = fields.array()?;
+        let [first] = fields.array()?;
         let time = Duration::from_nanos(fields.number()?);
-        let date = (kind & HAS_DATE != 0).then(|| fields.number()).transpose()?;
-        let kind = kind & !HAS_DATE;
+        let date = (first & HAS_DATE != 0).then(|| fields.number()).transpose()?;
+        let kind = first & !HAS_DATE;
         let body = fields.rest;
         let (kind, version) = match kind & HAS_VERSION {
             0 => (kind, versions::FIRST),
@@ -368,7 +368,7 @@ impl<'a> Payload<'a> {
             VERSIONS => Content::Version { machine: fields.word()?, library: fields.word()? },
             RECOVERED => Content::Recovered(Skip::By(fields.number()?)),
             RECOVERED_TO => Content::Recovered(Skip::To(fields.number()?)),
-            kind => return Err(PayloadError::UnknownKind(kind)),
+            _ => return Err(PayloadError::UnknownKind(first & !HAS_VERSION)),
         };
         match fields.rest.len() {
             0 => Ok(Payload { time, date, version, content, body }),

@@ -276,6 +276,16 @@ fn interrupted_query_of_a_changed_rtree_stops_no_machine() {
 }
 
 #[test]
+fn command_does_not_find_the_local_read_of_a_query() {
+    let mut machine = Sqlite::<Programs>::default();
+    let context = Context { index: LogIndex(1), term: Term(1), time: Duration::ZERO };
+    let prepare = || vec![Step::Prepare("PRAGMA data_version".to_owned())];
+    let before = machine.apply(&context, prepare());
+    machine.query(prepare()).unwrap();
+    assert_eq!(machine.apply(&context, prepare()), before);
+}
+
+#[test]
 fn generated_programs_show_no_difference() {
     let seeds =
         std::env::var("SQL_SEEDS").unwrap_or_else(|_| format!("0..{}", short_or_long(30, 3000)));
