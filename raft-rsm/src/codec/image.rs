@@ -78,7 +78,8 @@ impl ImageHeader {
         let format = read_array(image)?;
         let has_library = format == [FORMAT_WITH_LIBRARY];
         let library = if has_library { u32::from_le_bytes(read_array(image)?) } else { 0 };
-        let has_date = library >= versions::LIBRARY_WITH_DATES;
+        // The caller refuses a later version, whose fields are unknown.
+        let has_date = (versions::LIBRARY_WITH_DATES..=versions::LIBRARY).contains(&library);
         let date_offset = if has_date { read_number(image)? } else { 0 };
         let (version, skipped) = match format {
             [FORMAT_WITHOUT_VERSION] => (versions::UNKNOWN, 0),
