@@ -35,7 +35,8 @@ pub(crate) struct Folder<M> {
     committed: Arc<Mutex<Committed<M>>>,
 }
 
-/// The optional parts of a [`raft_rsm::Database`] that a folder offers.
+/// The optional parts of a [`raft_rsm::Database`] that a folder offers. A machine with a database of its own decides
+/// itself about read scopes and early commits.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Features {
     has_reader: bool,

@@ -144,14 +144,16 @@ impl<M: StateMachine> raft_rsm::Database<M::Query, M::Answer> for ObservedMachin
     }
 
     fn uses_read_scopes(&self) -> bool {
-        self.folder.as_ref().is_some_and(|folder| folder.features.uses_read_scopes)
+        let is_drawn = self.folder.as_ref().is_some_and(|folder| folder.features.uses_read_scopes);
+        self.machine().database().map_or(is_drawn, |own| own.uses_read_scopes())
     }
 
     fn wants_commit(&self) -> bool {
         let is_long = |folder: &Folder<M>| {
             folder.features.uncommitted_max.is_some_and(|max| folder.uncommitted >= max)
         };
-        let wants_commit = self.folder.as_ref().is_some_and(is_long);
+        let is_drawn = self.folder.as_ref().is_some_and(is_long);
+        let wants_commit = self.machine().database().map_or(is_drawn, |own| own.wants_commit());
         if wants_commit {
             self.observer.ledger.count("commits that a database asks for");
         }
