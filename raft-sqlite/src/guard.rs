@@ -48,7 +48,7 @@ pub(crate) fn prepare_own<'c>(
     sql: &str,
 ) -> rusqlite::Result<CachedStatement<'c>> {
     static COMMENT: LazyLock<String> =
-        LazyLock::new(|| format!("/* {} */", RandomState::new().hash_one(())));
+        LazyLock::new(|| format!("/*{:x}*/", RandomState::new().hash_one(())));
     connection.prepare_cached(&[&COMMENT, sql].concat())
 }
 
@@ -176,7 +176,9 @@ impl Guard {
             }
         }))?;
         let trace = move |event: TraceEvent<'_>| {
-            if let TraceEvent::Stmt(statement, sql) = event {
+            if let TraceEvent::Stmt(statement, sql) = event
+                && for_statements.is_command()
+            {
                 let is_nested = sql.starts_with("--") && statement.sql() != sql;
                 for_statements.in_call(|call| call.begins(sql, is_nested));
             }

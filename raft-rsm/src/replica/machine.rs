@@ -134,6 +134,8 @@ pub(crate) trait Machine: Any + Send {
     ) -> Result<(), Box<PayloadError>>;
     /// `response` has the form of `version`.
     fn decode_response(&self, version: u32, response: &[u8]) -> Result<Value, PayloadError>;
+    /// Returns `false` for the query of a probe, which has another type.
+    fn knows(&self, query: &Value) -> bool;
     fn is_ready(&self, query: &Value, since: LogIndex) -> bool;
     /// Returns `None` if `query` is not of the machine's query type. This never happens, because
     /// the handle and the server check the type first.
@@ -203,6 +205,10 @@ impl<M: StateMachine> Machine for M {
 
     fn decode_response(&self, version: u32, response: &[u8]) -> Result<Value, PayloadError> {
         decode_body::<M::Response>(version, response).map(Value::new)
+    }
+
+    fn knows(&self, query: &Value) -> bool {
+        query.get::<M::Query>().is_some()
     }
 
     fn is_ready(&self, query: &Value, since: LogIndex) -> bool {

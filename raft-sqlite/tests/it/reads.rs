@@ -105,6 +105,14 @@ fn query_ends_when_its_client_disconnects() {
 }
 
 #[test]
+fn probe_of_readiness_gets_an_answer() {
+    with_node(test_support::TIME_LIMIT, |raft, _| {
+        block_on(raft.propose(())).unwrap().unwrap();
+        assert_eq!(block_on(raft.query_nothing(raft_rsm::Consistency::Stale)), Ok(()));
+    });
+}
+
+#[test]
 fn query_ends_at_its_deadline() {
     with_node(Duration::from_millis(300), |raft, _| {
         for test in [2, SHORT_STATEMENTS] {

@@ -160,7 +160,8 @@ impl Applier {
     }
 
     fn answer_query(&mut self, query: Query) {
-        let has_reader = self.uses_read_scopes() && self.has_reader();
+        let has_reader =
+            self.uses_read_scopes() && self.has_reader() && self.machine.knows(&query.value);
         // A poll that has waited in vain does not read the database.
         match has_reader && self.is_ready(&query, LogIndex::ZERO) {
             true => self.after_next_commit(query),
