@@ -257,14 +257,14 @@ fn verified_sole_voter_waits_for_nodes_that_dial_it() {
 fn snapshot_of_another_cluster_is_refused() {
     let stand = Stand::new();
     let list: Cluster = format!("{}={}", stand.ids[0], stand.member(0).address).parse().unwrap();
-    for set in ["data", "other"] {
-        let node = [stand.start_in(&list, set, 0, Begin::Anew)];
-        write(&node);
-        if set == "other" {
-            block_on(node[0].snapshot()).unwrap();
-        }
-        stop(&node);
-    }
+    let other = [stand.start_in(&list, "other", 0, Begin::Anew)];
+    write(&other);
+    let covered = block_on(other[0].snapshot()).unwrap();
+    stop(&other);
+    // A snapshot beyond the end of the log could have come from a leader, so the log must reach it.
+    let own = [stand.start_in(&list, "data", 0, Begin::Anew)];
+    let count = (0..covered.index.0).fold(0, |_, _| write(&own));
+    stop(&own);
     let snapshots = |set| stand.path(set, 0).join("snapshots");
     std::fs::remove_dir_all(snapshots("data")).unwrap();
     copy_dir(&snapshots("other"), &snapshots("data"));
@@ -275,7 +275,7 @@ fn snapshot_of_another_cluster_is_refused() {
     assert!(problem.contains("from another cluster than the log; move it away"), "{problem}");
     std::fs::remove_file(path).unwrap();
     let node = stand.start_in(&list, "data", 0, Begin::Again);
-    assert_eq!(read(&node), 1);
+    assert_eq!(read(&node), count);
     stop([&node]);
 }
 
