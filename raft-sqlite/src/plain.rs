@@ -138,7 +138,8 @@ pub fn export<M: SqlMachine>(backup: &Path, file: &Path) -> io::Result<()> {
         return Err(exists());
     }
     let scratch = scratch_beside(file)?;
-    let (node, copy) = (scratch.path().join("node"), scratch.path().join("copy.db"));
+    let node = scratch.path().join("node");
+    let copy = scratch.path().join("copy.db");
     Inspection::back_up_with(&mut Sqlite::<M>::default(), backup, &node).map_err(failure)?;
     block_on(async {
         let raft = start_alone::<M>(&node).await?;

@@ -157,7 +157,8 @@ pub(super) async fn convert(
     to: &Path,
 ) -> Result<(), Failure> {
     tell("converting the database");
-    let (from, to) = (from.to_owned(), to.to_owned());
+    let from = from.to_owned();
+    let to = to.to_owned();
     let converted = tokio::task::spawn_blocking(move || function(&from, &to)).await;
     converted.map_err(Failure::caused)?.map_err(Failure::caused)
 }

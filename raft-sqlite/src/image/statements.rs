@@ -107,7 +107,8 @@ fn write_table(connection: &Connection, table: &Table, image: &mut dyn Write) ->
     let rowid = ["rowid", "_rowid_", "oid"].into_iter().find(is_free).filter(|_| table.has_rowids);
     let stored = all.iter().filter(|(_, is_stored)| *is_stored).map(|(name, _)| quoted(name));
     let columns: Vec<String> = rowid.map(str::to_owned).into_iter().chain(stored).collect();
-    let (list, parameters) = (columns.join(","), vec!["?"; columns.len()].join(","));
+    let list = columns.join(",");
+    let parameters = vec!["?"; columns.len()].join(",");
     write_bytes(
         image,
         PREPARE,
@@ -123,7 +124,8 @@ pub(crate) fn write_rows(
     image: &mut dyn Write,
 ) -> io::Result<()> {
     let mut statement = connection.prepare(sql).map_err(to_io)?;
-    let (columns, mut rows) = (statement.column_count(), statement.raw_query());
+    let columns = statement.column_count();
+    let mut rows = statement.raw_query();
     while let Some(row) = rows.next().map_err(to_io)? {
         image.write_all(&[ROW])?;
         for column in 0..columns {
