@@ -96,7 +96,7 @@ impl Role {
     }
 }
 
-/// What the statements of one call have done.
+/// The guard records here the effects of the statements of one call.
 #[derive(Debug, Default)]
 pub(crate) struct Seen {
     /// Whether a statement was prepared that creates or alters a table or a view.

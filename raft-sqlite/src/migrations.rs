@@ -20,7 +20,7 @@ const RECORD: &str = "migrations";
 
 const TRIAL_CLOCK: Clock = Clock { log_time: Duration::ZERO, date: Some(UNIX_EPOCH) };
 
-/// What the trial on an empty database has found.
+/// The results of a trial run of the migrations on an empty database.
 #[derive(Clone, Default)]
 pub(crate) struct Findings {
     /// The calls that would fail for real rows, each with the version of its migration.

@@ -5,10 +5,10 @@
 //!
 //! - All commands between two commits share one transaction, and each has a savepoint. SQLite rolls back the whole
 //!   transaction if the disk is full, and for `OR ROLLBACK`. The writer then repeats the earlier commands.
-//! - A cached statement does not notice a new schema until it runs. So a command that turns out to change the schema
-//!   runs again, without a cache.
 //! - After such a rollback, a command would see this node's latest commit. So it runs again, and all its statements
 //!   after the rollback fail.
+//! - A cached statement does not notice a new schema until it runs. So a command that turns out to change the schema
+//!   runs again, without a cache.
 //! - A failed `CREATE VIRTUAL TABLE` leaves its table in the connection, which must then read the schema again.
 //! - A virtual table keeps changes in memory. The writer lets it store them after each command.
 

@@ -1,4 +1,4 @@
-//! What the database of a machine may know about the query that it answers.
+//! A scope tells a database whether a query is abandoned, and records the commit that a subscription reads.
 
 use std::cell::RefCell;
 use std::sync::atomic::{AtomicBool, Ordering};
