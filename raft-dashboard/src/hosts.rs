@@ -42,6 +42,22 @@ pub fn need_attention(status: &HostStatus) -> usize {
     sum([status.problems, status.warnings])
 }
 
+/// Returns why a host is not ready: the code for its probe, and a text without a subject.
+#[must_use]
+pub fn unready(status: &HostStatus) -> Option<(&'static str, String)> {
+    if let Some(failure) = &status.failure {
+        return Some((
+            "stopped",
+            format!("has stopped; check its disk, and restart it: {failure}"),
+        ));
+    }
+    // With a stricter rule, one broken group would take all its hosts out of service.
+    if without_leader(status) > status.replicas / 2 && status.missing == 0 {
+        return Some(("no-leader", "knows no leader for most of its replicas".to_owned()));
+    }
+    status.waits_for.as_ref().map(|text| ("waiting", format!("waits for {text}")))
+}
+
 /// The numbers come from other processes, so their sum could overflow.
 fn sum(numbers: impl IntoIterator<Item = usize>) -> usize {
     numbers.into_iter().fold(0, usize::saturating_add)
@@ -71,6 +87,9 @@ pub fn host_json(status: &HostStatus) -> Value {
         "need_attention": need_attention(status),
         "attention": Value::from_iter(status.attention.iter().map(|it| replica_json(status.id, it))),
         "failure": status.failure,
+        "ready": unready(status).is_none(),
+        "waits_for": status.waits_for,
+        "missing": status.missing,
         "log_bytes": status.log_bytes,
         "log_live_bytes": status.log_live_bytes,
         "log_syncs": status.log_syncs,
@@ -118,13 +137,14 @@ impl Survey {
         let mut warnings = Vec::from_iter(self.mixed_clusters());
         let named = self.statuses().flat_map(|it| it.voters.keys().chain(it.leaders.keys()));
         for id in BTreeSet::from_iter(named.chain(self.0.keys())) {
-            let voters = self.total(|it| it.voters.get(id).copied().unwrap_or(0));
+            let voters = self.voters_on(*id);
             let texts = match self.0.get(id) {
-                Some(Ok(status)) => self.warnings_of(status, voters),
+                Some(Ok(status)) => self.warnings_of(status),
                 Some(Err(error)) if voters == 0 => vec![format!("gives no status: {error}")],
                 Some(Err(error)) => vec![format!(
-                    "gives no status, and is a voter of {}; start it, or `drain` it: {error}",
-                    counted(voters, "group")
+                    "gives no status, and is a voter of {}; {}: {error}",
+                    counted(voters, "group"),
+                    self.remedy_for_silence()
                 )],
                 None => vec!["has replicas, but is not listed; add it to --cluster".to_owned()],
             };
@@ -133,14 +153,45 @@ impl Survey {
         warnings
     }
 
-    fn warnings_of(&self, status: &HostStatus, voters: usize) -> Vec<String> {
-        let mut texts = Vec::new();
-        if let Some(failure) = &status.failure {
-            texts.push(format!("has stopped; check its disk, and restart it: {failure}"));
+    /// Returns whether groups have no leader, and hosts or replicas are gone that could give them a majority.
+    #[must_use]
+    pub fn has_outage(&self) -> bool {
+        // The new replicas of a single wiped host know no leader at first, although their groups work.
+        let wiped = self.statuses().filter(|status| status.missing > 0).count();
+        let lacks_voters = wiped > 1 || self.0.values().any(Result::is_err);
+        lacks_voters && self.total(without_leader) > 0
+    }
+
+    /// Returns the number of groups with a voter on `host`, in the view of their leaders.
+    fn led_voters_on(&self, host: NodeId) -> usize {
+        self.total(|it| it.voters.get(&host).copied().unwrap_or(0))
+    }
+
+    /// Like [`Survey::led_voters_on`], with some or all of the groups that have no leader.
+    fn voters_on(&self, host: NodeId) -> usize {
+        let named = self.statuses().filter_map(|it| it.named_voters.get(&host).copied());
+        named.fold(self.led_voters_on(host), usize::max)
+    }
+
+    /// A drain needs the leaders, and all hosts that it does not name.
+    fn remedy_for_silence(&self) -> String {
+        if self.has_outage() {
+            return "start it, because groups have no majority; if it is lost for ever, start it with an empty \
+                    directory, and see `group show` for each group that still has no leader"
+                .to_owned();
         }
-        if voters > status.replicas {
+        let silent = self.0.iter().filter(|(_, answer)| answer.is_err());
+        let silent = Vec::from_iter(silent.map(|(host, _)| host.to_string()));
+        format!("start it, or run `drain {}`", silent.join(","))
+    }
+
+    fn warnings_of(&self, status: &HostStatus) -> Vec<String> {
+        let mut texts = Vec::from_iter(unready(status).map(|(_, text)| text));
+        // A host of release 0.1.2 does not know that it lacks replicas.
+        let voters = self.led_voters_on(status.id);
+        if voters > status.replicas && status.missing == 0 {
             texts.push(format!(
-                "is a voter of {}, but has {}; if it has lost its disk, run `group repair`",
+                "is a voter of {}, but has {}; if this lasts, run `group repair`",
                 counted(voters, "group"),
                 counted(status.replicas, "replica")
             ));
@@ -152,7 +203,10 @@ impl Survey {
             ));
         }
         if status.room_bytes < ROOM_WARNING_BYTES {
-            texts.push("has a full or nearly full disk; free some space".to_owned());
+            texts.push(
+                "has a full or nearly full disk; free some space, or move or destroy groups"
+                    .to_owned(),
+            );
         }
         texts.extend(warnings_of_tls(status.tls.as_ref()));
         texts
@@ -172,6 +226,7 @@ impl Survey {
             "asleep": self.total(|it| it.asleep),
             "without_leader": self.total(without_leader),
             "need_attention": self.total(need_attention),
+            "outage": self.has_outage(),
             "warnings": self.warnings(),
         })
     }

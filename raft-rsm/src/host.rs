@@ -12,10 +12,14 @@
 // | `lanes.rs`, `pool.rs` | the runtime of the replicas, on a few tasks and threads |
 // | `beats.rs` | sends the beats to the other hosts, and wakes sleeping replicas |
 // | `groups.rs` | adds and removes the replicas of this host |
+// | `reservations.rs` | the first phase of a creation |
 // | `replica.rs` | starts and stops one replica |
+// | `events.rs` | tells the program about its replicas |
 // | `record.rs` | what the host stores about each group that it has, or had |
 // | `tombstones.rs` | deletes the replicas that have missed the destruction of their group |
-// | `status.rs` | the totals of the host |
+// | `healing.rs` | brings lost replicas back, and deletes those that a move has left behind |
+// | `health.rs`, `status.rs` | judge one replica, and add up the totals of the host |
+// | `directory.rs` | reads the directory of a stopped host |
 // | `upload.rs` | receives a backup from a client |
 // | `protocol.rs` | the requests to a host |
 // | `client.rs` | combines these requests into the operations on a group |
@@ -24,7 +28,11 @@
 mod beats;
 mod client;
 mod connector;
+mod directory;
+mod events;
 mod groups;
+mod healing;
+mod health;
 mod lanes;
 mod options;
 mod pool;
@@ -34,6 +42,7 @@ mod record;
 #[cfg(test)]
 mod released;
 mod replica;
+mod reservations;
 mod routes;
 mod server;
 mod status;
@@ -48,12 +57,15 @@ use raft_core::{Configuration, EntryId, LogIndex, NodeId, Term};
 use serde::{Deserialize, Serialize};
 
 pub use self::client::HostClient;
+#[doc(hidden)]
+pub use self::directory::{HostDirectory, StoredReplica};
+pub use self::events::ReplicaEvent;
 use self::groups::Groups;
 pub use self::options::HostOptions;
 #[doc(hidden)]
 pub use self::probe::Probe;
 pub use self::status::HostStatus;
-pub use crate::identity::GroupId;
+pub use crate::identity::{GroupId, GroupLabel};
 use crate::runtime::random::hash;
 use crate::{ClientOptions, Quoted, Raft, StateMachine};
 
@@ -78,6 +90,13 @@ impl Host {
         self.0.list(GroupId(0), usize::MAX)
     }
 
+    /// Returns one item of [`Host::groups`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn status_of(&self, id: GroupId) -> Option<GroupStatus> {
+        self.0.replica(id).ok().map(|replica| replica.status())
+    }
+
     /// Returns the totals of this host. It wakes no replica. It may have to count the replicas, so
     /// async code should call it on a thread that may block.
     #[must_use]
@@ -95,12 +114,9 @@ impl Host {
     #[doc(hidden)]
     #[must_use]
     pub fn client(&self) -> HostClient {
-        let (parts, options) = (&self.0.parts, ClientOptions::default());
-        HostClient::new(
-            Arc::clone(&parts.hosts.connector),
-            Arc::clone(parts.lane(GroupId(0))),
-            options,
-        )
+        let parts = &self.0.parts;
+        let runtime = Arc::clone(parts.lane(GroupId(0)));
+        HostClient::on(Arc::clone(&parts.hosts), runtime, ClientOptions::default())
     }
 
     #[doc(hidden)]
@@ -115,7 +131,8 @@ impl Host {
     /// Use a new id, and call this method once, on one host.
     ///
     /// # Errors
-    /// A host that answers knows the id, this host lacks the machine or room, or the backup is not whole.
+    /// A host that answers knows the id, this host lacks the machine or room, or the backup is not whole or
+    /// names another machine.
     pub async fn restore<M: StateMachine>(
         &self,
         id: GroupId,
@@ -182,6 +199,15 @@ pub struct GroupStatus {
     run: u64,
 }
 
+impl GroupStatus {
+    /// Returns whether [`HostClient::create`] has started this replica, and not a move or a restore.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_founder(&self) -> bool {
+        self.first.is_some()
+    }
+}
+
 /// Why an operation on a group has failed. An operation of a [`HostClient`] may be partly done after
 /// any error, and a second call with the same arguments continues it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -215,6 +241,16 @@ impl GroupError {
             Quoted(wanted)
         ))
     }
+}
+
+/// Fails if a backup names another machine than `machine`.
+fn check_machine(label: Option<&GroupLabel>, machine: &str) -> Result<(), GroupError> {
+    let Some(label) = label.filter(|label| label.machine != machine) else { return Ok(()) };
+    Err(GroupError::Refused(format!(
+        "the backup has the state of the machine {}, not of {}",
+        Quoted(&label.machine),
+        Quoted(machine)
+    )))
 }
 
 const NO_NAME: &str =

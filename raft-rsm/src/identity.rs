@@ -29,6 +29,18 @@ pub struct GroupId(pub u64);
 /// Its hash has no random key, so that a simulated run can be repeated.
 pub(crate) type GroupMap<V> = HashMap<GroupId, V, BuildHasherDefault<DefaultHasher>>;
 
+/// The group from which a backup was taken: see [`crate::storage::Inspection::group`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupLabel {
+    /// The cluster of its hosts.
+    pub cluster: ClusterId,
+    /// The group.
+    pub id: GroupId,
+    /// The [`crate::StateMachine::service_name`] of its machine.
+    pub machine: String,
+}
+
 impl GroupId {
     /// Reserved for the messages between the hosts themselves.
     pub(crate) const HOST: GroupId = GroupId(u64::MAX);

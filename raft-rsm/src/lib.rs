@@ -143,6 +143,7 @@ mod subscription;
 mod sync;
 pub mod testing;
 pub mod transport;
+mod trouble;
 mod versions;
 
 pub use access::{Access, Principal};
@@ -199,4 +200,4 @@ pub use transport::Transport;
 pub use transport::TransportFactory as Ports;
 pub use versions::{Since, decode_row, encode_row};
 #[doc(hidden)]
-pub use {database::PlainFiles, replica::read_scope::ReadScope, versions::Rules};
+pub use {database::PlainFiles, replica::read_scope::ReadScope, trouble::Trouble, versions::Rules};

@@ -31,10 +31,15 @@ pub enum MembershipChange {
 
 impl MembershipChange {
     /// Returns the change that puts `member` in the place of its former incarnation, with the same
-    /// role. The change has no effect if `configuration` lacks this id at this address.
-    pub(crate) fn rejoin(member: Member, configuration: &Configuration) -> MembershipChange {
+    /// role. The change has no effect if `configuration` lacks this id, or has it at another address without
+    /// `may_move`.
+    pub(crate) fn rejoin(
+        member: Member,
+        configuration: &Configuration,
+        may_move: bool,
+    ) -> MembershipChange {
         let place = configuration.member(member.id);
-        if place.is_none_or(|place| place.address != member.address) {
+        if place.is_none_or(|place| !may_move && place.address != member.address) {
             MembershipChange::To(configuration.clone())
         } else if configuration.is_voter(member.id) {
             MembershipChange::AddVoter(member)
@@ -108,7 +113,8 @@ mod tests {
         let of = |voter, learner| {
             Configuration::of_members([member(1, voter, "h:1")], [], [member(2, learner, "h:2")])
         };
-        let after = |member| MembershipChange::rejoin(member, &of(10, 20)).target(&of(10, 20));
+        let after =
+            |member| MembershipChange::rejoin(member, &of(10, 20), false).target(&of(10, 20));
         assert_eq!(after(member(1, 11, "h:1")), of(11, 20));
         assert_eq!(after(member(2, 21, "h:2")), of(10, 21));
         assert_eq!(after(member(2, 21, "other:2")), of(10, 20));

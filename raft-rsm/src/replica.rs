@@ -22,7 +22,7 @@
 //! | `tasks.rs` | counts the tasks of the replica, so that a shutdown can wait for them |
 
 pub(crate) mod applier;
-mod backups;
+pub(crate) mod backups;
 pub(crate) mod bookmark;
 mod checksum;
 mod driver;

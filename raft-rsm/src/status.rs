@@ -125,6 +125,10 @@ pub struct Status {
     /// another node has sent this status.
     #[serde(skip)]
     pub knows_removal: bool,
+    /// Whether the state machine has been busy with one entry for longer than [`crate::Options::apply_stall_max`].
+    /// Releases up to 0.1.2 send `false`.
+    #[serde(default, with = "crate::Since::<4>")]
+    pub machine_hangs: bool,
 }
 
 /// The leader's view of one other member, a voter or a learner: see [`crate::Raft::followers`].

@@ -48,6 +48,7 @@ pub(crate) mod own;
 mod redb;
 pub(crate) mod repair;
 mod reserve;
+pub(crate) mod room;
 mod scan;
 pub(crate) mod shared;
 pub(crate) mod snapshots;

@@ -267,6 +267,12 @@ pub(crate) trait Recipient: Send + 'static {
     fn is_gone(&self) -> bool {
         false
     }
+
+    /// Counts the request against the share that `group` has of its connection. Returns `false` if the share is
+    /// used up.
+    fn take_share(&mut self, _group: GroupId) -> bool {
+        true
+    }
 }
 
 impl<F: FnOnce(Option<Bytes>) + Send + 'static> Recipient for F {
@@ -288,6 +294,11 @@ impl Reply {
 
     pub(crate) fn is_gone(&self) -> bool {
         self.0.as_ref().is_none_or(|recipient| recipient.is_gone())
+    }
+
+    /// See [`Recipient::take_share`].
+    pub(crate) fn take_share(&mut self, group: GroupId) -> bool {
+        self.0.as_mut().is_none_or(|recipient| recipient.take_share(group))
     }
 
     /// Moves the reply out. The remaining value sends nothing.
@@ -402,6 +413,16 @@ pub trait Connector: Send + Sync + 'static {
     #[doc(hidden)]
     fn lacks_replica(&self, _node: NodeId) -> bool {
         false
+    }
+
+    /// Asks the host `node` for the label of a backup, if this is the connector of a group.
+    #[doc(hidden)]
+    async fn group_label(
+        &self,
+        _node: NodeId,
+        _deadline: Duration,
+    ) -> Result<Option<crate::identity::GroupLabel>, CallError> {
+        Ok(None)
     }
 
     /// Asks the node at `address` for its identity. Waits for at most `deadline`. The

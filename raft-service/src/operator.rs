@@ -6,21 +6,26 @@
 //! | `status`, `members`, `add`, `leave` | show and change the members, the leader and the snapshots |
 //! | `view` | the state of a cluster as its nodes report it |
 //! | `inspect`, `backup`, `recover` | read, copy and revive data directories |
+//! | `stopped_host` | `inspect` and `backup` for the directory of a host |
+//! | `group_list`, `backup_set` | the groups on a command line, and a directory with their backups |
 //! | `bucket`, `upload` | backups in object stores |
 //! | `certs`, `token` | create credentials |
 //! | `hosts` | show and change hosts of many groups |
 
 mod add;
 mod backup;
+mod backup_set;
 #[cfg_attr(not(feature = "cloud"), path = "operator/no_bucket.rs")]
 mod bucket;
 mod certs;
+mod group_list;
 pub(crate) mod hosts;
 mod inspect;
 mod leave;
 mod members;
 mod recover;
 mod status;
+mod stopped_host;
 mod token;
 #[cfg(any(test, feature = "cloud"))]
 mod upload;

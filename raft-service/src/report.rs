@@ -4,7 +4,7 @@
 pub use raft_dashboard::labels::{ROLES, refused, role};
 use raft_dashboard::labels::{stall_warnings, tls_warnings};
 use raft_rsm::raft_core::EntryId;
-use raft_rsm::{CatchUp, Status, TableStatus};
+use raft_rsm::{CatchUp, Status, TableStatus, Trouble};
 use serde_json::{Value, json};
 
 use crate::stdio::one_line;
@@ -15,8 +15,16 @@ pub fn warnings(status: &Status) -> Vec<String> {
     let forgetful = status.forgetful.iter().map(|member| {
         format!("node {id} has noticed that node {member} forgot acknowledged entries; do not start nodes from old copies of their disks")
     });
+    let text = |trouble| match trouble {
+        Trouble::CannotStore | Trouble::DiskFull => Some(format!("the disk of node {id} is full")),
+        Trouble::MachineHangs | Trouble::Repairing | Trouble::Diverged => {
+            Some(format!("node {id} {trouble}"))
+        }
+        // The role and the leader in the status show the others.
+        Trouble::Stopped | Trouble::Removed | Trouble::Waits | Trouble::NoLeader => None,
+    };
     forgetful
-        .chain(status.disk_full.then(|| format!("the disk of node {id} is full")))
+        .chain(Trouble::all(status).filter_map(text))
         .chain(tls_warnings(status).iter().map(|text| format!("node {id} {}", one_line(text))))
         .chain(stalled_followers(status))
         .collect()
@@ -43,6 +51,7 @@ pub fn status_json(address: &str, status: &Status) -> Value {
         "lost": status.lost.map(log_end_json),
         "forgetful": status.forgetful.iter().map(|id| id.0).collect::<Vec<_>>(),
         "disk_full": status.disk_full,
+        "machine_hangs": status.machine_hangs,
         "catching_up": Value::from_iter(status.catching_up.iter().map(catch_up_json)),
         "tls": status.tls,
         "log_bytes": status.log_bytes,

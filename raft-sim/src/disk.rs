@@ -215,7 +215,26 @@ impl Disk {
 
     /// Like [`Disk::rot`], but returns the flip, so that it can be undone.
     pub(crate) fn flip(&self) -> Option<Flip> {
-        self.lock().rot()
+        self.flip_in(|_| true)
+    }
+
+    /// Like [`Disk::flip`], in one of the files that `is_wanted` accepts.
+    pub(crate) fn flip_in(&self, is_wanted: impl Fn(&Path) -> bool) -> Option<Flip> {
+        self.lock().rot(&is_wanted)
+    }
+
+    /// Zeroes an aligned block of `bytes` in one of the files that `is_wanted` accepts, as the loss of a
+    /// sector does. Returns the file and the offset.
+    pub(crate) fn lose_block(
+        &self,
+        bytes: usize,
+        is_wanted: impl Fn(&Path) -> bool,
+    ) -> Option<(PathBuf, usize)> {
+        let mut state = self.lock();
+        let Flip { path, inode, byte, .. } = state.rot(&is_wanted)?;
+        let start = byte - byte % bytes;
+        state.inodes.get_mut(&inode)?.zero(start, bytes);
+        Some((path, start))
     }
 
     /// Restores a flipped bit, unless its file has changed since.
@@ -378,10 +397,11 @@ impl State {
         files
     }
 
-    fn rot(&mut self) -> Option<Flip> {
+    fn rot(&mut self, is_wanted: &dyn Fn(&Path) -> bool) -> Option<Flip> {
         let at_rest: Vec<(PathBuf, u64)> = self
             .named_files()
             .into_iter()
+            .filter(|(path, _)| is_wanted(path))
             .filter(|(_, id)| {
                 self.inodes
                     .get(id)

@@ -6,23 +6,30 @@
 //! | this file | starts and crashes the hosts of a [`World`], and gives out clients |
 //! | `seeds.rs` | draws the settings, and runs ranges of seeds |
 //! | `faults.rs` | injects and ends the faults |
+//! | `losses.rs` | the faults that destroy data |
 //! | `watch.rs`, `ports.rs` | check the safety of Raft in each group |
 //! | `liveness.rs` | checks that groups recover without requests |
 //! | `story.rs`, `chain.rs` | the clients, the operators and the machine of `raft-sim hosts` |
 //! | `story/departure.rs` | checks that a planned departure leaves no command in doubt |
+//! | `story/operations.rs`, `story/space.rs` | check that the procedures of the manual do what they promise |
+//! | `ballast.rs` | the machine of the many further groups |
+//! | `shrink.rs` | looks for a smaller run that fails in the same way |
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
+mod ballast;
 mod chain;
 mod faults;
 mod liveness;
+mod losses;
 mod ports;
 mod seeds;
+mod shrink;
 mod story;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -34,10 +41,11 @@ use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::transport::Packet;
 use raft_rsm::{ClientOptions, ClusterId, NodeId, Runtime, with_causes};
 
-use self::ports::HostPorts;
+use self::ports::{Dialer, Directory, HostPorts};
 #[cfg(feature = "cli")]
 pub(crate) use self::seeds::sweep;
 pub use self::seeds::{Setup, run_seeds};
+pub use self::shrink::shrink;
 pub use self::story::run_groups;
 use self::watch::{HostProbe, Watch};
 use crate::Random;
@@ -56,7 +64,7 @@ pub const PLANNED_PANIC: &str = "a planned panic";
 /// A host calls other hosts as the client with this number plus its id.
 const HOST_CLIENT: u64 = 1000;
 
-const RUN_MAX: Duration = Duration::from_secs(450);
+const RUN_MAX: Duration = Duration::from_secs(900);
 
 pub type AddMachines = Box<dyn Fn(HostOptions, &World, NodeId) -> HostOptions + Send + Sync>;
 pub type Counts = BTreeMap<&'static str, u64>;
@@ -78,8 +86,17 @@ pub struct World {
     restarts: Mutex<BTreeSet<NodeId>>,
     /// The hosts that have the option `verify_start`.
     verifying: Mutex<BTreeSet<NodeId>>,
-    /// The hosts that may lack replicas until an operator places the groups again.
+    /// Those of them that have passed a check since their start on an old copy, so they no longer need it.
+    verified: Mutex<BTreeSet<NodeId>>,
+    /// The hosts that may lack replicas until an operator places the groups again, because they do not heal.
     lost_replicas: Mutex<BTreeSet<NodeId>>,
+    /// The host that may lose data now.
+    unreliable: Mutex<Option<NodeId>>,
+    /// The sizes of the disks that stay small when the faults end.
+    capacities: Mutex<BTreeMap<NodeId, u64>>,
+    directory: Arc<Mutex<Directory>>,
+    /// The number of faults that were drawn, with the skipped ones.
+    drawn_faults: AtomicUsize,
     copy: Mutex<Option<Image>>,
     /// When the last stuck disk continues.
     stuck_until: Mutex<Duration>,
@@ -93,6 +110,10 @@ struct Life {
     is_old: bool,
     /// `None` until the start has succeeded.
     host: Arc<Mutex<Option<Host>>>,
+    /// Why the start has failed, if a fault excuses that.
+    refusal: Arc<Mutex<Option<String>>>,
+    /// Until this time, no machine that may block completes a command.
+    machines_hang_until: Arc<Mutex<Duration>>,
 }
 
 struct Deaf;
@@ -110,6 +131,9 @@ impl World {
     ) -> Result<Counts, String> {
         let world = Arc::new(World::new(setup, add_machines));
         let result = world.drive(story(Arc::clone(&world)).boxed());
+        if let Err(problem) = &result {
+            world.watch.end_timeline(problem);
+        }
         world.executor.clear();
         world.network.clear();
         world.watch.clear();
@@ -120,27 +144,33 @@ impl World {
         let random = Random::new(setup.seed);
         let executor = Executor::new(random.fork("executor"));
         let ids: Vec<_> = (1..=setup.hosts).map(NodeId).collect();
-        let (lives, restarts, verifying, lost_replicas, copy, stuck_until) = Default::default();
+        let mut directory = Directory::default();
+        directory.addresses.extend(ids.iter().map(|id| (*id, format!("host{id}:1"))));
         World {
             network: Network::new(executor.clone(), random.fork("network"), Arc::new(Deaf)),
             disks: ids
                 .iter()
                 .map(|id| (*id, Disk::new(random.fork(&format!("disk {id}")))))
                 .collect(),
-            watch: Arc::new(Watch::new(executor.clone(), setup.traces)),
+            watch: Arc::new(Watch::new(executor.clone(), &setup)),
             backups: Disk::new(random.fork("backups")).mount(),
             allows_old_versions: setup.upgrades.into(),
+            unreliable: Mutex::new(setup.unreliable),
+            directory: Arc::new(Mutex::new(directory)),
             ids,
             setup,
             add_machines,
             executor,
             random,
-            lives,
-            restarts,
-            verifying,
-            lost_replicas,
-            copy,
-            stuck_until,
+            lives: Mutex::default(),
+            restarts: Mutex::default(),
+            verifying: Mutex::default(),
+            verified: Mutex::default(),
+            lost_replicas: Mutex::default(),
+            capacities: Mutex::default(),
+            drawn_faults: AtomicUsize::new(0),
+            copy: Mutex::default(),
+            stuck_until: Mutex::default(),
         }
     }
 
@@ -185,11 +215,13 @@ impl World {
     pub fn start(&self, id: NodeId) {
         let (process, disk) = (self.executor.process(), self.disks[&id].clone());
         let (fs, executor, name) = (disk.mount(), self.executor.clone(), format!("{process:?}"));
-        let runtime = self.runtime(
-            process,
-            &name,
-            Arc::new(move |name| disk.work_time(executor.now(), name)),
-        );
+        let machines_hang_until = Arc::<Mutex<Duration>>::default();
+        let until = Arc::clone(&machines_hang_until);
+        let work_time = move |name: &str| match name {
+            "apply" => lock(&until).saturating_sub(executor.now()),
+            _ => disk.work_time(executor.now(), name),
+        };
+        let runtime = self.runtime(process, &name, Arc::new(work_time));
         let is_old = self.allows_old_versions.load(Ordering::Relaxed)
             && self.random(&name).fork("version").chance(if self.now().is_zero() {
                 0.7
@@ -197,20 +229,31 @@ impl World {
                 0.2
             });
         let options = (self.add_machines)(self.options(id, is_old), self, id);
+        let listed = lock(&self.directory).addresses.clone();
+        let connector = self.network.connector_to(HOST_CLIENT + id.0, &self.ids);
         let ports = HostPorts {
             transport: self.network.transport(id, process),
-            connector: self.network.connector_to(HOST_CLIENT + id.0, &self.ids),
+            connector: Dialer::new(connector, &self.directory, Some(listed)),
+            directory: Arc::clone(&self.directory),
             watch: Arc::clone(&self.watch),
             inbox: Arc::default(),
         };
-        let life = Life { process, ports, is_old, host: Arc::default() };
+        let life = Life {
+            process,
+            ports,
+            is_old,
+            host: Arc::default(),
+            refusal: Arc::default(),
+            machines_hang_until,
+        };
         lock(&self.lives).insert(id, life.clone());
         let serve = async move {
             let watch = &life.ports.watch;
             match options.serve_on(fs, &life.ports, runtime).await {
                 Ok(host) => *lock(&life.host) = Some(host),
                 Err(error) if lock(&watch.failing).contains(&id) => {
-                    watch.trace(format_args!("host {id}: {error}"))
+                    watch.trace(format_args!("host {id}: {error}"));
+                    *lock(&life.refusal) = Some(with_causes(&error));
                 }
                 Err(error) => {
                     watch.violate(format!("host {id} does not start: {}", with_causes(&error)))
@@ -221,10 +264,13 @@ impl World {
     }
 
     fn options(&self, id: NodeId, is_old: bool) -> HostOptions {
-        let list: Vec<_> = self.ids.iter().map(|id| format!("{id}=host{id}:1")).collect();
+        let addresses = lock(&self.directory).addresses.clone();
+        let list = Vec::from_iter(addresses.iter().map(|(id, address)| format!("{id}={address}")));
         let Setup { snapshot_log_bytes: log_bytes, batch_delay_max, .. } = self.setup;
         let verifies = lock(&self.verifying).contains(&id);
-        HostOptions::new(ClusterId(1), &list.join(",").parse().unwrap(), id, "/")
+        let options = HostOptions::new(ClusterId(1), &list.join(",").parse().unwrap(), id, "/");
+        // An old program stands for a release that does not heal.
+        (if is_old || !self.setup.heals { options.without_healing() } else { options })
             .segment_bytes(self.setup.segment_bytes)
             .tail_bytes_max(self.setup.tail_bytes_max)
             .turns_max(self.setup.turns_max)
@@ -278,22 +324,28 @@ impl World {
     }
 
     pub fn replicas(&self, group: GroupId) -> BTreeMap<NodeId, GroupStatus> {
-        let of = |id| Some((id, self.host(id)?.groups().into_iter().find(|it| it.id == group)?));
+        let of = |id| Some((id, self.host(id)?.status_of(group)?));
         self.ids.iter().copied().filter_map(of).collect()
     }
 
     /// Checks which hosts have a replica of the group, and that no other host has files of it.
     pub fn assert_only_on(&self, group: GroupId, hosts: &[NodeId]) {
-        assert_eq!(
-            Vec::from_iter(self.replicas(group).into_keys()),
-            hosts,
-            "replicas of group {group}"
-        );
+        self.is_only_on(group, hosts).unwrap_or_else(|problem| panic!("{problem}"));
+    }
+
+    pub fn is_only_on(&self, group: GroupId, hosts: &[NodeId]) -> Result<(), String> {
+        let found = Vec::from_iter(self.replicas(group).into_keys());
+        if found != hosts {
+            return Err(format!(
+                "group {group} is on {found:?}, not on {hosts:?}{}",
+                self.describe(group)
+            ));
+        }
         let has_files = |id: &NodeId| {
             self.disks[id].files().iter().any(|it| it.starts_with(format!("/groups/{group}")))
         };
         let other = self.ids.iter().find(|id| !hosts.contains(id) && has_files(id));
-        assert_eq!(other, None, "files of group {group}");
+        other.map_or(Ok(()), |host| Err(format!("host {host} has files of group {group}")))
     }
 
     pub fn client(&self, number: u64) -> HostClient {
@@ -308,7 +360,8 @@ impl World {
         let mut options = ClientOptions::default();
         (options.deadline, options.call_timeout) = (deadline, Duration::from_millis(300));
         let runtime = self.client_runtime(&format!("client {number}"));
-        HostClient::new(self.network.connector_to(number, &self.ids), runtime, options)
+        let connector = self.network.connector_to(number, &self.ids);
+        HostClient::new(Dialer::new(connector, &self.directory, None), runtime, options)
     }
 
     pub fn client_runtime(&self, name: &str) -> Arc<dyn Runtime> {

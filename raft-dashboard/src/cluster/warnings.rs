@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_rsm::{Divergence, NodeId, Status, TableStatus};
+use raft_rsm::{Divergence, NodeId, Status, TableStatus, Trouble};
 
 use super::availability;
 use super::peers::Report;
@@ -57,12 +57,12 @@ fn of_member(status: &Status, earlier: Option<&Status>, warn: &mut dyn FnMut(&st
     for text in tls_warnings(status) {
         warn(&format!("{text}."));
     }
-    if status.disk_full {
-        warn("has a full disk. Free some space.");
-    }
-    if status.lost.is_some() {
-        warn("has lost entries, and cannot lead until they are replaced. Check its disk.");
-    }
+    // The other troubles have texts with more details, here or in `availability.rs`.
+    let is_plain = |it: &Trouble| {
+        use Trouble::{CannotStore, DiskFull, MachineHangs, Repairing};
+        matches!(it, CannotStore | DiskFull | MachineHangs | Repairing)
+    };
+    Trouble::all(status).filter(is_plain).for_each(|trouble| warn(&format!("{trouble}.")));
     if let Some(Divergence { peer, index, .. }) = status.diverged {
         warn(&format!(
             "and node {peer} have different states at index {index}. See docs/troubleshooting.md."
@@ -138,6 +138,7 @@ mod tests {
         warns("knows no leader", |own| own.leader = None);
         warns("This node waits for room.", |own| own.waits_for = Some("room".to_owned()));
         warns("Node 1 has a full disk", |own| own.disk_full = true);
+        warns("Node 1 has a state machine that hangs", |own| own.machine_hangs = true);
         warns("Node 1 has lost entries", |own| own.lost = Some(own.last));
         warns("node 2 ran on an old copy", |own| own.forgetful.push(NodeId(2)));
         warns("Upgrade or start node 2", |own| own.version_waits_for.push(NodeId(2)));

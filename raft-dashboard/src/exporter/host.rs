@@ -4,7 +4,7 @@ use raft_rsm::host::Host;
 
 use super::Exporter;
 use super::replica::{of_tls, of_transport};
-use crate::hosts::{leads, own_status, without_leader};
+use crate::hosts::{leads, own_status, unready, without_leader};
 
 impl Exporter {
     /// Returns the totals of a host. The number of metrics does not depend on the groups.
@@ -21,6 +21,8 @@ impl Exporter {
             ("replicas_without_leader", "Replicas that know no leader.", without_leader(&it)),
             ("replicas_with_problem", "Replicas that do not run, or wait.", it.problems),
             ("replicas_with_warning", "Other replicas that need attention.", it.warnings),
+            ("replicas_missing", "Voters that this host has lost.", it.missing),
+            ("ready", "Whether /readyz succeeds.", unready(&it).is_none().into()),
             ("voters", "Voters of the groups that this host leads.", it.voters.values().sum()),
             (
                 "contacts_lost",

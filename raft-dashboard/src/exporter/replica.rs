@@ -62,6 +62,11 @@ fn of_status(text: &mut Exporter, status: &Status) {
             status.disk_full.into(),
         ),
         (
+            "raft_machine_hangs",
+            "Whether the state machine has been busy with one entry for too long.",
+            status.machine_hangs.into(),
+        ),
+        (
             "raft_entries_lost",
             "Whether the node has lost entries that are not replaced yet.",
             status.lost.is_some().into(),

@@ -67,14 +67,39 @@ impl Group {
         self.freshest.configuration.voters().iter().map(|voter| voter.id).collect()
     }
 
-    /// Returns a warning for each voter that has shown no replica.
+    /// Returns what to do, if the voters that have answered are no majority.
+    #[must_use]
+    pub fn lack_of_majority(&self) -> Option<String> {
+        let (id, voters) = (self.freshest.id, self.voters());
+        let is_there =
+            |host: &&NodeId| matches!(self.answers.get(host), Some(Ok(it)) if it.is_voter);
+        let is_lost =
+            |host: &&NodeId| self.answers.get(host) == Some(&Err(GroupError::Unknown(id)));
+        let there = voters.iter().filter(is_there).count();
+        if self.leader.is_some() || voters.is_empty() || there * 2 > voters.len() {
+            return None;
+        }
+        let first = match voters.iter().filter(is_lost).count() * 2 >= voters.len() {
+            true => "unless `group create` was interrupted, it is lost for ever",
+            false => "start its other hosts, and see their logs; if it is lost for ever",
+        };
+        Some(format!(
+            "group {id} has no majority; {first}: save the group with `group backup {id}`, bring it back under a \
+             new id with `group restore`, and end with `group destroy {id}`"
+        ))
+    }
+
+    /// Returns a warning for each voter that has shown no replica, and [`Group::lack_of_majority`].
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let warning = |host| {
             let text = match self.answers.get(&host) {
                 Some(Ok(_)) => return None,
+                Some(Err(GroupError::Unknown(_))) if self.leader.is_none() => {
+                    "has no replica".to_owned()
+                }
                 Some(Err(GroupError::Unknown(_))) => {
-                    "has no replica; repeat an interrupted `group create`, or run `group repair`"
+                    "has no replica yet; if this lasts, see `hosts`, or run `group repair`"
                         .to_owned()
                 }
                 Some(Err(GroupError::Destroyed(_))) => {
@@ -85,7 +110,7 @@ impl Group {
             };
             Some(format!("host {host} is a voter, but {text}"))
         };
-        self.voters().into_iter().filter_map(warning).collect()
+        self.voters().into_iter().filter_map(warning).chain(self.lack_of_majority()).collect()
     }
 
     /// Returns the group with its replicas and warnings.

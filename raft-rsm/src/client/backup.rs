@@ -18,6 +18,7 @@ use super::router::Router;
 use super::{Client, ClientError};
 use crate::StateMachine;
 use crate::codec::protocol::{BackupRequest, Begun, Chunk, Kind, Manifest};
+use crate::identity::GroupLabel;
 use crate::runtime::blocking;
 use crate::storage::backup::{IN_DATABASE, Target};
 use crate::storage::fs::FileSystem;
@@ -58,7 +59,8 @@ impl<M: StateMachine> Client<M> {
     /// [`raft_core::Options::write_stall_max`].
     ///
     /// On Unix, only its owner can read the backup. If the state is only in the machine's
-    /// [own database](StateMachine::database), the node takes a snapshot first.
+    /// [own database](StateMachine::database), the node takes a snapshot first. The backup of a group
+    /// names the group and its machine, and can also be taken from a replica that has stopped.
     ///
     /// `progress` gets the bytes that have arrived, and the bytes in all. The copy needs a few megabytes
     /// of memory, and continues after a lost connection. Until it ends, the node cannot free the disk
@@ -87,7 +89,8 @@ impl<M: StateMachine> Client<M> {
     ) -> Result<Inspection, BackupError> {
         let (download, target) =
             (Download { router: Arc::clone(&self.router), node }, Target::new(fs, to)?);
-        let collect = |manifest, chunks: mpsc::Receiver<Bytes>| {
+        let collect = |manifest, label, chunks: mpsc::Receiver<Bytes>| {
+            let target = target.with_label(label);
             chunks
                 .collect::<Vec<_>>()
                 .map(move |chunks| write(&target, &manifest, chunks.into_iter()))
@@ -110,7 +113,8 @@ impl Download {
     ) -> Result<Inspection, BackupError> {
         let dir = &to.clone();
         let target = self.blocking(dir, move || Target::private(&to)).await?;
-        let store = |manifest, chunks| {
+        let store = |manifest, label, chunks| {
+            let target = target.with_label(label);
             self.blocking(dir, move || write(&target, &manifest, block_on_stream(chunks)))
         };
         self.pass_to(store, progress).await
@@ -119,7 +123,7 @@ impl Download {
     /// Fetches the backup, while `store` takes its chunks.
     async fn pass_to<F: Future<Output = Result<Inspection, StorageError>>>(
         &self,
-        store: impl FnOnce(Manifest, mpsc::Receiver<Bytes>) -> F,
+        store: impl FnOnce(Manifest, Option<GroupLabel>, mpsc::Receiver<Bytes>) -> F,
         progress: &mut (dyn FnMut(u64, u64) + Send),
     ) -> Result<Inspection, BackupError> {
         let of_node = |source| BackupError::Node { node: self.node, source };
@@ -127,8 +131,11 @@ impl Download {
         let runtime = &self.router.runtime;
         let on_cancel =
             OnDrop(|| runtime.spawn("client-backup", Box::pin(self.clone().end(begun.backup))));
+        let label = self.router.connector.group_label(self.node, CHUNK_WITHIN).await;
+        let label = label
+            .map_err(|error| of_node(ClientError::Unavailable { reason: error.to_string() }))?;
         let (sender, chunks) = mpsc::channel(1);
-        let written = store(begun.manifest.clone(), chunks);
+        let written = store(begun.manifest.clone(), label, chunks);
         let (fetched, written) = join(self.fetch(&begun, sender, progress), written).await;
         // The process may exit after this call, so the request cannot be left to a task.
         std::mem::forget(on_cancel);

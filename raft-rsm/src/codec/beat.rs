@@ -16,8 +16,9 @@ const TOMBSTONE: u64 = 4;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HostMessage {
-    /// `hears` tells whether the sender works, and gets the receiver's beats.
-    Beat { hears: bool },
+    /// `hears` tells whether the sender works, and gets the receiver's beats. `is_full` tells whether its disk
+    /// has no room for commands.
+    Beat { hears: bool, is_full: bool },
     /// `priority` is the [`crate::Options::priority`] of the sending replica.
     Signal { group: GroupId, signal: Signal, priority: u32 },
     /// The group was destroyed. The stamp has no meaning.
@@ -29,7 +30,10 @@ impl HostMessage {
         let mut held = Vec::with_capacity(7);
         held.extend([stamp.from.run, stamp.from.number, stamp.to.run, stamp.to.number]);
         let (transfer, reception) = match self {
-            HostMessage::Beat { hears } => (BEAT, hears.into()),
+            HostMessage::Beat { hears, is_full } => {
+                held.extend(is_full.then_some(1));
+                (BEAT, hears.into())
+            }
             HostMessage::Signal { group, signal: Signal::Promise(term), priority } => {
                 held.extend([term.0, priority.into()]);
                 (PROMISE, group.0)
@@ -52,7 +56,10 @@ impl HostMessage {
         let stamp =
             Stamp { from, to: Epoch { run: *to_run, number: *to_number }, notices: *offset };
         let (signal, priority) = match (*transfer, rest) {
-            (BEAT, _) => return Some((stamp, HostMessage::Beat { hears: *reception != 0 })),
+            (BEAT, _) => {
+                let is_full = rest.first() == Some(&1);
+                return Some((stamp, HostMessage::Beat { hears: *reception != 0, is_full }));
+            }
             (PROMISE, [term, priority, ..]) => {
                 (Signal::Promise(Term(*term)), u32::try_from(*priority).ok()?)
             }
@@ -71,7 +78,8 @@ fn host_messages_have_their_documented_form() {
     let stamp = Stamp { from: epoch(11, 12), to: epoch(13, 14), notices: 15 };
     let promise = HostMessage::Signal { group, signal: Signal::Promise(Term(3)), priority: 4 };
     for (message, transfer, reception, rest) in [
-        (HostMessage::Beat { hears: true }, 1, 1, &[][..]),
+        (HostMessage::Beat { hears: true, is_full: false }, 1, 1, &[][..]),
+        (HostMessage::Beat { hears: true, is_full: true }, 1, 1, &[1]),
         (promise, 2, 9, &[3, 4]),
         (HostMessage::Signal { group, signal: Signal::Notice, priority: 0 }, 3, 9, &[]),
         (HostMessage::Tombstone(group), 4, 9, &[]),

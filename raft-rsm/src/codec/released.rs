@@ -251,6 +251,7 @@ fn status() -> Status {
         library_version_known: 0,
         silent: Vec::new(),
         knows_removal: false,
+        machine_hangs: false,
         waits_for: None,
         catching_up: Vec::new(),
         priority: 0,

@@ -62,6 +62,7 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
         let is_stuck = now.saturating_sub(probed_at) >= timeout.saturating_mul(STUCK_TIMEOUTS);
         let disk_hangs = parts.log.busy_for(now) >= timeout.saturating_mul(HANGING_TIMEOUTS);
         parts.routes.disk_hangs.store(disk_hangs, Ordering::Relaxed);
+        host.contacts.is_full.store(parts.log.usage().room_bytes == 0, Ordering::Relaxed);
         host.contacts.beat_all(timeout, is_stuck || disk_hangs);
         drop(parts);
         // A host without replicas expects the default.

@@ -22,7 +22,7 @@ use raft_core::{Configuration, EntryId, Member, NodeId};
 use self::silence::Silence;
 use super::connector::Hosts;
 use super::groups::ids;
-use super::protocol::{self, Answer, Change, LISTED_MAX, Outcome, Request, Reservation};
+use super::protocol::{Answer, Change, LISTED_MAX, Outcome, Request, Reservation, no_host};
 use super::{GroupError, GroupId, GroupStatus, HostStatus, name_of};
 use crate::transport::Connector;
 use crate::{Client, ClientOptions, ConnectOptions, MembershipChange, Runtime, StateMachine};
@@ -63,15 +63,38 @@ impl HostClient {
         runtime: Arc<dyn Runtime>,
         options: ClientOptions,
     ) -> HostClient {
-        HostClient { hosts: Hosts::new(connector), silence: Arc::default(), runtime, options }
+        HostClient::on(Hosts::new(connector), runtime, options)
+    }
+
+    pub(super) fn on(
+        hosts: Arc<Hosts>,
+        runtime: Arc<dyn Runtime>,
+        options: ClientOptions,
+    ) -> HostClient {
+        HostClient { hosts, silence: Arc::default(), runtime, options }
     }
 
     /// Returns a client of a group. Keep it, because it remembers the leader. It follows the group to
     /// other hosts. Its requests fail with [`crate::ClientError::NotAdmitted`] if the group is destroyed,
-    /// or if no host has it.
+    /// or if no host has it. [`HostClient::locate`] tells these cases from a command that the machine refuses.
     #[must_use]
     pub fn group<M: StateMachine>(&self, id: GroupId) -> Client<M> {
         Client::new(self.hosts.of_group(id), Arc::clone(&self.runtime), self.options.clone())
+    }
+
+    /// Returns the hosts that answer and have a replica of a group. It does not wake the group.
+    ///
+    /// # Errors
+    /// [`GroupError::Destroyed`], or [`GroupError::Unknown`] if all hosts deny the group. If some are silent
+    /// and the others deny it, the error is [`GroupError::Unavailable`].
+    pub async fn locate(&self, id: GroupId) -> Result<Vec<NodeId>, GroupError> {
+        let (replicas, mut silent) = self.replicas(id).await?;
+        if !replicas.is_empty() {
+            return Ok(replicas.into_keys().collect());
+        }
+        Err(silent.pop_first().map_or(GroupError::Unknown(id), |(_, problem)| {
+            GroupError::Unavailable(format!("no host that answers has group {id}: {problem}"))
+        }))
     }
 
     /// Returns the result of [`super::Host::groups`] on this host.
@@ -118,8 +141,10 @@ impl HostClient {
     /// # Errors
     /// The host does not answer.
     pub async fn status(&self, host: NodeId) -> Result<HostStatus, GroupError> {
-        let answer = self.ask(host, Request::Status, self.options.call_timeout).await?;
-        if let Answer::Host(status) = answer { Ok(*status) } else { Err(no_host(host)) }
+        let (answer, rest) =
+            self.hosts.ask(host, &Request::Status, self.options.call_timeout).await?;
+        let Answer::Host(status) = answer else { return Err(no_host(host)) };
+        Ok(status.with_additions(&rest))
     }
 
     /// Creates a group of the machine `M`, with a voter on each of these hosts. All of them must run. The
@@ -239,13 +264,13 @@ impl HostClient {
         result
     }
 
-    /// Makes exactly these hosts the voters of a group, while the group serves. This also replaces a replica
-    /// that a host has lost with its disk. The other hosts delete their replicas, also learners. A host that
-    /// does not answer keeps its replica until a later call.
+    /// Makes exactly these hosts the voters of a group, while the group serves. The other hosts delete
+    /// their replicas, also learners. A host that does not answer, or whose disk hangs, deletes its replica
+    /// by itself when it works again.
     ///
     /// # Errors
-    /// The group does not exist or has no leader, a new replica cannot start or catch up in time, or one of
-    /// these hosts does not answer.
+    /// The group does not exist or has no leader, a new replica cannot start or catch up in time, the disk of
+    /// a new host is full, or one of these hosts does not answer.
     pub async fn place(&self, id: GroupId, hosts: &[NodeId]) -> Result<(), GroupError> {
         let hosts = self.sorted(hosts)?;
         self.repeat(|| self.try_place(id, &hosts)).await
@@ -333,14 +358,26 @@ impl HostClient {
     ) -> Result<EntryId, GroupError> {
         let (leader, replicas, _) = self.repeat(|| self.leader(id)).await?;
         let before = &replicas[&leader];
+        if before.configuration != *configuration {
+            return Err(interfered(id));
+        }
+        self.await_commit(leader, before).await
+    }
+
+    /// Returns the last entry in the status `before` of a leader, once this leader has committed it.
+    pub(super) async fn await_commit(
+        &self,
+        leader: NodeId,
+        before: &GroupStatus,
+    ) -> Result<EntryId, GroupError> {
+        let id = before.id;
         let commit = || async {
             let status = self.describe(leader, id).await?;
             let has_ended = status.term != before.term || status.commit >= before.last.index;
             let stuck = || GroupError::Unavailable(format!("group {id} commits no entries"));
             has_ended.then_some(status.term).ok_or_else(stuck)
         };
-        match before.configuration == *configuration && self.repeat(commit).await == Ok(before.term)
-        {
+        match before.commit >= before.last.index || self.repeat(commit).await == Ok(before.term) {
             true => Ok(before.last),
             false => Err(interfered(id)),
         }
@@ -441,7 +478,16 @@ impl HostClient {
     /// # Errors
     /// The host does not answer, or has no replica of the group.
     pub async fn describe(&self, host: NodeId, id: GroupId) -> Result<GroupStatus, GroupError> {
-        self.statuses(host, Request::Describe(id)).await?.pop().ok_or(GroupError::Unknown(id))
+        self.describe_unless_moved(host, id).await?.ok_or(GroupError::Unknown(id))
+    }
+
+    /// Returns `None` if the host has deleted its replica after a committed removal.
+    pub(super) async fn describe_unless_moved(
+        &self,
+        host: NodeId,
+        id: GroupId,
+    ) -> Result<Option<GroupStatus>, GroupError> {
+        Ok(self.statuses(host, Request::Describe(id)).await?.pop())
     }
 
     async fn statuses(
@@ -469,10 +515,7 @@ impl HostClient {
     }
 
     async fn ask(&self, host: NodeId, request: Request, timeout: Duration) -> Outcome {
-        let called =
-            self.hosts.connector.call(host, protocol::encode(&request, &[]), timeout).await;
-        let answer = called.map_err(|error| GroupError::Unavailable(error.to_string()))?;
-        protocol::decode::<Outcome>(&answer).ok_or_else(|| no_host(host))?.0
+        self.hosts.ask(host, &request, timeout).await.map(|(answer, _)| answer)
     }
 }
 
@@ -488,12 +531,6 @@ fn is_left_over(replica: &GroupStatus, member: &Member, leader: &GroupStatus) ->
     let mut all = members.voters().iter().chain(members.outgoing()).chain(members.learners());
     !all.any(|it| it.is(member.id, incarnation))
         && (replica.problem.is_some() || replica.configuration.is_voter_as(member.id, incarnation))
-}
-
-fn no_host(host: NodeId) -> GroupError {
-    GroupError::Refused(format!(
-        "node {host} is a single node, or a host of another release; check its address"
-    ))
 }
 
 fn interfered(id: GroupId) -> GroupError {

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use raft_core::NodeId;
 
-use super::protocol::{self, Outcome, Request};
-use super::{GroupError, GroupId};
+use super::protocol::{self, Answer, Outcome, Request, no_host};
+use super::{GroupError, GroupId, GroupLabel};
 use crate::ClusterId;
 use crate::codec::protocol::{Failure, encode_response};
 use crate::sync::lock;
@@ -20,13 +20,69 @@ pub(super) struct Hosts {
     pub(super) connector: Arc<dyn Connector>,
     /// The hosts in the user's list. The addresses in the configuration of a group may be older.
     pub(super) listed: Vec<NodeId>,
-    /// The other hosts that the configurations of groups name.
-    learned: Mutex<BTreeMap<NodeId, String>>,
+    addresses: Mutex<Addresses>,
+}
+
+#[derive(Default)]
+struct Addresses {
+    /// The hosts outside of the list that the configurations of groups name.
+    named: BTreeMap<NodeId, String>,
+    /// The addresses that other hosts have reported when they connected. No group can know a newer one.
+    reported: BTreeMap<NodeId, String>,
 }
 
 impl Hosts {
     pub(super) fn new(connector: Arc<dyn Connector>) -> Arc<Hosts> {
-        Arc::new(Hosts { listed: connector.nodes(), connector, learned: Mutex::default() })
+        Arc::new(Hosts { listed: connector.nodes(), connector, addresses: Mutex::default() })
+    }
+
+    /// Calls `host` at the address that it has reported, from now on.
+    pub(super) fn follow(&self, host: NodeId, address: String) {
+        let mut addresses = lock(&self.addresses);
+        if addresses.reported.get(&host) != Some(&address) {
+            addresses.reported.insert(host, address);
+            self.teach(&addresses);
+        }
+    }
+
+    fn teach(&self, Addresses { named, reported }: &Addresses) {
+        let mut all = named.clone();
+        all.extend(reported.clone());
+        self.connector.learn(&Vec::from_iter(all));
+    }
+
+    /// Returns the answer of a host, and the bytes after it.
+    pub(super) async fn ask(
+        &self,
+        host: NodeId,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<(Answer, Bytes), GroupError> {
+        let called = self.connector.call(host, protocol::encode(request, &[]), timeout).await;
+        let answer = called.map_err(|error| GroupError::Unavailable(error.to_string()))?;
+        let (outcome, rest) = protocol::decode::<Outcome>(&answer).ok_or_else(|| no_host(host))?;
+        Ok((outcome?, rest))
+    }
+
+    async fn label(
+        &self,
+        host: NodeId,
+        id: GroupId,
+        timeout: Duration,
+    ) -> Result<GroupLabel, GroupError> {
+        let (Answer::Statuses(mut found), _) =
+            self.ask(host, &Request::Describe(id), timeout).await?
+        else {
+            return Err(GroupError::Unknown(id));
+        };
+        let machine = found.pop().ok_or(GroupError::Unknown(id))?.machine;
+        if let Some(cluster) = self.connector.cluster_id() {
+            return Ok(GroupLabel { cluster, id, machine });
+        }
+        let (Answer::Host(status), _) = self.ask(host, &Request::Status, timeout).await? else {
+            return Err(no_host(host));
+        };
+        Ok(GroupLabel { cluster: status.cluster, id, machine })
     }
 
     /// Returns the connector for the replica of a group, or for one of its clients.
@@ -95,15 +151,24 @@ impl Connector for GroupConnector {
     }
 
     fn learn(&self, nodes: &[(NodeId, String)]) {
-        let Hosts { connector, listed, learned } = &*self.hosts;
-        let mut learned = lock(learned);
-        let is_new =
-            |(id, address): &&(_, String)| !listed.contains(id) && learned.get(id) != Some(address);
+        let mut addresses = lock(&self.hosts.addresses);
+        let is_new = |(id, address): &&(_, String)| {
+            !self.hosts.listed.contains(id) && addresses.named.get(id) != Some(address)
+        };
         let new: Vec<_> = nodes.iter().filter(is_new).cloned().collect();
         if !new.is_empty() {
-            learned.extend(new);
-            connector.learn(&learned.clone().into_iter().collect::<Vec<_>>());
+            addresses.named.extend(new);
+            self.hosts.teach(&addresses);
         }
+    }
+
+    async fn group_label(
+        &self,
+        to: NodeId,
+        deadline: Duration,
+    ) -> Result<Option<GroupLabel>, CallError> {
+        let label = self.hosts.label(to, self.group, deadline).await;
+        label.map(Some).map_err(|error| CallError::NotSent { to, reason: error.to_string() })
     }
 
     fn lacks_replica(&self, node: NodeId) -> bool {

@@ -7,12 +7,15 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, stream};
-use raft_core::{Configuration, EntryId, NodeId};
+use raft_core::{Configuration, EntryId, Member, NodeId};
 
+use super::events::ReplicaEvent;
+use super::healing::Healing;
 use super::protocol::{Answer, Change, Outcome, Reservation};
 use super::record::{Record, Stored};
-use super::replica::{Parts, Replica};
-use super::{GroupError, GroupId, GroupStatus, hash};
+use super::replica::{Age, Need, Parts, Replica};
+use super::reservations::Reservations;
+use super::{GroupError, GroupId, GroupLabel, GroupStatus, check_machine, hash};
 use crate::panics::catch;
 use crate::replica::raft::start::check_options;
 use crate::runtime::{blocking, within};
@@ -23,8 +26,8 @@ use crate::storage::{Recovery, Restore, StorageError};
 use crate::sync::{OnDrop, lock};
 use crate::{ClusterId, Identity, Incarnation, Quoted, with_causes};
 
-/// Beyond this number, a host forgets a reservation, whose creation must then be repeated.
-const RESERVATIONS_MAX: usize = 4096;
+/// For this time after a reservation or a `Join`, the healing leaves the group to the caller's next step.
+const CALLER_RETURNS_WITHIN: Duration = Duration::from_secs(10);
 
 /// The longest wait for the start or the stop of replicas.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -39,13 +42,13 @@ pub(super) struct Groups {
     pub(super) parts: Arc<Parts>,
     pub(super) groups_max: usize,
     pub(super) latest_count: super::status::LatestCount,
+    pub(super) healing: Healing,
     slots: Mutex<BTreeMap<GroupId, Slot>>,
     /// A lock for each group that is being changed.
     turns: Mutex<BTreeMap<GroupId, Weak<futures::lock::Mutex<()>>>>,
     /// It changes only while `slots` is locked, so no replica starts afterwards.
     is_stopping: AtomicBool,
-    /// The token of the latest reservation of each group.
-    tokens: Mutex<BTreeMap<GroupId, u64>>,
+    reservations: Mutex<Reservations>,
 }
 
 #[derive(Clone)]
@@ -57,15 +60,15 @@ enum Slot {
 
 impl Groups {
     pub(super) fn new(parts: Parts, groups_max: usize) -> Groups {
-        let (slots, turns, is_stopping, tokens, latest_count) = Default::default();
         Groups {
             parts: Arc::new(parts),
             groups_max,
-            latest_count,
-            slots,
-            turns,
-            is_stopping,
-            tokens,
+            latest_count: Default::default(),
+            healing: Healing::default(),
+            slots: Mutex::default(),
+            turns: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+            reservations: Mutex::default(),
         }
     }
 
@@ -81,7 +84,7 @@ impl Groups {
     }
 
     /// Begins to start the stored replicas, and completes the deletions that a crash has interrupted.
-    pub(super) async fn resume(&self, records: Vec<(GroupId, Record)>) {
+    pub(super) async fn resume(&self, records: Vec<(GroupId, Record)>, need: Need) {
         let (fs, dir) = (Arc::clone(&self.parts.fs), self.parts.log.groups_dir());
         let deleted = records.iter().filter(|(_, record)| !matches!(record, Record::Replica(_)));
         let deleted: Vec<GroupId> = deleted.map(|(group, _)| *group).collect();
@@ -98,7 +101,9 @@ impl Groups {
             }
         };
         let _ = blocking(&**self.parts.lane(GroupId(0)), "open storage", clean).await;
-        records.into_iter().for_each(|(group, record)| self.follow(group, record));
+        records
+            .into_iter()
+            .for_each(|(group, record)| self.follow_with(group, record, need, Age::Stored));
     }
 
     /// Waits until the replica of the group has started, or has failed to start once.
@@ -150,10 +155,10 @@ impl Groups {
     }
 
     pub(super) fn describe(&self, group: GroupId) -> Outcome {
-        if let Some(Slot::Moved) = self.slot(group) {
+        if self.has_left(group) {
             return Ok(Answer::Moved);
         }
-        Ok(Answer::Statuses(vec![self.replica(group)?.status()]))
+        Ok(Answer::Statuses(vec![self.replica(group)?.status_or_stored(&self.parts.log)]))
     }
 
     pub(super) fn replica(&self, group: GroupId) -> Result<Arc<Replica>, GroupError> {
@@ -165,7 +170,8 @@ impl Groups {
     }
 
     pub(super) fn list(&self, from: GroupId, count: usize) -> Vec<GroupStatus> {
-        self.replicas(from, count).iter().map(|replica| replica.status()).collect()
+        let replicas = self.replicas(from, count);
+        replicas.iter().map(|replica| replica.status_or_stored(&self.parts.log)).collect()
     }
 
     pub(super) fn replicas(&self, from: GroupId, count: usize) -> Vec<Arc<Replica>> {
@@ -174,6 +180,11 @@ impl Groups {
             Slot::Moved | Slot::Destroyed => None,
         };
         lock(&self.slots).range(from..).filter_map(replica).take(count).collect()
+    }
+
+    /// Returns whether this host has deleted its replica because the group has moved.
+    pub(super) fn has_left(&self, group: GroupId) -> bool {
+        matches!(self.slot(group), Some(Slot::Moved))
     }
 
     fn slot(&self, group: GroupId) -> Option<Slot> {
@@ -188,7 +199,12 @@ impl Groups {
             Change::Bootstrap { machine, first, token } => {
                 self.bootstrap(group, machine, first, token).await.map(done)
             }
-            Change::Join { machine, origin } => self.join(group, machine, origin).await,
+            Change::Join { machine, origin } => {
+                self.join(group, machine, origin).await.map(|replica| {
+                    replica.mark_joined(self.parts.lane(group).now());
+                    Answer::Joined(self.parts.member(replica.stored.identity.incarnation))
+                })
+            }
             Change::Delete { run, at } => self.delete(group, run, at).await.map(done),
             Change::Destroy => self.destroy(group).await.map(done),
         };
@@ -197,16 +213,65 @@ impl Groups {
         outcome
     }
 
-    async fn join(&self, group: GroupId, machine: String, origin: u64) -> Outcome {
+    async fn join(
+        &self,
+        group: GroupId,
+        machine: String,
+        origin: u64,
+    ) -> Result<Arc<Replica>, GroupError> {
         if self.admit(group, &machine)?.is_none() {
+            if self.parts.log.usage().room_bytes == 0 {
+                return Err(
+                    self.unavailable("its disk is full; free some space, or choose another host")
+                );
+            }
             let incarnation = Incarnation(self.parts.lane(group).random());
             self.add(group, machine, origin, incarnation, None).await?;
         }
         let replica = self.replica(group)?;
-        match replica.stored.origin == origin {
-            true => Ok(Answer::Joined(self.parts.member(replica.stored.identity.incarnation))),
-            false => Err(GroupError::same_id(group)),
+        if replica.stored.origin == origin { Ok(replica) } else { Err(GroupError::same_id(group)) }
+    }
+
+    /// Starts an empty replica of the leader's group, unless this host has one.
+    pub(super) async fn bring_back(
+        &self,
+        group: GroupId,
+        leader: &GroupStatus,
+    ) -> Result<Arc<Replica>, GroupError> {
+        let turn = self.turn(group).await?;
+        let replica = self.join(group, leader.machine.clone(), leader.origin).await?;
+        drop(turn);
+        self.tried(group).await;
+        Ok(replica)
+    }
+
+    /// Deletes a replica that is no member at the committed entry `at`, unless a caller is about to add it.
+    pub(super) async fn delete_left_over(
+        self: &Arc<Self>,
+        replica: &Replica,
+        at: EntryId,
+    ) -> Result<(), GroupError> {
+        let group = replica.group;
+        let _turn = self.turn(group).await?;
+        // A replica that has not started shows no entries in its status.
+        let is_newer = self.parts.log.end_of(group).is_some_and(|(last, _)| last > at);
+        if is_newer || self.is_recent(group, replica.joined_at()) {
+            return Err(self.unavailable("another operation may add its replica again"));
         }
+        self.delete(group, replica.run, at).await
+    }
+
+    /// Returns whether a creation in progress is about to start this host's founder among `voters`.
+    pub(super) fn awaits_creation(&self, group: GroupId, voters: &[Member]) -> bool {
+        let founder = self.founder(group, &Vec::from_iter(voters.iter().map(|voter| voter.id)));
+        let reserved_at = lock(&self.reservations).made_at(group);
+        self.is_recent(group, reserved_at)
+            && voters.iter().any(|voter| voter.is(self.parts.identity.node, founder))
+    }
+
+    fn is_recent(&self, group: GroupId, time: Option<Duration>) -> bool {
+        let now = self.parts.lane(group).now();
+        time.is_some_and(|time| now < time.saturating_add(CALLER_RETURNS_WITHIN))
     }
 
     async fn destroy(self: &Arc<Self>, group: GroupId) -> Result<(), GroupError> {
@@ -270,7 +335,7 @@ impl Groups {
 
     /// Answers with [`Answer::Moved`] if the group has changed its hosts, so that it must not be founded.
     fn reserve(&self, group: GroupId, machine: &str, hosts: &[NodeId]) -> Outcome {
-        if let Some(Slot::Moved) = self.slot(group) {
+        if self.has_left(group) {
             return Ok(Answer::Moved);
         }
         let first = match self.admit(group, machine)?.map(|replica| replica.stored.first.clone()) {
@@ -282,11 +347,12 @@ impl Groups {
             }
             first => first.flatten(),
         };
-        let (token, mut tokens) = (self.parts.lane(group).random(), lock(&self.tokens));
-        if tokens.len() >= RESERVATIONS_MAX {
-            tokens.pop_first();
+        let lane = self.parts.lane(group);
+        let token = lane.random();
+        // A founder that exists needs no token.
+        if first.is_none() {
+            lock(&self.reservations).insert(group, token, lane.now());
         }
-        tokens.insert(group, token);
         let member = self.parts.member(self.founder(group, hosts));
         Ok(Answer::Reserved(Reservation { member, token, first }))
     }
@@ -307,7 +373,7 @@ impl Groups {
         if self.admit(group, &machine)?.is_some_and(|it| it.stored.first.as_ref() == Some(&first)) {
             return Ok(());
         }
-        if self.slot(group).is_some() || lock(&self.tokens).get(&group) != Some(&token) {
+        if self.slot(group).is_some() || lock(&self.reservations).token(group) != Some(token) {
             return Err(self.unavailable(
                 "it has restarted, or another operation on the group has interfered",
             ));
@@ -330,9 +396,11 @@ impl Groups {
         first: Option<Configuration>,
     ) -> Result<(), GroupError> {
         let (_place, storage) = (self.take_place()?, self.without_files(group).await?);
-        // With a cluster id of its own, the replica refuses the database of any other replica.
-        let cluster = ClusterId(self.parts.lane(group).random());
-        let identity = Identity { cluster, node: self.parts.identity.node, incarnation };
+        self.parts.tell(group, ReplicaEvent::Creating).await?;
+        // With this cluster id, the replica refuses any database but that of its group on this host.
+        let node = self.parts.identity.node;
+        let cluster = ClusterId(hash([origin, group.0, node.0]));
+        let identity = Identity { cluster, node, incarnation };
         let members = first.clone().unwrap_or_default();
         let record = Record::Replica(Stored { machine, origin, identity, first });
         let created = async { storage.create(&record.encode(), identity, members)?.await }.await;
@@ -375,12 +443,16 @@ impl Groups {
             )));
         }
         let (_place, storage) = (self.take_place()?, self.without_files(group).await?);
+        self.parts.tell(group, ReplicaEvent::Creating).await?;
         let refused = |error: &dyn std::error::Error| GroupError::Refused(with_causes(error));
         let members =
             crate::Cluster::new([(host, &self.parts.address)]).map_err(|it| refused(&it))?;
         let (fs, lane, dir) =
             (&self.parts.fs, self.parts.lane(group), self.parts.log.dir_of(group));
         let source = self.parts.probe.as_ref().map_or(Arc::new(ReadOnly) as _, |it| it.backups());
+        let (reader, path) = (Arc::clone(&source), backup.clone());
+        let label = self.blocking(group, "backup", move || GroupLabel::read(&*reader, &path));
+        check_machine(label.await.map_err(|error| refused(&error))?.as_ref(), machine)?;
         let restored = async {
             let (target, to) = (Arc::clone(fs), dir.clone());
             let copy =
@@ -420,7 +492,8 @@ impl Groups {
             if is_older(replica.status()) {
                 return self.remove(group, Record::Moved).await;
             }
-            self.follow(group, Record::Replica(replica.stored.clone()));
+            let record = Record::Replica(replica.stored.clone());
+            self.follow_with(group, record, Need::None, Age::Stored);
         }
         Err(self.unavailable("it has restarted, or another operation has added its replica again"))
     }
@@ -433,12 +506,22 @@ impl Groups {
             deleted.map_err(|error| self.failed(&error))?;
             self.follow(group, record);
         }
-        let removed = self.without_files(group).await.map(drop);
-        if removed.is_err() && had_replica {
+        if !had_replica {
+            return self.without_files(group).await.map(drop);
+        }
+        let removed = self.end_deletion(group).await;
+        if removed.is_err() {
             let later = Arc::clone(self).remove_files_later(group);
             self.parts.lane(group).spawn("change", later.boxed());
         }
         removed
+    }
+
+    async fn end_deletion(&self, group: GroupId) -> Result<(), GroupError> {
+        self.without_files(group).await?;
+        // The replica is gone even if the function panics.
+        let _ = self.parts.tell(group, ReplicaEvent::Deleted).await;
+        Ok(())
     }
 
     /// Work that hangs can outlast its replica, and keeps the files in use. A repeated move would not come
@@ -448,7 +531,7 @@ impl Groups {
         while within(&**self.parts.lane(group), pause, self.parts.routes.stopped()).await.is_none()
             && let Ok(_turn) = self.turn(group).await
             && self.replica(group).is_err()
-            && self.without_files(group).await.is_err()
+            && self.end_deletion(group).await.is_err()
         {
             pause = (pause * 2).min(WAIT_MAX);
         }
@@ -456,13 +539,19 @@ impl Groups {
 
     /// Takes a durable record into account, and begins to start its replica.
     fn follow(&self, group: GroupId, record: Record) {
-        lock(&self.tokens).remove(&group);
+        // A founder may have existed before, if the directory is an old copy.
+        let is_new = matches!(&record, Record::Replica(stored) if stored.first.is_none());
+        self.follow_with(group, record, Need::None, if is_new { Age::New } else { Age::Stored });
+    }
+
+    fn follow_with(&self, group: GroupId, record: Record, need: Need, age: Age) {
+        lock(&self.reservations).remove(group);
         let mut slots = lock(&self.slots);
         let slot = match record {
             Record::Replica(_) if self.is_stopping.load(Ordering::Relaxed) => return,
             Record::Replica(stored) => {
                 self.count().fetch_add(1, Ordering::Relaxed);
-                Slot::Replica(Replica::start(&self.parts, group, stored))
+                Slot::Replica(Replica::start(&self.parts, group, stored, need, age))
             }
             Record::Moved => Slot::Moved,
             Record::Destroyed => Slot::Destroyed,

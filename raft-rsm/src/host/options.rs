@@ -11,9 +11,10 @@ use raft_core::NodeId;
 use tracing::Instrument;
 
 use super::connector::Hosts;
+use super::events::{Listener, ReplicaEvent};
 use super::groups::{Groups, WAIT_MAX};
 use super::lanes::Lane;
-use super::replica::{Factory, GroupOptions, Parts, factory};
+use super::replica::{Factory, GroupOptions, Need, Parts, factory};
 use super::routes::Routes;
 use super::server::Server;
 use super::{GroupId, Host, NO_NAME, Probe};
@@ -59,6 +60,8 @@ pub struct HostOptions {
     groups_max: usize,
     tail_bytes_max: usize,
     turns_max: usize,
+    listener: Option<Listener>,
+    heals: bool,
     probe: Option<Arc<dyn Probe>>,
 }
 
@@ -93,6 +96,8 @@ impl HostOptions {
             groups_max: GROUPS_MAX,
             tail_bytes_max: TAIL_BYTES_MAX,
             turns_max: TURNS_MAX,
+            listener: None,
+            heals: true,
             probe: None,
         }
     }
@@ -106,6 +111,19 @@ impl HostOptions {
     ) -> HostOptions {
         self.machines.push((M::service_name(), factory(Arc::new(make))));
         self
+    }
+
+    /// Calls `listener` before the host creates a replica, when a replica has started, and when it is deleted.
+    /// The host also does these by itself, for example after the loss of its disk. A program needs the events
+    /// if it keeps data or tasks for each group, such as a database outside of the host's directory.
+    ///
+    /// The calls for one group come one after the other, on a thread that may block, and may come before
+    /// [`HostOptions::serve`] returns. The changes of this group wait for them.
+    pub fn on_replica(
+        self,
+        listener: impl Fn(GroupId, ReplicaEvent) + Send + Sync + 'static,
+    ) -> HostOptions {
+        HostOptions { listener: Some(Arc::new(listener)), ..self }
     }
 
     /// Changes the [`Options`] of each replica, except its id. Two defaults differ from those of a single
@@ -208,6 +226,13 @@ impl HostOptions {
         HostOptions { turns_max: turns_max.max(1), ..self }
     }
 
+    /// Leaves lost and outdated replicas to the operator, as release 0.1.2 does. So a test can reach the cases that
+    /// the operations on groups must handle in a mixed cluster.
+    #[doc(hidden)]
+    pub fn without_healing(self) -> HostOptions {
+        HostOptions { heals: false, ..self }
+    }
+
     /// Lets a simulator watch the replicas.
     #[doc(hidden)]
     pub fn probe(self, probe: Arc<dyn Probe>) -> HostOptions {
@@ -232,6 +257,8 @@ impl HostOptions {
             groups_max,
             tail_bytes_max,
             turns_max,
+            listener,
+            heals,
             probe,
         } = self;
         let Some(address) = sockets.cluster.address(id).map(str::to_owned) else {
@@ -275,11 +302,12 @@ impl HostOptions {
             hosts,
             machines,
             options,
+            listener,
             probe,
         };
         let groups = Arc::new(Groups::new(parts, groups_max));
         groups.parts.log.start();
-        groups.resume(records).await;
+        groups.resume(records, if heals { Need::Unknown } else { Need::None }).await;
         // If the caller drops this future, it gets no handle with which it could stop the host.
         let (host, (started, is_started)) = (Host(Arc::clone(&groups)), oneshot::channel());
         let (watched, failure) = (Arc::downgrade(&groups), groups.parts.log.failure());
@@ -299,6 +327,9 @@ impl HostOptions {
         groups.parts.routes.start(Arc::new(Server::new(Arc::clone(&groups))));
         super::beats::start(&groups.parts, &runtime);
         super::tombstones::start(&groups, &*runtime);
+        if heals {
+            super::healing::start(&groups, host.client(), &runtime);
+        }
         groups.all_tried().await;
         let _ = started.send(());
         Ok(host)

@@ -4,6 +4,8 @@
 //! request = [MARK][Request: postcard], and after `Request::Replica` the request to that replica
 //! answer  = [MARK][Result<Answer, GroupError>: postcard], or the answer of the replica
 //! ```
+//!
+//! `Answer::Host` is followed by the fields that release 0.1.2 lacks. That release ignores them.
 
 use bytes::Bytes;
 use raft_core::{Configuration, EntryId, Member, NodeId};
@@ -91,6 +93,12 @@ pub(super) struct Reservation {
 }
 
 pub(super) type Outcome = Result<Answer, GroupError>;
+
+pub(super) fn no_host(host: NodeId) -> GroupError {
+    GroupError::Refused(format!(
+        "node {host} is a single node, or a host of another release; check its address"
+    ))
+}
 
 pub(super) fn encode(message: &impl Serialize, rest: &[u8]) -> Bytes {
     let mut bytes = Vec::with_capacity(16 + rest.len());

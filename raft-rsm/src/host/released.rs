@@ -81,6 +81,11 @@ fn host_status() -> HostStatus {
         log_syncs: 25,
         room_bytes: 26,
         tls: None,
+        waits_for: None,
+        missing: 0,
+        named_voters: Default::default(),
+        in_contact: Vec::new(),
+        hangs: false,
     }
 }
 

@@ -8,21 +8,25 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
-use raft_core::Member;
+use raft_core::{EntryId, LogIndex, Member, NodeId};
 
 use super::connector::Hosts;
+use super::events::{self, Listener, ReplicaEvent};
+use super::health::{self, Health, Warning};
 use super::lanes::LANES;
 use super::record::Stored;
 use super::routes::Routes;
 use super::{GroupError, GroupId, GroupStatus, Probe, hash};
 use crate::cluster::restart::{await_source, other_nodes};
-use crate::panics::describe;
+use crate::panics::{catch, describe};
+use crate::replica::backups::{Backups, Open};
 use crate::replica::raft::database::last_in;
 use crate::runtime::{blocking, within};
 use crate::storage::StorageError;
 use crate::storage::fs::FileSystem;
 use crate::storage::shared::SharedLog;
 use crate::sync::{OnDrop, Permit, Permits, Watch, Watcher, lock};
+use crate::transport::host_link::HostParts;
 use crate::{
     Identity, Incarnation, Options, Raft, Runtime, ServeError, StateMachine, Status, Storage,
     with_causes,
@@ -47,6 +51,7 @@ pub(super) struct Parts {
     pub(super) hosts: Arc<Hosts>,
     pub(super) machines: BTreeMap<&'static str, Factory>,
     pub(super) options: GroupOptions,
+    pub(super) listener: Option<Listener>,
     pub(super) probe: Option<Arc<dyn Probe>>,
 }
 
@@ -61,6 +66,10 @@ impl Parts {
         &self.lanes[usize::from(hash([group.0]).to_le_bytes()[0]) % LANES]
     }
 
+    pub(super) async fn tell(&self, group: GroupId, event: ReplicaEvent) -> Result<(), GroupError> {
+        events::tell(self.listener.as_ref(), &**self.lane(group), group, event).await
+    }
+
     pub(super) fn member(&self, incarnation: Incarnation) -> Member {
         Member::of_incarnation(self.identity.node, incarnation, &self.address)
     }
@@ -70,14 +79,41 @@ pub(super) struct Replica {
     pub(super) group: GroupId,
     pub(super) stored: Stored,
     pub(super) run: u64,
+    age: Age,
     state: Mutex<State>,
     progress: Arc<Watch<Progress>>,
+    host: Arc<HostParts>,
+}
+
+/// Whether the data of a replica can be an old copy.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Age {
+    /// This process has drawn its incarnation, so it needs no [`Options::verify_start`].
+    New,
+    Stored,
+}
+
+/// Whether the replicas on other hosts count on the vote of a replica.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Need {
+    /// The host has just started, and the other hosts have not answered yet.
+    Unknown,
+    None,
+    /// They do, and the replica has caught up when it has this entry.
+    UpTo(LogIndex),
 }
 
 struct State {
     /// Stays after the replica has stopped.
     raft: Option<Box<dyn AnyRaft>>,
     problem: Option<String>,
+    need: Need,
+    /// Another host that leads the same group without this sole voter.
+    other_leader: Option<NodeId>,
+    /// When a caller has last asked for this replica as a new member.
+    joined_at: Option<Duration>,
+    /// Serves backups while the replica does not run.
+    backups: Option<Arc<Backups>>,
 }
 
 #[derive(Copy, Clone, Default)]
@@ -115,10 +151,30 @@ impl<M: StateMachine> AnyRaft for Raft<M> {
 
 impl Replica {
     /// Begins to start the replica from its stored data.
-    pub(super) fn start(parts: &Arc<Parts>, group: GroupId, stored: Stored) -> Arc<Replica> {
-        let state = Mutex::new(State { raft: None, problem: Some("it is starting".to_owned()) });
-        let (run, progress) = (parts.lane(group).random(), Arc::default());
-        let replica = Arc::new(Replica { group, stored, run, state, progress });
+    pub(super) fn start(
+        parts: &Arc<Parts>,
+        group: GroupId,
+        stored: Stored,
+        need: Need,
+        age: Age,
+    ) -> Arc<Replica> {
+        let problem = Some("it is starting".to_owned());
+        let replica = Arc::new(Replica {
+            group,
+            stored,
+            run: parts.lane(group).random(),
+            age,
+            state: Mutex::new(State {
+                raft: None,
+                problem,
+                need,
+                other_leader: None,
+                joined_at: None,
+                backups: None,
+            }),
+            progress: Arc::default(),
+            host: Arc::clone(&parts.routes.host),
+        });
         if let Some(start) = parts.machines.get(&*replica.stored.machine) {
             parts.lane(group).spawn("replica", start(Arc::clone(parts), Arc::clone(&replica)));
         } else {
@@ -142,6 +198,59 @@ impl Replica {
 
     pub(super) fn mark_awaited(&self) {
         lock(&self.state).raft.iter().for_each(|raft| raft.mark_awaited());
+    }
+
+    pub(super) fn mark_joined(&self, now: Duration) {
+        lock(&self.state).joined_at = Some(now);
+    }
+
+    pub(super) fn joined_at(&self) -> Option<Duration> {
+        lock(&self.state).joined_at
+    }
+
+    /// Raises the need. Several hosts may report it, and the newest of them counts.
+    pub(super) fn raise_need(&self, need: Need) {
+        let mut state = lock(&self.state);
+        state.need = state.need.max(need);
+    }
+
+    /// Takes the result of an examination, which knows better than any single host.
+    pub(super) fn set_needed(&self, is_needed: bool) {
+        let mut state = lock(&self.state);
+        state.need = match state.need {
+            Need::Unknown => Need::Unknown,
+            Need::None | Need::UpTo(_) if !is_needed => Need::None,
+            Need::None | Need::UpTo(_) => state.need.max(Need::UpTo(LogIndex::ZERO)),
+        };
+    }
+
+    pub(super) fn other_leader(&self) -> Option<NodeId> {
+        lock(&self.state).other_leader
+    }
+
+    pub(super) fn set_other_leader(&self, host: Option<NodeId>) {
+        lock(&self.state).other_leader = host;
+    }
+
+    pub(super) fn runs(&self) -> bool {
+        lock(&self.state).problem.is_none()
+    }
+
+    pub(super) fn waits_without_data(&self) -> bool {
+        let mut waits = false;
+        self.look(&mut |it, _| waits = it.waits_for.is_some() && it.last == EntryId::ZERO);
+        waits
+    }
+
+    /// Returns the server for the backups of a replica that does not run.
+    pub(super) fn backups(&self, parts: &Parts) -> Result<Arc<Backups>, GroupError> {
+        let (group, log) = (self.group, Arc::downgrade(&parts.log));
+        let options = catch("the function for the options", || (parts.options)(group));
+        let options = options.map_err(GroupError::Refused)?;
+        let export =
+            move || log.upgrade().ok_or(StorageError::Stopped)?.storage(group)?.export_stopped();
+        let new = || Arc::new(Backups::of_source(Some(Arc::new(export) as Open), &options));
+        Ok(Arc::clone(lock(&self.state).backups.get_or_insert_with(new)))
     }
 
     fn reach(&self, change: fn(&mut Progress)) {
@@ -192,23 +301,48 @@ impl Replica {
             status.leader = it.leader.filter(|_| it.running);
             status.configuration.clone_from(&it.configuration);
             let waits_for = it.waits_for.as_ref().map(|text| format!("it waits for {text}"));
-            status.problem = status.problem.take().or(waits_for);
-            status.warning = super::status::warning(it).map(str::to_owned);
-            status.is_voter = super::status::is_voter(it);
+            let stops = (!it.running).then(|| "it is stopping".to_owned());
+            status.problem = status.problem.take().or(stops).or(waits_for);
+            status.warning = self.judge(it, &state).warning.map(|it| it.to_string());
+            status.is_voter = health::is_voter(it);
             (status.term, status.last, status.commit) = (it.term, it.last, it.commit);
         };
         state.raft.iter().for_each(|raft| raft.read_status(&mut copy));
         status
     }
 
-    /// Shows `read` the status, if there is one, and whether the replica sleeps. Returns whether it runs.
-    pub(super) fn look(&self, read: &mut dyn FnMut(&Status, bool)) -> bool {
+    /// Like [`Replica::status`]. For a replica that has not started, the log gives the members and the last entry.
+    pub(super) fn status_or_stored(&self, log: &SharedLog) -> GroupStatus {
+        let status = self.status();
+        let is_blank = status.problem.is_some() && status.configuration.members().is_empty();
+        match is_blank.then(|| log.end_of(self.group)).flatten() {
+            Some((last, configuration)) => GroupStatus { last, configuration, ..status },
+            None => status,
+        }
+    }
+
+    fn judge(&self, status: &Status, state: &State) -> Health {
+        let health = Health::of(status, state.need, |it| self.host.contacts.session(it).is_open);
+        match state.other_leader.map(Warning::OtherLeader) {
+            None => health,
+            warning => Health { warning, is_suspect: true, ..health },
+        }
+    }
+
+    /// Returns the health. Shows `read` the status, if there is one, and whether the replica sleeps.
+    pub(super) fn look(&self, read: &mut dyn FnMut(&Status, bool)) -> Health {
         let state = lock(&self.state);
+        let mut health = Health::of_stopped(state.need);
         if let Some(raft) = &state.raft {
             let is_asleep = raft.is_asleep();
-            raft.read_status(&mut |status| read(status, is_asleep));
+            raft.read_status(&mut |status| {
+                read(status, is_asleep);
+                if state.problem.is_none() {
+                    health = self.judge(status, &state);
+                }
+            });
         }
-        state.problem.is_none()
+        health
     }
 
     fn cannot_start(&self, problem: String) {
@@ -260,11 +394,17 @@ async fn start<M: StateMachine>(
         let raft = raft.clone();
         probe.started(group, Box::new(move |read| raft.read_status(read)));
     }
-    *lock(&replica.state) = State { raft: Some(Box::new(raft.clone())), problem: None };
+    {
+        let mut state = lock(&replica.state);
+        state.raft = Some(Box::new(raft.clone()));
+        state.problem = None;
+    }
     replica.reach(|it| it.is_tried = true);
     if replica.progress.read(|it| it.must_stop) {
         raft.begin_shutdown();
     }
+    // The replica runs even if the function panics.
+    let _ = parts.tell(group, ReplicaEvent::Started).await;
     raft.on_stop(move |reason| {
         let lane = Arc::clone(parts.lane(group));
         let clean_up = async move {
@@ -298,7 +438,8 @@ async fn launch<M: StateMachine>(
     let opened = blocking(&*runtime, "open storage", open).await;
     let opened = opened.map_err(|_| "the function for its machine or its options has panicked")?;
     let started = async {
-        let (storage, damage, machine, options) = opened?;
+        let (storage, damage, machine, mut options) = opened?;
+        options.verify_start &= replica.age == Age::Stored;
         if let Some(damage) = damage {
             // The search can take seconds.
             permit = None;

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
@@ -9,7 +10,12 @@ use futures::FutureExt;
 use super::groups::Groups;
 use super::protocol::{self, Answer, LISTED_MAX, Outcome, Request};
 use super::{GroupError, GroupId, HostStatus, NO_NAME, upload};
-use crate::codec::protocol::{Failure, encode_response, is_for_machine, split_service};
+use crate::codec::protocol::{
+    BackupRequest, Failure, Kind, decode_versioned, encode_response, is_for_machine, read_request,
+    split_service,
+};
+use crate::replica::backups::BackupContext;
+use crate::runtime::within;
 use crate::sync::lock;
 use crate::transport::{Reply, Service};
 use crate::{Access, Principal};
@@ -19,6 +25,9 @@ const CHANGES_MAX: usize = 1024;
 
 /// The most requests that wait for the totals of the host.
 const STATUS_REQUESTS_MAX: usize = 1024;
+
+/// A change that waits checks this often whether the disk hangs.
+const CHECK_DISK_EACH: Duration = Duration::from_secs(1);
 
 const NO_GROUP: &str = "this is a host of many groups, and the request names none of them or is too \
                         new; use `ConnectOptions::connect_hosts`";
@@ -39,7 +48,7 @@ impl Server {
         &self,
         client: Option<&Principal>,
         request: &Bytes,
-        reply: Reply,
+        mut reply: Reply,
         pass: impl FnOnce(&dyn Service, Bytes, Reply) -> Result<(), String>,
     ) -> Result<(), String> {
         let Some((request, rest)) = protocol::decode(request) else {
@@ -69,10 +78,17 @@ impl Server {
                 let problem = format!("its types differ from those of the group, or {NO_NAME}");
                 reply.send(encode_response::<()>(Err(Failure::Unreadable { problem })));
             }
+            Request::Replica(group) if !reply.take_share(group) => {
+                reply.send(encode_response::<()>(Err(Failure::Busy)));
+            }
             Request::Replica(group) => match groups.parts.routes.service(group) {
                 Some(service) => return pass(&*service, rest, reply),
-                None => answer(reply, &groups.replica(group).and_then(|it| Err(it.not_running()))),
+                None => return self.serve_stopped(client, group, &rest, reply),
             },
+            // Its replicas send nothing, so the operations on groups must take this host for a silent one.
+            Request::Describe(_) | Request::Change(..) if disk_hangs(groups) => {
+                answer(reply, &Err(hanging(groups)));
+            }
             Request::Describe(group) => answer(reply, &groups.describe(group)),
             Request::List(from) => {
                 answer(reply, &Ok(Answer::Statuses(groups.list(from, LISTED_MAX))))
@@ -89,6 +105,39 @@ impl Server {
                     upload::take(&groups, group, &machine, step).await
                 })
             }
+        }
+        Ok(())
+    }
+
+    /// Answers a request for a replica that does not run. Its data can still be backed up.
+    fn serve_stopped(
+        &self,
+        client: Option<&Principal>,
+        group: GroupId,
+        request: &[u8],
+        reply: Reply,
+    ) -> Result<(), String> {
+        let parts = &self.groups.parts;
+        let replica = self.groups.replica(group);
+        let Some(request) = backup_in(request) else {
+            answer(reply, &replica.and_then(|it| Err(it.not_running())));
+            return Ok(());
+        };
+        if let Some(Err(problem)) = client.map(|client| client.require(Kind::Backup.access())) {
+            answer(reply, &Err(GroupError::Refused(problem.clone())));
+            return Err(problem);
+        }
+        let context = || {
+            Some(BackupContext {
+                node: parts.identity.node,
+                runtime: Arc::clone(parts.lane(group)),
+                durable: async {}.boxed(),
+                stopped: parts.routes.stopped().boxed(),
+            })
+        };
+        match replica.and_then(|replica| replica.backups(parts)) {
+            Ok(backups) => backups.serve(request, reply, context),
+            Err(error) => answer(reply, &Err(error)),
         }
         Ok(())
     }
@@ -110,9 +159,11 @@ impl Server {
         drop(waiting);
         let (groups, waiting) = (Arc::clone(&self.groups), Arc::clone(&self.status_requests));
         let count = move || {
-            let status = Ok(Answer::Host(HostStatus::of(&groups).into()));
+            let status = HostStatus::of(&groups);
+            let additions = status.additions();
+            let answer = protocol::encode(&Outcome::Ok(Answer::Host(status.into())), &additions);
             let replies = std::mem::take(&mut *lock(&waiting));
-            replies.into_iter().for_each(|reply| answer(reply, &status));
+            replies.into_iter().for_each(|reply| reply.send(answer.clone()));
         };
         self.groups.parts.lane(GroupId(0)).spawn_blocking("status", Box::new(count));
     }
@@ -131,13 +182,38 @@ impl Server {
                 &Err(groups.unavailable("too many changes of groups are pending")),
             );
         }
-        let changed = change(groups);
+        let mut changed = change(Arc::clone(&groups)).boxed();
         let task = async move {
-            answer(reply, &changed.await);
+            let lane = groups.parts.lane(group);
+            loop {
+                match within(&**lane, CHECK_DISK_EACH, &mut changed).await {
+                    Some(outcome) => break answer(reply, &outcome),
+                    None if disk_hangs(&groups) => {
+                        answer(reply, &Err(hanging(&groups)));
+                        // A change must not end halfway.
+                        break drop(changed.await);
+                    }
+                    None => {}
+                }
+            }
             changes.fetch_sub(1, Ordering::Relaxed);
         };
         self.groups.parts.lane(group).spawn("change", task.boxed());
     }
+}
+
+fn disk_hangs(groups: &Groups) -> bool {
+    groups.parts.routes.disk_hangs.load(Ordering::Relaxed)
+}
+
+fn hanging(groups: &Groups) -> GroupError {
+    groups.unavailable("its disk hangs")
+}
+
+/// Returns the step of a backup, if `request` is one.
+fn backup_in(request: &[u8]) -> Option<BackupRequest> {
+    let (Kind::Backup, _, body) = decode_versioned(request).ok()? else { return None };
+    read_request(body).ok()
 }
 
 fn answer(reply: Reply, outcome: &Outcome) {

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft_core::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::groups::Groups;
+use super::healing::HealingStatus;
 use super::{GroupId, GroupStatus};
 use crate::sync::lock;
 use crate::{ClusterId, Status, TlsStatus};
@@ -66,7 +68,28 @@ pub struct HostStatus {
     pub room_bytes: u64,
     /// The state of the host's TLS, or `None` if it uses no TLS.
     pub tls: Option<TlsStatus>,
+    /// Why the host is not ready, with a remedy, as a text for people. A host is ready when it works, and has
+    /// all replicas that the answering hosts count on, and these have caught up. Only then may another host be
+    /// stopped. Hosts of release 0.1.2 give no reason.
+    #[serde(skip)]
+    pub waits_for: Option<String>,
+    /// How many groups have a voter on this host that the host lacks, for example after the loss of its disk.
+    #[serde(skip)]
+    pub missing: usize,
+    /// For each host: how many of the replicas here name it as a voter.
+    #[doc(hidden)]
+    #[serde(skip)]
+    pub named_voters: BTreeMap<NodeId, usize>,
+    /// The hosts that exchange beats with this one.
+    #[serde(skip)]
+    pub(super) in_contact: Vec<NodeId>,
+    /// Whether its disk hangs, or a state machine that has promised not to block.
+    #[serde(skip)]
+    pub(super) hangs: bool,
 }
+
+/// The fields of [`HostStatus`] that release 0.1.2 lacks, in their order.
+type Additions = (Option<String>, usize, BTreeMap<NodeId, usize>, Vec<NodeId>, bool);
 
 /// The latest count. It is locked during a count, so concurrent callers share the result.
 #[derive(Default)]
@@ -78,8 +101,13 @@ struct Count {
     replicas: usize,
     asleep: usize,
     leaders: BTreeMap<NodeId, usize>,
-    /// Also has the voters of the groups that other hosts lead, with the number 0.
     voters: BTreeMap<NodeId, usize>,
+    named_voters: BTreeMap<NodeId, usize>,
+    /// The state of the healing before the replicas were counted. A later one could hide a new replica's lag.
+    healing: HealingStatus,
+    /// The number of replicas that delay the readiness, and the first of them.
+    unfit: usize,
+    first_unfit: Option<GroupId>,
     problems: usize,
     warnings: usize,
     attention: Vec<GroupStatus>,
@@ -92,11 +120,18 @@ impl HostStatus {
         if parts.lane(GroupId(0)).now() >= latest.valid_until {
             *latest = Count::of(groups);
         }
-        let (id, mut count, usage) = (parts.identity.node, latest.clone(), parts.log.usage());
+        let (id, count, usage) = (parts.identity.node, latest.clone(), parts.log.usage());
         let is_cut_off =
             |it: &NodeId| *it != id && !parts.routes.host.contacts.session(*it).is_open;
-        let without_contact = count.voters.keys().copied().filter(is_cut_off).collect();
-        count.voters.retain(|_, voters| *voters > 0);
+        let without_contact = count.named_voters.keys().copied().filter(is_cut_off).collect();
+        let hangs = parts.routes.host.contacts.is_stuck();
+        let waits_for = match hangs {
+            true if parts.routes.disk_hangs.load(Ordering::Relaxed) => {
+                Some("its disk, which hangs; check the disk, or `drain` the host".to_owned())
+            }
+            true => Some("a state machine that hangs; restart the host".to_owned()),
+            false => count.waits_for(),
+        };
         HostStatus {
             id,
             cluster: parts.identity.cluster,
@@ -117,23 +152,49 @@ impl HostStatus {
             log_syncs: usage.syncs,
             room_bytes: usage.room_bytes,
             tls: parts.routes.transport.tls_status(),
+            waits_for,
+            missing: count.healing.missing,
+            named_voters: count.named_voters,
+            in_contact: parts.routes.host.contacts.open(),
+            hangs,
         }
+    }
+
+    /// Returns the bytes that follow the status in an answer.
+    pub(super) fn additions(&self) -> Vec<u8> {
+        let fields =
+            (&self.waits_for, self.missing, &self.named_voters, &self.in_contact, self.hangs);
+        // All fields can be serialized.
+        postcard::to_allocvec(&fields).unwrap_or_default()
+    }
+
+    pub(super) fn with_additions(self, bytes: &[u8]) -> HostStatus {
+        let fields: Additions = postcard::from_bytes(bytes).unwrap_or_default();
+        let (waits_for, missing, named_voters, in_contact, hangs) = fields;
+        HostStatus { waits_for, missing, named_voters, in_contact, hangs, ..self }
+    }
+
+    /// Returns whether the host works, and has room for a further replica on its disk.
+    pub(super) fn takes_replicas(&self) -> bool {
+        self.failure.is_none() && !self.hangs && self.room_bytes > 0
     }
 }
 
 impl Count {
     fn of(groups: &Groups) -> Count {
-        let (mut count, mut warned) = (Count::default(), Vec::new());
+        let healing = groups.healing.status(&groups.parts.routes.host.contacts.open());
+        let mut count = Count { healing, ..Count::default() };
+        let mut warned = Vec::new();
         let (mut next, mut reuse) = (Some(0), Duration::ZERO);
         while let Some(from) = next {
             let replicas = groups.replicas(GroupId(from), STEP);
             for replica in &replicas {
-                let (mut waits, mut has_warning) = (false, false);
-                let runs = replica.look(&mut |status, is_asleep| {
-                    count.add(status, is_asleep);
-                    (waits, has_warning) = (status.waits_for.is_some(), warning(status).is_some());
-                });
-                let (number, list) = match (!runs || waits, has_warning) {
+                let health = replica.look(&mut |status, is_asleep| count.add(status, is_asleep));
+                if health.delays_readiness {
+                    count.unfit += 1;
+                    count.first_unfit.get_or_insert(replica.group);
+                }
+                let (number, list) = match (health.has_problem, health.warning.is_some()) {
                     (true, _) => (&mut count.problems, &mut count.attention),
                     (false, true) => (&mut count.warnings, &mut warned),
                     (false, false) => continue,
@@ -159,25 +220,35 @@ impl Count {
         self.asleep += usize::from(is_asleep);
         leader.into_iter().for_each(|id| *self.leaders.entry(id).or_default() += 1);
         for voter in status.configuration.voters() {
-            *self.voters.entry(voter.id).or_default() += usize::from(leader == Some(status.id));
+            *self.named_voters.entry(voter.id).or_default() += 1;
+            if leader == Some(status.id) {
+                *self.voters.entry(voter.id).or_default() += 1;
+            }
         }
     }
-}
 
-pub(super) fn is_voter(status: &Status) -> bool {
-    status.configuration.is_voter_as(status.id, status.incarnation)
-}
-
-/// Returns the text of [`GroupStatus::warning`].
-pub(super) fn warning(status: &Status) -> Option<&'static str> {
-    let has_stalled_follower = status.catching_up.iter().any(|it| it.stalled.is_some());
-    let warnings = [
-        (status.diverged.is_some(), "its state differs from that of another replica; see the log"),
-        (status.disk_full, "its disk is full"),
-        (status.lost.is_some(), "it has lost entries, and waits for a leader to replace them"),
-        (!is_voter(status), "it is no voter; unless the group is moving, `place` it again"),
-        (status.leader.is_none(), "it knows no leader"),
-        (has_stalled_follower, "one of its followers does not catch up; see the log"),
-    ];
-    warnings.into_iter().find(|(applies, _)| status.running && *applies).map(|(_, text)| text)
+    /// Returns the text of [`HostStatus::waits_for`].
+    fn waits_for(&self) -> Option<String> {
+        let HealingStatus { unsurveyed, missing, without_majority, obstacle } = &self.healing;
+        if *without_majority > 0 {
+            return Some(format!(
+                "its lost replicas, {missing} in all; groups without a leader and a majority hold up \
+                 {without_majority} of them; start the other hosts, or repeat an interrupted \
+                 creation; if the majority is lost for ever, take a backup of each such group, restore it under \
+                 a new id, and destroy the old one"
+            ));
+        }
+        if *missing > 0 {
+            let cause = obstacle.as_ref().map_or(String::new(), |text| format!("; {text}"));
+            return Some(format!("its lost replicas to return, {missing} in all{cause}"));
+        }
+        if let Some(host) = unsurveyed {
+            return Some(format!("the answer of host {host}, which may count on its replicas"));
+        }
+        let (count, group) = (self.unfit, self.first_unfit?);
+        Some(format!(
+            "its replicas that other hosts count on, but that do not work or have not caught up; they are {count} in \
+             all, and one belongs to group {group}"
+        ))
+    }
 }

@@ -2,6 +2,7 @@
 //!
 //! Such a replica sends packets to the other members. A host that remembers the destruction answers with
 //! a *tombstone*. Only the tombstone of a member counts, because another group may have had the same id.
+//! A packet for any other absent replica is a sign for `healing.rs`.
 
 use std::sync::Arc;
 
@@ -46,7 +47,10 @@ async fn take(groups: &Arc<Groups>, arrival: Arrival) {
     let host = groups.parts.identity.node;
     match arrival {
         Arrival::Packet(from, group) => {
-            if let Err(GroupError::Destroyed(_)) = groups.replica(group) {
+            let found = groups.replica(group);
+            if let Err(GroupError::Unknown(_)) = found {
+                groups.healing.suspect(group);
+            } else if let Err(GroupError::Destroyed(_)) = found {
                 let tombstone =
                     HostMessage::Tombstone(group).encode(Contact::default().stamp(), host, from);
                 groups.parts.routes.transport.send_in_group(GroupId::HOST, tombstone);

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::channel::mpsc;
-use futures::future::select;
-use raft_core::Role;
+use futures::future::{BoxFuture, select};
+use futures::{FutureExt, StreamExt};
+use raft_core::{NodeId, Role};
 use tracing::Instrument;
 
 use crate::codec::protocol::{self, BackupRequest, Begun, Chunk, Failure};
@@ -38,7 +38,32 @@ const CHECK_DISK_EACH: Duration = Duration::from_millis(5);
 type Read = (Chunk, Reply);
 
 /// Opens the files of a backup. It blocks.
-type Open = Arc<dyn Fn() -> Result<Source, StorageError> + Send + Sync>;
+pub(crate) type Open = Arc<dyn Fn() -> Result<Source, StorageError> + Send + Sync>;
+
+/// The circumstances of one backup.
+pub(crate) struct BackupContext {
+    pub(crate) node: NodeId,
+    pub(crate) runtime: Arc<dyn Runtime>,
+    /// Completes when the disk has all commands that the node has answered.
+    pub(crate) durable: BoxFuture<'static, ()>,
+    /// Completes when the backup must end.
+    pub(crate) stopped: BoxFuture<'static, ()>,
+}
+
+impl BackupContext {
+    /// Returns `None` if the node has stopped.
+    pub(crate) fn of(handle: &Handle) -> Option<BackupContext> {
+        let runtime = handle.runtime()?;
+        let published = Arc::clone(&handle.published);
+        let clock = Arc::clone(&runtime);
+        Some(BackupContext {
+            node: published.read(|status| status.id),
+            runtime,
+            stopped: Watcher::new(&published).until(|status| !status.running).map(drop).boxed(),
+            durable: async move { answered_are_durable(&published, &*clock).await }.boxed(),
+        })
+    }
+}
 
 pub(crate) struct Backups {
     source: Option<Open>,
@@ -56,8 +81,6 @@ impl Backups {
         own: Option<&Arc<OwnStorage>>,
         options: &Options,
     ) -> Backups {
-        // The options guarantee that the transport carries a chunk of a snapshot.
-        let chunk_bytes_max = options.snapshot_chunk_bytes.min(CHUNK_BYTES_MAX);
         let source = if let Some(group) = storage.on_host() {
             Some(Arc::new(move || group.export()) as Open)
         } else if let Some(own) = own.map(Arc::downgrade) {
@@ -66,13 +89,24 @@ impl Backups {
         } else {
             storage.data_dir().map(|(fs, dir)| Arc::new(move || Source::open(&fs, &dir)) as _)
         };
+        Backups::of_source(source, options)
+    }
+
+    pub(crate) fn of_source(source: Option<Open>, options: &Options) -> Backups {
+        // The options guarantee that the transport carries a chunk of a snapshot.
+        let chunk_bytes_max = options.snapshot_chunk_bytes.min(CHUNK_BYTES_MAX);
         let write_stall_max = options.core.write_stall_max;
         Backups { source, chunk_bytes_max, write_stall_max, open: Mutex::default() }
     }
 
-    pub(crate) fn serve(&self, request: BackupRequest, reply: Reply, handle: &Handle) {
+    pub(crate) fn serve(
+        &self,
+        request: BackupRequest,
+        reply: Reply,
+        context: impl FnOnce() -> Option<BackupContext>,
+    ) {
         match request {
-            BackupRequest::Begin => self.begin(reply, handle),
+            BackupRequest::Begin => self.begin(reply, context()),
             BackupRequest::Read { chunk, .. } if chunk.bytes > self.chunk_bytes_max => {
                 refuse(reply, "the requested chunk is too long");
             }
@@ -85,14 +119,16 @@ impl Backups {
         }
     }
 
-    fn begin(&self, reply: Reply, handle: &Handle) {
+    fn begin(&self, reply: Reply, context: Option<BackupContext>) {
         let Some(source) = self.source.clone() else {
             return refuse(
                 reply,
                 "its storage has no data directory; start the node with `ServeOptions::own_storage`",
             );
         };
-        let Some(runtime) = handle.runtime() else { return fail(reply, Failure::Stopped) };
+        let Some(BackupContext { node, runtime, durable, stopped }) = context else {
+            return fail(reply, Failure::Stopped);
+        };
         // A random id cannot be mistaken for that of a backup before a restart.
         let (backup, (queue, reads)) = (runtime.random(), mpsc::channel(READS_MAX));
         let mut open = lock(&self.open);
@@ -103,14 +139,11 @@ impl Backups {
         }
         open.insert(backup, queue);
         drop(open);
-        let node = handle.published.read(|status| status.id);
         tracing::info!(%node, "sends a backup to a client");
         let Backups { chunk_bytes_max, write_stall_max, .. } = *self;
-        let published = Arc::clone(&handle.published);
-        let (for_task, stopped) = (Arc::clone(&runtime), Watcher::new(&handle.published));
+        let for_task = Arc::clone(&runtime);
         let task = async move {
-            let written = answered_are_durable(&published, &*for_task);
-            if within(&*for_task, write_stall_max, written).await.is_none() {
+            if within(&*for_task, write_stall_max, durable).await.is_none() {
                 tracing::warn!(%node, "the disk is stuck, so the backup lacks the latest commands; back up another node");
             }
             let opened = blocking(&*for_task, "backup", move || source()).await;
@@ -126,7 +159,7 @@ impl Backups {
             }
         };
         let until_stopped = async move {
-            select(pin!(task), pin!(stopped.until(|status| !status.running))).await;
+            select(pin!(task), stopped).await;
         };
         runtime.spawn("backup", Box::pin(until_stopped.in_current_span()));
     }

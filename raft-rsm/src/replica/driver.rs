@@ -167,8 +167,9 @@ impl Driver {
         state.dated_versions = machine.dated_versions();
         state.awaits_rules = machine.commits() && !state.options.holds_library_back();
         let listed = io.parts.connector.as_ref().map(|connector| connector.nodes());
-        let duties =
-            Duties::new(&mut state, &stored, machine.version(), listed, io.parts.runtime.random());
+        let claim = io.parts.storage.on_host().map(|storage| storage.claim());
+        let random = io.parts.runtime.random();
+        let duties = Duties::new(&mut state, &stored, claim, machine.version(), listed, random);
         let mut schedule = ApplySchedule::default();
         schedule.commits = machine.commits().then(Box::default);
         let shared = Shared {

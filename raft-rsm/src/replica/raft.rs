@@ -537,6 +537,7 @@ pub(crate) fn first_status(
         library_version_known: if options.holds_library_back() { 0 } else { versions::LIBRARY },
         silent: Vec::new(),
         knows_removal: false,
+        machine_hangs: false,
     }
 }
 

@@ -16,7 +16,7 @@ use crate::consistency::Consistency;
 use crate::deduplication::{SessionId, SessionRequest, check_name};
 use crate::identity::{Incarnation, check_any_address};
 use crate::membership::MembershipChange;
-use crate::replica::backups::Backups;
+use crate::replica::backups::{BackupContext, Backups};
 use crate::replica::handle::Handle;
 use crate::replica::machine::{Gate, Objection, Sender};
 use crate::replica::request::{Refusal, Request};
@@ -141,7 +141,8 @@ impl Server {
             }
             Kind::Snapshot => Request::Snapshot(Responder::remote(reply.take())),
             Kind::Backup => {
-                self.backups.serve(protocol::read_request(body)?, reply.take(), &self.handle);
+                let context = || BackupContext::of(&self.handle);
+                self.backups.serve(protocol::read_request(body)?, reply.take(), context);
                 return Ok(());
             }
             Kind::Status => {

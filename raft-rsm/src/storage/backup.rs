@@ -2,10 +2,12 @@
 //! [`Source`] to a [`Target`], which may be on different machines.
 //!
 //! - `file_list.rs`: the list of files, which shows whether a backup is still whole.
+//! - `label.rs`: names the group of a backup from a host.
 //! - `modes.rs`: keeps a backup as private as its source.
 //! - `restore.rs`: the directory into which a backup is restored.
 
 pub(super) mod file_list;
+mod label;
 mod modes;
 pub(super) mod restore;
 
@@ -18,12 +20,15 @@ use raft_core::{LogIndex, Restored};
 
 use self::file_list::Listed;
 use self::modes::PrivateFileSystem;
-use super::data_dir::{self, DataDir, IDENTITY, LOCK, LOG, SNAPSHOTS, STATE, SYNC_MARKER};
-use super::fs::{File, FileSystem, Lock, ReadOnly};
+use super::data_dir::{
+    self, DataDir, GROUP_LABEL, IDENTITY, LOCK, LOG, SNAPSHOTS, STATE, SYNC_MARKER,
+};
+use super::fs::{File, FileSystem, Lock, ReadOnly, empty_if_missing};
 use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
 use super::{Inspection, StateFolder, StorageError, incomplete, snapshots};
 use crate::Quoted;
 use crate::codec::protocol::{Chunk, Manifest};
+use crate::identity::GroupLabel;
 use crate::sync::OnDrop;
 
 /// Why a directory has no state to copy. Clients recognize this case by the text, so it must not change.
@@ -102,6 +107,7 @@ pub(crate) struct Source {
     /// The files of the manifest, with their paths.
     files: Vec<(Arc<dyn File>, PathBuf)>,
     pub(crate) log: Option<Restored>,
+    label: Option<GroupLabel>,
     dir: PathBuf,
     /// Keeps the node from starting while the files of its database are copied.
     _lock: Option<Box<dyn Lock>>,
@@ -149,6 +155,7 @@ impl Source {
                 manifest,
                 files,
                 log: found.state,
+                label: found.group,
                 dir: dir.to_owned(),
                 _lock: lock,
                 removal: None,
@@ -184,6 +191,7 @@ impl Source {
 pub(crate) struct Target {
     fs: Arc<dyn FileSystem>,
     pub(crate) dir: PathBuf,
+    label: Option<GroupLabel>,
 }
 
 /// Fills a piece of a file. It gets the position of the file in the manifest, and the offset.
@@ -203,15 +211,20 @@ impl Target {
             let problem = "it holds the data of a node or a backup already; choose a new directory";
             return Err(StorageError::refused(dir, problem));
         }
-        Ok(Target { fs, dir: dir.to_owned() })
+        Ok(Target { fs, dir: dir.to_owned(), label: None })
+    }
+
+    pub(crate) fn with_label(self, label: Option<GroupLabel>) -> Target {
+        Target { label, ..self }
     }
 
     /// Writes and verifies a backup of `source`.
     pub(crate) fn copy(
-        &self,
+        mut self,
         source: &Source,
         verify: Option<&mut Verify<'_>>,
     ) -> Result<Inspection, StorageError> {
+        self.label = self.label.or_else(|| source.label.clone());
         let fill = &mut |file, offset, piece: &mut [u8]| source.fill(file, offset, piece);
         let (copy, _lock) = self.write_marked(&source.manifest, fill, verify)?;
         incomplete::unmark(&*self.fs, &self.dir).map(|()| copy)
@@ -234,7 +247,7 @@ impl Target {
         fill: &mut Fill<'_>,
         verify: Option<&mut Verify<'_>>,
     ) -> Result<(Inspection, Box<dyn Lock>), StorageError> {
-        let Target { fs, dir } = self;
+        let Target { fs, dir, label } = self;
         if let Some((name, _)) = manifest.files.iter().find(|(name, _)| !is_data_file(name)) {
             let problem = format!("a backup cannot have the file {}", Quoted(name));
             return Err(StorageError::refused(dir, problem));
@@ -261,16 +274,24 @@ impl Target {
                 file_list::renew_database(&**fs, dir, &folder, &mut list)?;
             }
             if let Some(marker) = &manifest.marker {
-                let mut rest = marker.as_slice();
-                let fill = |piece: &mut [u8], _| {
-                    rest.copy_to_slice(piece);
-                    Ok(())
-                };
-                list.push(self.write_file(SYNC_MARKER, marker.len() as u64, fill)?);
+                list.push(self.write_short_file(SYNC_MARKER, marker)?);
+            }
+            // An earlier, incomplete copy may have left its label.
+            let earlier = dir.join(GROUP_LABEL);
+            empty_if_missing(fs.remove(&earlier)).map_err(StorageError::io("remove", &earlier))?;
+            if let Some(label) = label {
+                list.push(self.write_short_file(GROUP_LABEL, label.render().as_bytes())?);
             }
             file_list::write(&**fs, dir, &list)
         })?;
         Ok((Inspection::read_files(fs, dir)?.restorable(&**fs, dir)?, lock))
+    }
+
+    fn write_short_file(&self, name: &str, mut contents: &[u8]) -> Result<Listed, StorageError> {
+        self.write_file(name, contents.len() as u64, |piece, _| {
+            contents.copy_to_slice(piece);
+            Ok(())
+        })
     }
 
     fn write_file(

@@ -15,6 +15,7 @@
 //! snapshots/
 //! state/       the files of a `Database`: see `state_folder.rs`
 //! files        in a backup: the lengths and checksums of its files
+//! group        in the backup of a group: its id and its machine
 //! copy-incomplete  while a backup or a restore writes the directory: see `incomplete.rs`
 //! damaged/     during a repair: the log files as they were before it
 //! ```
@@ -36,12 +37,13 @@ pub(super) const SNAPSHOTS: &str = "snapshots";
 pub(super) const STATE: &str = "state";
 pub(super) const SYNC_MARKER: &str = "synced";
 pub(super) const FILE_LIST: &str = "files";
+pub(super) const GROUP_LABEL: &str = "group";
 pub(super) const DAMAGED: &str = "damaged";
 
 /// The file that holds the identity. A directory with this file is the data directory of a node.
 pub(crate) const IDENTITY: &str = "identity";
 const OF_HOST: &str = "it has the folder 'shared' of a host of many groups, and is no data directory of a \
-                       single node; check the path, or start the host and back up a group";
+                       single node; check the path, or back up a group of the host";
 const OF_OWN_STORAGE: &str = "the node keeps its log in a storage of its own; start it with \
                               `ServeOptions::own_storage`, and back it up over the network";
 const NO_IDENTITY: &str =
@@ -381,7 +383,7 @@ pub(super) fn refuse_unknown(
     let ours = |name: &String| {
         is_clutter(name)
             || (is_unfinished
-                && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS, SYNC_MARKER, FILE_LIST]
+                && [IDENTITY_TEMPORARY, LOG, SNAPSHOTS, SYNC_MARKER, FILE_LIST, GROUP_LABEL]
                     .contains(&name.as_str()))
     };
     if let Some(problem) = of_other_kind(names) {

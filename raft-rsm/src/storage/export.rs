@@ -13,7 +13,7 @@ use super::inspection::{ATTEMPTS_MAX, changes_too_fast};
 use super::log_state::LogState;
 use super::snapshots::{self, ImageWriter};
 use super::wal::Wal;
-use super::{Env, FileStorageOptions, SnapshotReader, StorageError};
+use super::{Env, FileStorageOptions, SnapshotReader, StateFolder, StorageError};
 use crate::codec::image::STUB_BYTES;
 
 /// Entries are copied in steps of about this size.
@@ -47,8 +47,10 @@ pub(super) trait Original {
 }
 
 /// Opens a copy of the replica, in a new folder within `parent`. Its files vanish with the result.
+/// `database` is the folder of its database, if no machine has that open.
 pub(super) fn export(
     original: &dyn Original,
+    database: Option<&StateFolder>,
     env: &Env,
     parent: &Path,
 ) -> Result<Source, StorageError> {
@@ -56,7 +58,7 @@ pub(super) fn export(
     for _ in 0..ATTEMPTS_MAX {
         let dir = parent.join(format!("{EXPORT}{:016x}", runtime.random()));
         create_dirs(&**fs, &dir)?;
-        let mut opened = write_copy(original, env, &dir)
+        let mut opened = write_copy(original, database, env, &dir)
             .and_then(|is_whole| is_whole.then(|| Source::open(fs, &dir)).transpose());
         match &mut opened {
             // Windows may refuse to remove a folder with open files. After a crash, the next start
@@ -74,6 +76,7 @@ pub(super) fn export(
 /// Returns `false` if the replica has compacted or replaced entries in the meantime.
 pub(super) fn write_copy(
     original: &dyn Original,
+    database: Option<&StateFolder>,
     env: &Env,
     dir: &Path,
 ) -> Result<bool, StorageError> {
@@ -85,7 +88,8 @@ pub(super) fn write_copy(
         original.entries(state.start.last.index.next(), state.terms.last().index, STEP_BYTES)?;
     let image = original.image()?;
     if image.as_ref().is_some_and(|image| image.len_bytes() == STUB_BYTES) {
-        return Err(StorageError::refused(&original.place(), IN_DATABASE));
+        let in_database = || StorageError::refused(&original.place(), IN_DATABASE);
+        database.ok_or_else(in_database)?.copy_to(&StateFolder::new(Arc::clone(fs), dir))?;
     }
     let identity = owner.identity;
     let mut is_whole = false;

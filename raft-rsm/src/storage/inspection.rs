@@ -17,7 +17,7 @@ use super::incomplete;
 use super::scan::Scan;
 use super::wal::{LogReader, SyncMarker};
 use super::{StateFolder, StorageError, snapshots};
-use crate::identity::Identity;
+use crate::identity::{GroupLabel, Identity};
 use crate::status::has_member;
 
 /// The maximum number of attempts to read a directory that changes during the read.
@@ -44,6 +44,8 @@ pub struct Inspection {
     /// Whether the directory is a backup that lists its files with their lengths and checksums.
     /// Without such a list, a copy that lacks its end can look intact.
     pub has_file_list: bool,
+    /// The group, if the directory is a backup from a host. The backups of release 0.1.2 name none.
+    pub group: Option<GroupLabel>,
     pub(super) owner: Owner,
     log: LogReader,
     pub(super) marker: Option<SyncMarker>,
@@ -138,6 +140,7 @@ impl Inspection {
             snapshot: file.transpose()?,
             damage: not_whole.or(damage),
             has_file_list: owner.has_file_list,
+            group: if owner.has_file_list { GroupLabel::read(&**fs, dir)? } else { None },
             lost: owner.lost,
             owner,
         })

@@ -181,7 +181,7 @@ impl OwnStorage {
             );
             return Err(StorageError::refused(self.path(), problem));
         }
-        export::export(self, env, self.path())
+        export::export(self, None, env, self.path())
     }
 }
 

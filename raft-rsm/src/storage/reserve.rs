@@ -6,7 +6,7 @@
 //! A copy-on-write file system such as btrfs needs new space even to overwrite data. So any write
 //! may need the reserve, also those of a start.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{io, mem};
 
@@ -21,7 +21,7 @@ use crate::sync::lock;
 pub(super) const NAME: &str = "reserve";
 
 /// The usual size of a block of a file system, in bytes.
-const BLOCK_BYTES: u64 = 4096;
+pub(super) const BLOCK_BYTES: u64 = 4096;
 
 pub(super) struct Reserve {
     fs: Arc<dyn FileSystem>,
@@ -74,15 +74,7 @@ impl Reserve {
     fn fill(&self, state: &mut State, room: impl Fn() -> u64) -> io::Result<()> {
         let file = match &state.file {
             Some(file) => file,
-            None => {
-                let path = self.dir.join(NAME);
-                let file = self.fs.open(&path).or_else(|_| self.fs.create(&path))?;
-                // Older releases wrote zeroes, which take no space on a compressing file system.
-                if room() >= self.bytes && starts_with(&*file, &[0; 8])? {
-                    file.set_len(0)?;
-                }
-                state.file.insert(file)
-            }
+            None => state.file.insert(open_or_create(&*self.fs, &self.dir, room() >= self.bytes)?),
         };
         let held = file.len_bytes()?;
         match self.bytes.saturating_sub(held) {
@@ -124,8 +116,23 @@ impl Reserve {
     }
 }
 
+/// `has_room` tells whether the disk has room to write the whole reserve again.
+pub(super) fn open_or_create(
+    fs: &dyn FileSystem,
+    dir: &Path,
+    has_room: bool,
+) -> io::Result<Arc<dyn File>> {
+    let path = dir.join(NAME);
+    let file = fs.open(&path).or_else(|_| fs.create(&path))?;
+    // Older releases wrote zeroes, which take no space on a compressing file system.
+    if has_room && starts_with(&*file, &[0; 8])? {
+        file.set_len(0)?;
+    }
+    Ok(file)
+}
+
 /// Returns the size of a whole reserve, in bytes.
-fn reserve_bytes(env: &Env) -> u64 {
+pub(super) fn reserve_bytes(env: &Env) -> u64 {
     (env.options.segment_bytes / 16).clamp(1024, 4 * 1024 * 1024)
 }
 
@@ -141,7 +148,7 @@ fn shorten(file: &dyn File, reserve_bytes: u64) -> bool {
 }
 
 /// Returns the content of the reserve between two offsets. It comes from a xorshift generator.
-fn incompressible(start: u64, end: u64) -> Vec<u8> {
+pub(super) fn incompressible(start: u64, end: u64) -> Vec<u8> {
     let mut bytes = vec![0; usize::try_from(end - start).unwrap_or(0)];
     let mut state = !start;
     for word in bytes.chunks_mut(8) {

@@ -4,24 +4,34 @@
 //! |---|---|
 //! | `record.rs` | the binary form of a record |
 //! | `segments.rs` | the files of the log |
+//! | `lists.rs` | copies of the records' lists, which outlast a lost sector |
 //! | `index.rs` | the state of each group, and the places of its data |
 //! | `replay.rs` | reads the log when the host starts |
+//! | `request.rs` | a change that waits for its record |
 //! | `writer.rs` | appends and syncs records, also on a full disk |
+//! | `lengths.rs` | the lengths of the older segments |
+//! | `space.rs` | keeps room for votes, moves and deletions |
 //! | `moves.rs` | frees the oldest segment |
 //! | `group.rs` | the [`crate::Storage`] of one replica |
 //! | `images.rs` | its snapshots: small ones in the log, and large ones in files |
 //! | `damage.rs` | finds and removes the damaged data of one replica |
 //! | `copies.rs` | turns a replica into an ordinary data directory and back, for backups |
+//! | `stopped.rs` | reads the log of a host that does not run |
 
 mod copies;
 mod damage;
 mod group;
 mod images;
 mod index;
+mod lengths;
+mod lists;
 mod moves;
 mod record;
 mod replay;
+mod request;
 mod segments;
+mod space;
+mod stopped;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -36,20 +46,24 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures::channel::oneshot;
-use raft_core::Configuration;
+use raft_core::{Configuration, EntryId};
 use tracing::Instrument;
 
 use self::group::Flags;
 pub use self::group::GroupStorage;
 use self::index::{Index, Log, base};
 use self::record::{BYTES_MAX, Change, Sections};
-use self::replay::Replay;
+use self::replay::{Mending, Replay};
+use self::request::{IfFull, Request};
 use self::segments::Segments;
-use self::writer::{Request, Writer};
+use self::space::Purpose;
+pub(crate) use self::stopped::StoppedLog;
+use self::writer::Writer;
 use super::data_dir::{DataDir, IDENTITY, LOG, Owner, check_belongs, has_node_files, is_clutter};
 use super::log_state::LogState;
+use super::room::SharedRoom;
 use super::wal::SyncMarker;
-use super::{Env, StorageError, file, reserve};
+use super::{Env, StorageError, file, file_check, reserve};
 use crate::identity::{GroupId, Identity, Incarnation};
 use crate::runtime::{blocking, within};
 use crate::sync::{Watch, Watcher, lock};
@@ -64,8 +78,8 @@ const CHECK_EACH: Duration = Duration::from_millis(500);
 /// The pause before the next attempt of a write that does not fit on the disk.
 const WRITE_AGAIN: Duration = Duration::from_millis(200);
 
-const DISK_IS_LOST: &str = "the host may have lost votes; start it with an empty directory, and \
-                            `place` its groups again; restore a backup of each group that has no majority without it";
+const DISK_IS_LOST: &str = "the host may have lost votes; start it with an empty directory, and it gets \
+                            its replicas back; restore a backup of each group that has no majority without it";
 
 pub(crate) struct SharedLog {
     /// Its directory is the folder [`SHARED`].
@@ -79,6 +93,7 @@ pub(crate) struct SharedLog {
     dir: Weak<DataDir>,
     index: Mutex<Index>,
     usage: Mutex<Usage>,
+    room: Arc<SharedRoom>,
     /// The size of the backups that are being copied.
     exporting_bytes: AtomicU64,
     /// When the task began the write or the check that it waits for.
@@ -112,7 +127,8 @@ struct Lease {
     /// It is locked while the files of the group's snapshots change or are opened.
     files: Mutex<()>,
     flags: Flags,
-    _dir: Arc<DataDir>,
+    /// `None` for a log that is only read.
+    _dir: Option<Arc<DataDir>>,
 }
 
 impl SharedLog {
@@ -128,32 +144,31 @@ impl SharedLog {
         });
         // Its remedies concern the whole directory of the host.
         check_belongs(dir.owner.identity, host)?;
-        let (identity, folder) = (dir.owner.identity, dir.path.join(LOG));
-        let read = || {
-            let marker = SyncMarker::read(&*env.fs, &folder, identity.incarnation)?;
-            let segments =
-                Segments::list(Arc::clone(&env.fs), folder.clone(), identity.incarnation)?;
-            Ok((Replay::read(&segments, marker.map_or(0, |it| it.sequence))?, segments))
-        };
-        let advise =
-            |error: StorageError| error.at_start_of_host(DISK_IS_LOST).with_advice(DISK_IS_LOST);
-        let (replay, segments) = read().map_err(advise)?;
+        let identity = dir.owner.identity;
+        let (segments, replay) = read_log(&env, identity, Mending::write)?;
         let writer = reserve::at_start(&env, || Writer::open(&env, &dir, &segments, &replay))?;
-        let log = SharedLog {
+        let mut log = SharedLog::without_writer(env, identity, segments, replay.index);
+        log.writer = Mutex::new(Some(writer));
+        log.dir = Arc::downgrade(&dir);
+        lock(&log.writer).iter_mut().try_for_each(|writer| writer.check(&log))?;
+        Ok(Arc::new(log))
+    }
+
+    fn without_writer(env: Env, identity: Identity, segments: Segments, index: Index) -> SharedLog {
+        SharedLog {
             env,
             identity,
             segments,
             queue: Mutex::default(),
-            writer: Mutex::new(Some(writer)),
-            dir: Arc::downgrade(&dir),
-            index: Mutex::new(replay.index),
+            writer: Mutex::default(),
+            dir: Weak::new(),
+            index: Mutex::new(index),
             usage: Mutex::default(),
+            room: Arc::default(),
             exporting_bytes: AtomicU64::new(0),
             busy_since: Mutex::default(),
             failure: Arc::default(),
-        };
-        lock(&log.writer).iter_mut().try_for_each(|writer| writer.check(&log))?;
-        Ok(Arc::new(log))
+        }
     }
 
     /// Starts the task that writes the records. It ends when the log stops.
@@ -196,11 +211,29 @@ impl SharedLog {
 
     /// Returns whether the log has enough dead data to free its oldest segment.
     fn may_free(&self) -> bool {
-        let Usage { bytes, live_bytes, room_bytes, .. } = self.usage();
+        let usage @ Usage { bytes, live_bytes, .. } = self.usage();
         let segment_bytes = self.env.options.segment_bytes;
-        match room_bytes < segment_bytes {
-            true => bytes > live_bytes + live_bytes / 2 + segment_bytes,
+        match self.is_short(usage) {
+            true => bytes > live_bytes + live_bytes / 2 + reserve::reserve_bytes(&self.env),
             false => bytes > 2 * (live_bytes + segment_bytes),
+        }
+    }
+
+    /// Returns whether space matters more than speed.
+    fn is_short(&self, usage: Usage) -> bool {
+        usage.room_bytes < self.env.options.segment_bytes
+    }
+
+    /// Fails the changes in the queue whose callers do not wait for room.
+    fn refuse_impatient(&self) {
+        let mut queue = lock(&self.queue);
+        let all = mem::take(&mut queue.requests).into_iter();
+        let impatient: VecDeque<_>;
+        (impatient, queue.requests) = all.partition(|request| request.if_full == IfFull::Fail);
+        drop(queue);
+        for request in impatient {
+            let full = std::io::ErrorKind::StorageFull.into();
+            request.answer(Err(StorageError::io("write", &self.segments.dir)(full)));
         }
     }
 
@@ -280,6 +313,13 @@ impl SharedLog {
         labels
     }
 
+    /// Returns the last entry and the latest configuration in the log of a replica.
+    pub(crate) fn end_of(&self, group: GroupId) -> Option<(EntryId, Configuration)> {
+        let index = lock(&self.index);
+        let state = &index.groups.get(&group)?.log()?.state;
+        Some((state.terms.last(), state.configuration().clone()))
+    }
+
     /// Returns the addresses that the configurations of the groups record for this host.
     pub(crate) fn own_addresses(&self) -> BTreeSet<String> {
         let index = lock(&self.index);
@@ -302,7 +342,14 @@ impl SharedLog {
     /// # Errors
     /// Some work still uses an earlier result.
     pub(crate) fn storage(self: &Arc<Self>, group: GroupId) -> Result<GroupStorage, StorageError> {
-        let dir = self.dir.upgrade().ok_or_else(|| self.stopped())?;
+        self.lease(group, Some(self.dir.upgrade().ok_or_else(|| self.stopped())?))
+    }
+
+    fn lease(
+        self: &Arc<Self>,
+        group: GroupId,
+        dir: Option<Arc<DataDir>>,
+    ) -> Result<GroupStorage, StorageError> {
         let mut index = lock(&self.index);
         let data = index.groups.entry(group).or_default();
         if data.lease.strong_count() > 0 {
@@ -326,7 +373,8 @@ impl SharedLog {
         group: GroupId,
         label: &[u8],
     ) -> impl Future<Output = Result<(), StorageError>> {
-        self.write(Sections::default().with(group, base(label, None)), None)
+        let sections = Sections::default().with(group, base(label, None));
+        self.write(sections.with_purpose(Purpose::Deletion), None, IfFull::Wait)
     }
 
     /// Queues the change at once. The future completes when the change is durable.
@@ -334,27 +382,22 @@ impl SharedLog {
         &self,
         sections: Sections,
         lease: Option<&Arc<Lease>>,
+        if_full: IfFull,
     ) -> impl Future<Output = Result<(), StorageError>> + use<'_> {
-        let answer = self.submit(sections, lease, true);
+        let answer = self.submit(sections, lease, if_full);
         async { answer.await.unwrap_or_else(|_| Err(self.stopped())) }
     }
 
     /// Like [`SharedLog::write`], but blocks, and fails on a full disk. The thread writes the records
     /// itself, because a simulator runs no task meanwhile.
     fn write_now(&self, sections: Sections, lease: &Arc<Lease>) -> Result<(), StorageError> {
-        let mut answer = self.submit(sections, Some(lease), false);
-        let (mut slot, mut is_full) = (lock(&self.writer), false);
+        let mut answer = self.submit(sections, Some(lease), IfFull::Fail);
+        let mut slot = lock(&self.writer);
         loop {
             match answer.try_recv() {
                 Ok(Some(result)) => return result,
-                Err(_) => return Err(self.stopped()),
-                Ok(None) if is_full => {
-                    // The next flush must see that the answer is no longer wanted.
-                    drop(answer);
-                    let full = std::io::ErrorKind::StorageFull.into();
-                    return Err(StorageError::io("write", &self.segments.dir)(full));
-                }
-                Ok(None) => is_full = self.flush(&mut slot, false).is_none(),
+                Ok(None) if slot.is_some() => _ = self.flush(&mut slot, false),
+                Ok(None) | Err(_) => return Err(self.stopped()),
             }
         }
     }
@@ -363,16 +406,11 @@ impl SharedLog {
         &self,
         sections: Sections,
         lease: Option<&Arc<Lease>>,
-        waits_for_room: bool,
+        if_full: IfFull,
     ) -> oneshot::Receiver<Result<(), StorageError>> {
         let ((reply, answer), mut queue) = (oneshot::channel(), lock(&self.queue));
         if !queue.is_closed {
-            queue.requests.push_back(Request {
-                sections,
-                lease: lease.cloned(),
-                waits_for_room,
-                reply,
-            });
+            queue.requests.push_back(Request { sections, lease: lease.cloned(), if_full, reply });
         }
         let waker = queue.waker.take();
         drop(queue);
@@ -382,7 +420,8 @@ impl SharedLog {
 }
 
 impl GroupStorage {
-    /// Gives the group a new replica. `first` has no members unless the replica founds the group.
+    /// Gives the group a new replica. `first` has no members unless the replica founds the group. The
+    /// future fails on a full disk.
     pub(crate) fn create(
         &self,
         label: &[u8],
@@ -396,8 +435,35 @@ impl GroupStorage {
         if !first.voters().is_empty() {
             sections = sections.with_write(group, file::first_write(first))?;
         }
-        Ok(self.log.write(sections, Some(&self.lease)))
+        let sections = sections.with_purpose(Purpose::Commands);
+        Ok(self.log.write(sections, Some(&self.lease), IfFull::Fail))
     }
+}
+
+/// Lists and reads the segments. `mend` gets the writes that would remove the damage of each.
+fn read_log(
+    env: &Env,
+    identity: Identity,
+    mend: fn(Mending, &Segments) -> Result<(), StorageError>,
+) -> Result<(Segments, Replay), StorageError> {
+    let folder = env.options.dir.join(LOG);
+    let read = || {
+        let marker = SyncMarker::read(&*env.fs, &folder, identity.incarnation)?;
+        let segments = Segments::list(Arc::clone(&env.fs), folder.clone(), identity.incarnation)?;
+        let marked = marker.map_or(0, |it| it.sequence);
+        let replay = Replay::read(&segments, marked, |mending| mend(mending, &segments))?;
+        Ok((segments, replay))
+    };
+    read().map_err(|error: StorageError| {
+        error.at_start_of_host(DISK_IS_LOST).with_advice(DISK_IS_LOST)
+    })
+}
+
+/// Fails if `is_same` shows that an operator has changed a file of the log.
+fn unchanged(path: &Path, is_same: std::io::Result<bool>) -> Result<(), StorageError> {
+    let Some(change) = file_check::change(is_same) else { return Ok(()) };
+    let problem = format!("{change}; put it back, and restart the host; otherwise {DISK_IS_LOST}");
+    Err(StorageError::refused(path, problem))
 }
 
 /// Returns whether the host directory `dir` needs a log. Fails if it has other files instead.

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::data_dir::{DataDir, IDENTITY, LOCK, STATE, create_dirs, is_clutter, read_identity};
-use super::fs::{FileSystem, empty_if_missing};
+use super::fs::{FileSystem, empty_if_missing, read_up_to};
 use super::{Env, Storage, StorageError, file_check, reserve};
 use crate::ClusterId;
 use crate::error::is_full;
 
 /// The name of an empty file beside the folder. It says that the node has had a database there.
 const USED: &str = ".database";
+
+const COPY_BYTES: usize = 1024 * 1024;
 
 /// All methods block.
 pub(crate) struct StateFolder {
@@ -114,6 +116,32 @@ impl StateFolder {
         }
         files.sort();
         Ok(files)
+    }
+
+    /// Returns the length of all files that can be read.
+    pub(super) fn len_bytes(&self) -> u64 {
+        let files = self.files().unwrap_or_default();
+        files.iter().filter_map(|path| self.fs.len_bytes(path).ok()).sum()
+    }
+
+    /// Copies all files into the new folder `target`, without a sync.
+    pub(super) fn copy_to(&self, target: &StateFolder) -> Result<(), StorageError> {
+        let mut piece = vec![0; COPY_BYTES];
+        for path in self.files().map_err(StorageError::io("list", &self.path))? {
+            let to = target.path.join(path.strip_prefix(&self.path).unwrap_or(&path));
+            create_dirs(&*target.fs, to.parent().unwrap_or(&target.path))?;
+            let original = self.fs.open(&path).map_err(StorageError::io("open", &path))?;
+            let copy = target.fs.create(&to).map_err(StorageError::io("create", &to))?;
+            for offset in (0..).step_by(COPY_BYTES) {
+                let read = read_up_to(&*original, &mut piece, offset);
+                let length = read.map_err(StorageError::io("read", &path))?;
+                if length == 0 {
+                    break;
+                }
+                copy.write_at(&piece[..length], offset).map_err(StorageError::io("write", &to))?;
+            }
+        }
+        Ok(())
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {

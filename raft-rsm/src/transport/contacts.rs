@@ -1,7 +1,7 @@
 //! The contacts of a host with the other hosts: it sends and checks their beats, promises and notices.
 //! `raft_core::sleep` has the rules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -30,6 +30,12 @@ pub(crate) struct Contacts {
     opened_at: Mutex<BTreeMap<NodeId, Duration>>,
     /// Whether this host cannot keep its promises. Its beats then end the sessions.
     is_stuck: AtomicBool,
+    /// Whether the disk of this host has no room for commands.
+    pub(crate) is_full: AtomicBool,
+    /// The hosts whose latest beats have told of a full disk. A sleeping replica would not tell its leader.
+    full_hosts: Mutex<BTreeSet<NodeId>>,
+    /// Whether `full_hosts` has any host. It saves the lock in each round of a leader.
+    has_full_hosts: AtomicBool,
     /// Grows whenever a session begins or ends.
     changes: AtomicU64,
     /// The hosts whose sessions have begun or ended. The task that wakes the replicas empties the set.
@@ -42,9 +48,20 @@ impl Contacts {
         transport: Arc<dyn Transport>,
         runtime: Arc<dyn Runtime>,
     ) -> Contacts {
-        let (run, (by_host, opened_at, is_stuck, changes, changed)) =
-            (runtime.random(), Default::default());
-        Contacts { own, run, transport, runtime, by_host, opened_at, is_stuck, changes, changed }
+        Contacts {
+            own,
+            run: runtime.random(),
+            transport,
+            runtime,
+            by_host: Mutex::default(),
+            opened_at: Mutex::default(),
+            is_stuck: AtomicBool::new(false),
+            is_full: AtomicBool::new(false),
+            full_hosts: Mutex::default(),
+            has_full_hosts: AtomicBool::new(false),
+            changes: AtomicU64::new(0),
+            changed: Arc::default(),
+        }
     }
 
     /// Begins to send beats to `host`.
@@ -57,6 +74,33 @@ impl Contacts {
 
     pub(crate) fn session(&self, host: NodeId) -> Session {
         lock(&self.by_host).get(&host).map(Contact::session).unwrap_or_default()
+    }
+
+    /// Returns the hosts with which a session is open.
+    pub(crate) fn open(&self) -> Vec<NodeId> {
+        let by_host = lock(&self.by_host);
+        by_host.iter().filter(|(_, it)| it.session().is_open).map(|(host, _)| *host).collect()
+    }
+
+    pub(crate) fn is_stuck(&self) -> bool {
+        self.is_stuck.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn full_hosts(&self) -> Vec<NodeId> {
+        match self.has_full_hosts.load(Ordering::Relaxed) {
+            true => lock(&self.full_hosts).iter().copied().collect(),
+            false => Vec::new(),
+        }
+    }
+
+    fn heard_of_disk(&self, host: NodeId, is_full: bool) {
+        let mut full_hosts = lock(&self.full_hosts);
+        if is_full {
+            full_hosts.insert(host);
+        } else {
+            full_hosts.remove(&host);
+        }
+        self.has_full_hosts.store(!full_hosts.is_empty(), Ordering::Relaxed);
     }
 
     /// Returns since when this host is in contact with `host`.
@@ -116,7 +160,10 @@ impl Contacts {
         let contact = by_host.entry(from).or_insert_with(|| Contact::new(self.run));
         let before = (contact.stamp(), contact.hears());
         self.watch(from, contact, |contact| match message {
-            HostMessage::Beat { hears } => contact.receive_beat(stamp, hears, now),
+            HostMessage::Beat { hears, is_full } => {
+                self.heard_of_disk(from, is_full);
+                contact.receive_beat(stamp, hears, now);
+            }
             HostMessage::Tombstone(_) => {}
             HostMessage::Signal { group, signal, priority } => {
                 let is_valid = match signal {
@@ -157,8 +204,9 @@ impl Contacts {
     }
 
     fn beat(&self, to: NodeId, contact: &Contact) {
-        let hears = contact.hears() && !self.is_stuck.load(Ordering::Relaxed);
-        let beat = HostMessage::Beat { hears }.encode(contact.stamp(), self.own, to);
+        let hears = contact.hears() && !self.is_stuck();
+        let is_full = self.is_full.load(Ordering::Relaxed);
+        let beat = HostMessage::Beat { hears, is_full }.encode(contact.stamp(), self.own, to);
         self.transport.send_in_group(GroupId::HOST, beat);
     }
 }

@@ -50,6 +50,7 @@ mod requests;
 mod resolver;
 pub(super) mod runs;
 pub(crate) mod security;
+mod shares;
 pub(crate) mod socket;
 mod target;
 mod turns;

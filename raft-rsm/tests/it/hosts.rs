@@ -1,5 +1,7 @@
 //! Hosts with real sockets and files. `raft-sim` runs them with faults.
 
+mod care;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::RwLock;
@@ -237,7 +239,7 @@ fn drain_replaces_a_host_that_is_down() {
     block_on(site.client.drain(&ids(&[1]))).unwrap();
     [ONE, TWO].into_iter().for_each(|group| site.wait_for(group, 4, 3));
     assert_fails(block_on(site.client.drain(&ids(&[1, 2]))), "add a host");
-    site.start(1, |it| it);
+    site.start(1, HostOptions::without_healing);
     eventually("its old replicas", || {
         block_on(site.client.groups(NodeId(1))).ok().filter(|it| it.len() == 2)
     });
@@ -307,7 +309,7 @@ fn repeated_creation_does_not_revive_a_lost_replica() {
     site.add(ONE, 5);
     site.stop(1);
     fs::remove_dir_all(site.path(1)).unwrap();
-    site.start(1, |it| it);
+    site.start(1, HostOptions::without_healing);
     site.create(ONE, &[1, 2, 3]).unwrap();
     assert_eq!(site.add(ONE, 1), 6);
     assert_eq!(site.hosts[&1].groups(), [], "neither the call nor a packet creates a replica");

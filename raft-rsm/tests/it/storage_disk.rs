@@ -39,6 +39,8 @@ struct State {
     /// How many more changes the process begins. It dies during the last of them. `None` if it does
     /// not die.
     dies_after: Option<usize>,
+    /// An inode, and the bytes of it for which reads and writes fail with `EIO`.
+    unreadable: Option<(u64, std::ops::Range<usize>)>,
     /// Whether syncs report success without making anything durable.
     forgets_syncs: bool,
     /// The name of an operation, and an error. The next operation with this name fails with this
@@ -95,6 +97,7 @@ impl TestDisk {
             life: 0,
             journal: Vec::new(),
             dies_after: None,
+            unreadable: None,
             forgets_syncs: false,
             fails: None,
             free_bytes: None,
@@ -150,6 +153,12 @@ impl TestDisk {
         let state = self.state();
         let inode = state.file(path).unwrap();
         state.inodes[&inode].now.clone()
+    }
+
+    #[allow(dead_code, reason = "only the tests of the shared log use it")]
+    pub(crate) fn make_unreadable(&self, path: &Path, bytes: std::ops::Range<usize>) {
+        let mut state = self.state();
+        state.unreadable = Some((state.file(path).unwrap(), bytes));
     }
 
     /// Replaces the contents of a file durably.
@@ -467,6 +476,18 @@ struct TestFile {
 }
 
 impl TestFile {
+    fn check_readable(&self, offset: u64, len: usize) -> io::Result<()> {
+        let start = usize::try_from(offset).unwrap();
+        match &self.disk.state().unreadable {
+            Some((inode, it))
+                if *inode == self.inode && start < it.end && it.start < start + len =>
+            {
+                Err(io::Error::from_raw_os_error(5))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
     fn change(&self, what: &'static str, change: Change) -> io::Result<()> {
         let mut state = self.disk.state();
         let died = state.begin(self.life, what, &self.path)?;
@@ -485,6 +506,7 @@ impl TestFile {
 
 impl File for TestFile {
     fn read_at(&self, data: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.check_readable(offset, data.len())?;
         let state = self.disk.state();
         let now = &state.inodes[&self.inode].now;
         let rest = usize::try_from(offset).ok().and_then(|offset| now.get(offset..));
@@ -496,6 +518,7 @@ impl File for TestFile {
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
+        self.check_readable(offset, data.len())?;
         self.change("write", Change::Write(offset, data.to_vec()))
     }
 

@@ -8,7 +8,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use raft_dashboard::hosts::{Group, host_json, own_status, without_leader};
+use raft_dashboard::hosts::{Group, host_json, own_status, unready};
 use raft_dashboard::{Exporter, Page};
 use raft_rsm::Access;
 use raft_rsm::host::Host;
@@ -97,15 +97,9 @@ async fn version(served: Shared, _: Parameters<NoParameters>) -> Response {
     )
 }
 
-/// Succeeds if at least half of the replicas know a leader. With a stricter rule, one broken group would
-/// take all its hosts out of service.
 async fn readyz(served: Shared) -> Result<Response, HttpError> {
-    let status = own_status(&served.host).await;
-    if status.failure.is_some() {
-        return Err(HttpError::unavailable("stopped", "the log of the host has failed"));
-    }
-    if without_leader(&status) > status.replicas / 2 {
-        return Err(HttpError::unavailable("no-leader", "most replicas know no leader"));
+    if let Some((code, text)) = unready(&own_status(&served.host).await) {
+        return Err(HttpError::unavailable(code, format!("the host {text}")));
     }
     Ok(json_response(StatusCode::OK, &json!({ "ready": true })))
 }

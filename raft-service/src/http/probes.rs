@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use raft_rsm::{Consistency, NodeId, QueryError, Status};
+use raft_rsm::{Consistency, NodeId, QueryError, Status, Trouble};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -48,25 +48,14 @@ pub(super) async fn readyz(State(node): State<Arc<Node>>) -> Result<Response, Ht
 }
 
 fn leader_if_taking_part(status: &Status) -> Result<NodeId, HttpError> {
-    if !status.running {
-        return Err(HttpError::unavailable("stopped", "the node is stopping"));
-    }
-    if status.is_removed() {
-        return Err(HttpError::unavailable("removed", "the cluster has removed this node"));
-    }
-    if let Some(text) = &status.waits_for {
-        return Err(HttpError::unavailable("waiting", format!("the node waits for {text}")));
-    }
-    if status.lost.is_some() {
-        return Err(HttpError::unavailable("repairing", "the node is replacing lost entries"));
-    }
-    if status.disk_full && status.durable < status.commit {
-        return Err(HttpError::unavailable(
-            "disk-full",
-            "the node has no room for committed entries",
-        ));
-    }
-    status.leader.ok_or_else(|| HttpError::unavailable("no-leader", "no leader is known"))
+    let unready = Trouble::all(status).find_map(|it| Some((it, it.unready_code()?)));
+    let (code, text) = match (unready, &status.waits_for, status.leader) {
+        (None, _, Some(leader)) => return Ok(leader),
+        (Some((Trouble::Waits, code)), Some(text), _) => (code, format!("waits for {text}")),
+        (Some((trouble, code)), ..) => (code, trouble.to_string()),
+        (None, _, None) => ("no-leader", Trouble::NoLeader.to_string()),
+    };
+    Err(HttpError::unavailable(code, format!("the node {text}")))
 }
 
 /// Succeeds if the node leads. A leader that is cut off steps down within an election timeout.

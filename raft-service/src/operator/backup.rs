@@ -13,7 +13,9 @@ use tempfile::TempDir;
 
 use super::Client;
 use super::bucket::Bucket;
+use super::group_list::{GroupList, groups};
 use super::inspect::{summary_json, summary_text};
+use super::stopped_host;
 use super::view::{addresses, ask_all, freshest, no_members, reason, tls_refusals};
 use crate::addresses::list;
 use crate::client::{Trust, for_each_node};
@@ -35,7 +37,7 @@ Without --data, the command copies the data of the leader over the network, whic
 it reads the directory of a node on this machine, which may be running or stopped. The backup has all entries that were on the node's disk when the command \
 began. A running node with a database is asked for a snapshot, which needs the role operator too. The command first asks the members for their state. It warns if the backup lacks committed entries, if the node is \
 not a member, or if no leader answers. The exit code is 0 after a warning too. `{program} restore` starts a new cluster \
-from the backup.
+from the backup. The directory of a host can be read only while the host is stopped; its groups get one folder each in --to.
 
 An object store needs a program that was built with --features cloud, and credentials in the usual variables (AWS_*, \
 GOOGLE_*, AZURE_*). The backup passes through the directory TMPDIR, which must have room for it.
@@ -52,6 +54,9 @@ pub(super) struct BackupArgs {
     /// Copy the data of this node over the network [default: the leader]
     #[arg(long, value_name = "ID", conflicts_with = "data")]
     id: Option<u64>,
+    /// Copy only these groups, if --data is the directory of a stopped host: 7, or 1-100,250 [default: all]
+    #[arg(long, value_name = "GROUPS", value_parser = groups, requires = "data")]
+    group: Option<GroupList>,
     /// The place for the backup, which must be empty or absent
     #[arg(long, value_name = "DIR|URL")]
     to: PathBuf,
@@ -85,11 +90,20 @@ pub(crate) struct DatabaseTools {
 pub(super) const NO_PLAIN_FILES: &str = "this program cannot convert between a backup and a plain database file; \
                                          use that of a service on raft-sqlite, made with `Service::new`";
 
-const NOT_VERIFIED: &str = "this program cannot verify the database in the backup; test the backup with a \
+pub(super) const NOT_VERIFIED: &str = "this program cannot verify the database in the backup; test the backup with a \
                             restore, or back up a running node";
 
 pub(super) async fn backup(args: &BackupArgs, tools: Option<DatabaseTools>) -> Result<(), Failure> {
     let to = &args.to;
+    let host = args.data.as_deref().map(|data| stopped_host::open(data, args.group.is_some()));
+    if let Some(host) = host.transpose()?.flatten() {
+        if args.plain {
+            return Err(Failure::environment(
+                "--plain cannot read the directory of a host; back up a group, and give that backup to --data",
+            ));
+        }
+        return stopped_host::backup(&host, args.group.as_ref(), to, args.json).await;
+    }
     let plain = args.plain.then(|| prepare_export(to, tools.as_ref())).transpose()?;
     let bucket = bucket_at(to)?;
     let staged =

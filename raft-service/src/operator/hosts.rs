@@ -6,13 +6,14 @@
 //! | `status` | shows the hosts, or one group |
 //! | `list` | lists the groups |
 //! | `changes` | creates, moves, repairs and destroys groups |
-//! | `copies` | backs up and restores a group |
+//! | `backup`, `restore` | copy groups out of the hosts, and back |
 //! | `progress` | runs a change of many groups, and reports on it |
 
+mod backup;
 mod changes;
-mod copies;
 mod list;
 mod progress;
+mod restore;
 mod status;
 
 use std::num::ParseIntError;
@@ -62,15 +63,16 @@ pub(crate) enum GroupCommand {
     Place(changes::PlaceArgs),
     /// Replace the replicas that were lost with a disk, and delete those that a move has left behind
     #[command(after_help = "\
-Start the host with an empty directory first. Each group keeps its hosts, and needs a leader. Do not run this command \
-while groups move, because it may take a move back.")]
+Hosts do this by themselves. The command is for hosts of release 0.1.2, for the learners of an interrupted move, and for a \
+replica whose former voters are all gone. Each group keeps its hosts, and needs a leader. Do not run this command while groups \
+move, because it may take a move back.")]
     Repair(Common),
     /// Delete groups with all their data
     Destroy(changes::DestroyArgs),
-    /// Copy the data of one group over the network
-    Backup(copies::BackupArgs),
-    /// Create a group from the backup of a group or of a single node
-    Restore(copies::RestoreArgs),
+    /// Copy the data of some or all groups over the network
+    Backup(backup::BackupArgs),
+    /// Create groups from their backups, or one from the backup of a single node
+    Restore(restore::RestoreArgs),
 }
 
 impl HostCommand {
@@ -84,8 +86,8 @@ impl HostCommand {
             HostCommand::Group(GroupCommand::Place(args)) => changes::place(args).await,
             HostCommand::Group(GroupCommand::Repair(args)) => changes::repair(args).await,
             HostCommand::Group(GroupCommand::Destroy(args)) => changes::destroy(args).await,
-            HostCommand::Group(GroupCommand::Backup(args)) => copies::backup(args).await,
-            HostCommand::Group(GroupCommand::Restore(args)) => copies::restore(args).await,
+            HostCommand::Group(GroupCommand::Backup(args)) => backup::backup(args).await,
+            HostCommand::Group(GroupCommand::Restore(args)) => restore::restore(args).await,
         }
     }
 }
@@ -159,15 +161,27 @@ struct NewGroup {
 
 impl NewGroup {
     async fn connect(&self, common: &Common) -> Result<HostClient, Failure> {
-        let (NewGroup { machine, on }, (client, survey)) = (self, common.connect(&self.on).await?);
-        match survey.statuses().find(|it| on.contains(&it.id) && !it.machines.contains(machine)) {
-            Some(it) => Err(Failure::refused(format!(
-                "host {} does not have the machine {machine:?}; it has: {}",
-                it.id,
-                it.machines.join(", ")
-            ))),
-            None => Ok(client),
+        let (client, survey) = common.connect(&self.on).await?;
+        self.check(&survey).map(|()| client)
+    }
+
+    /// Fails unless each host answers and has the machine.
+    fn check(&self, survey: &Survey) -> Result<(), Failure> {
+        let machine = &self.machine;
+        for host in &self.on {
+            let Some(Ok(status)) = survey.0.get(host) else {
+                return Err(Failure::environment(format!(
+                    "host {host} must run, and be in --cluster; or name other hosts with --on"
+                )));
+            };
+            if !status.machines.contains(machine) {
+                return Err(Failure::refused(format!(
+                    "host {host} does not have the machine {machine:?}; it has: {}",
+                    status.machines.join(", ")
+                )));
+            }
         }
+        Ok(())
     }
 }
 

@@ -6,15 +6,19 @@ use std::path::PathBuf;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use raft_rsm::host::GroupLabel;
 use raft_rsm::raft_core::{Configuration, Entry, EntryId, LogIndex, Payload, Restored};
-use raft_rsm::storage::{DataFile, Inspection};
+use raft_rsm::storage::{DataFile, Inspection, StorageError};
 use serde_json::{Value, json};
 
+use super::group_list::{GroupList, groups};
+use super::stopped_host;
 use super::view::in_words;
 use crate::command_line::named;
 use crate::failure::Failure;
 use crate::output::{self, print_line};
 use crate::report::log_end_json;
+use crate::stdio::one_line;
 
 /// The maximum size of the entries in one read from the log, in bytes.
 const READ_BYTES_MAX: usize = 1024 * 1024;
@@ -27,13 +31,18 @@ const SHOWN_BYTES_MAX: usize = 100;
 The command verifies the checksums of the log and of the snapshot, and compares a backup with its list of files. It changes nothing. The node may be running. If a file \
 is damaged, the command prints the intact part, and ends with exit code 2.
 
+The directory of a host can be read only while the host is stopped. The command then prints a line for each replica.
+
 Examples:
   {program} inspect --data /var/lib/db
   {program} inspect --data /var/lib/db --entries 100..120"))]
 pub(super) struct InspectArgs {
-    /// The data directory of a node, or a backup
+    /// The data directory of a node or of a stopped host, or a backup
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
+    /// Read only these groups, if --data is the directory of a host: 7, or 1-100,250 [default: all]
+    #[arg(long, value_name = "GROUPS", value_parser = groups)]
+    group: Option<GroupList>,
     /// Print the entries from FIRST up to and including LAST, one per line. Either index can be left
     /// out
     #[arg(long, value_name = "FIRST..LAST", value_parser = indexes)]
@@ -54,9 +63,15 @@ fn indexes(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
 }
 
 pub(super) fn inspect(args: &InspectArgs) -> Result<(), Failure> {
+    if let Some(host) = stopped_host::open(&args.data, args.group.is_some())? {
+        return stopped_host::inspect(&host, args.group.as_ref(), args.entries.as_ref(), args.json);
+    }
     let found = Inspection::of(&args.data).map_err(Failure::caused)?;
+    let read = |first, last, bytes_max| found.entries(first, last, bytes_max);
     let printed = match &args.entries {
-        Some(wanted) => print_entries(&found, wanted, args.json),
+        Some(wanted) => {
+            found.state.iter().try_for_each(|state| print_entries(state, read, wanted, args.json))
+        }
         None => print_summary(&found, args.json),
     };
     found.damage.map_or(printed, |damage| Err(Failure::caused(damage)))
@@ -66,11 +81,11 @@ fn print_summary(found: &Inspection, json: bool) -> Result<(), Failure> {
     print_line(&if json { summary_json(found).to_string() } else { summary_text(found) })
 }
 
-fn members(state: &Restored) -> &Configuration {
+pub(super) fn members(state: &Restored) -> &Configuration {
     state.configurations.last().map_or(&state.start.configuration, |(_, latest)| latest)
 }
 
-fn log_range(state: &Restored) -> String {
+pub(super) fn log_range(state: &Restored) -> String {
     match (state.start.last.index.next(), state.terms.last().index) {
         (first, last) if first <= last => format!("entries {first} to {last}"),
         (_, last) => format!("no entries after {last}"),
@@ -81,6 +96,9 @@ pub(super) fn summary_text(found: &Inspection) -> String {
     let raft_rsm::Identity { cluster, node, incarnation } = found.identity;
     let mut lines =
         vec![format!("node     {node} of cluster {cluster}, incarnation {incarnation}")];
+    if let Some(GroupLabel { cluster, id, machine, .. }) = &found.group {
+        lines.push(format!("group    {id} of cluster {cluster}, machine {}", one_line(machine)));
+    }
     if let Some(state) = &found.state {
         let hard = state.hard_state;
         let vote = hard.vote.map(|vote| format!("voted for node {}", vote.candidate));
@@ -130,13 +148,10 @@ pub(super) fn summary_json(found: &Inspection) -> Value {
         "cluster": found.identity.cluster.to_string(),
         "node": found.identity.node.0,
         "incarnation": found.identity.incarnation.to_string(),
-        "log": found.state.as_ref().map(|state| json!({
-            "term": state.hard_state.term.0,
-            "vote": state.hard_state.vote.map(|vote| vote.candidate.0),
-            "commit": state.hard_state.commit.0,
-            "start": log_end_json(state.start.last),
-            "last": log_end_json(state.terms.last()),
-        })),
+        "group": found.group.as_ref().map(|GroupLabel { cluster, id, machine, .. }| {
+            json!({ "id": id, "machine": machine, "cluster": cluster.to_string() })
+        }),
+        "log": found.state.as_ref().map(log_json),
         "segments": found.segments.iter().map(file).collect::<Vec<_>>(),
         "snapshot": found.snapshot.as_ref().map(file),
         "database": found.database.iter().map(|(path, bytes)| json!({ "path": path.to_string_lossy(), "bytes": bytes })).collect::<Vec<_>>(),
@@ -146,19 +161,30 @@ pub(super) fn summary_json(found: &Inspection) -> Value {
     })
 }
 
-fn print_entries(
-    found: &Inspection,
+pub(super) fn log_json(state: &Restored) -> Value {
+    json!({
+        "term": state.hard_state.term.0,
+        "vote": state.hard_state.vote.map(|vote| vote.candidate.0),
+        "commit": state.hard_state.commit.0,
+        "start": log_end_json(state.start.last),
+        "last": log_end_json(state.terms.last()),
+    })
+}
+
+/// `read` is like [`Inspection::entries`].
+pub(super) fn print_entries(
+    state: &Restored,
+    read: impl Fn(LogIndex, LogIndex, usize) -> Result<Option<Vec<Entry>>, StorageError>,
     wanted: &RangeInclusive<u64>,
     json: bool,
 ) -> Result<(), Failure> {
-    let Some(state) = &found.state else { return Ok(()) };
     let mut next = LogIndex(*wanted.start()).max(state.start.last.index.next());
     let last = LogIndex(*wanted.end()).min(state.terms.last().index);
     if next > last {
         let problem = format!("the log has none of these entries: it has {}", log_range(state));
         return Err(Failure::refused(problem));
     }
-    while let Some(entries) = found.entries(next, last, READ_BYTES_MAX).map_err(Failure::caused)? {
+    while let Some(entries) = read(next, last, READ_BYTES_MAX).map_err(Failure::caused)? {
         next = LogIndex(next.0 + entries.len() as u64);
         let lines: Vec<_> = entries.iter().map(|entry| entry_line(entry, json)).collect();
         print_line(&lines.join("\n"))?;

@@ -1,11 +1,13 @@
 //! Tests hosts as processes, with `raftctl` and over HTTP.
 
-use std::fs;
 use std::io::{self, Read};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, thread};
 
-use raft_rsm::host::GroupId;
+use raft_rsm::host::{GroupId, HostClient};
 use raft_rsm::{Cluster, ConnectOptions, Context, SnapshotView, StateMachine, block_on};
 use raft_service::Service;
 use serde_json::{Value, json};
@@ -105,14 +107,18 @@ impl Hosts {
         eventually(text, || self.json(line).to_string().contains(text).then_some(()));
     }
 
-    pub(crate) fn group(&self, id: u64) -> raft_rsm::Client<Lengths<0>> {
+    fn client(&self) -> HostClient {
         let options = ConnectOptions::new(self.list.parse::<Cluster>().unwrap());
-        options.deadline(TIME_LIMIT).connect_hosts().group(GroupId(id))
+        options.deadline(TIME_LIMIT).connect_hosts()
+    }
+
+    pub(crate) fn group(&self, id: u64) -> raft_rsm::Client<Lengths<0>> {
+        self.client().group(GroupId(id))
     }
 }
 
 #[test]
-fn raftctl_repairs_a_lost_disk_and_drains_a_dead_host() {
+fn host_heals_a_lost_disk_and_raftctl_drains_a_dead_one() {
     let hosts = Hosts::new(4);
     let [mut first, second, third, fourth] = [1, 2, 3, 4].map(|id| hosts.start(id, ""));
     assert_eq!(
@@ -127,17 +133,14 @@ fn raftctl_repairs_a_lost_disk_and_drains_a_dead_host() {
     fs::remove_dir_all(hosts.site.path("node1/shared")).unwrap();
     assert_eq!(first.0.wait(), 2);
     let first = hosts.start(1, "");
-    hosts.shows("hosts", "host 1 is a voter of 3 groups, but has 0 replicas");
-    hosts.shows("group list --attention", "host 1 has no replica");
-    hosts.fails("hosts --check", 1, "attention");
     let succeeds = |line| (hosts.site.run(&mut hosts.own(line), "").0 == 0).then_some(());
-    eventually("the repair", || succeeds("group repair"));
     eventually("healthy hosts", || succeeds("hosts --check"));
     assert_eq!(first.1.get("/v1/status").json(200)["replicas"], 3);
+    assert_eq!(hosts.json("group repair"), json!({ "repaired": 0 }));
 
     drop(second);
     hosts.shows("group show 1", "host 2 is a voter, but gives no status");
-    hosts.fails("drain 1", 2, "host 2 must run");
+    hosts.fails("drain 1", 2, "drain it too with `drain 1,2`");
     assert_eq!(hosts.json("drain 2"), json!({ "moved": 4 }));
     assert_eq!(hosts.json("group list --host 2"), json!([]));
     assert_eq!(hosts.json("group show 1")["voters"], json!([1, 3, 4]));
@@ -146,6 +149,137 @@ fn raftctl_repairs_a_lost_disk_and_drains_a_dead_host() {
     drop((first, third));
     eventually("no readiness", || (fourth.1.get("/readyz").status == 503).then_some(()));
     hosts.shows("hosts", "it knows no leader");
+    hosts.shows("hosts", r#""outage":true"#);
+    hosts.shows("hosts", "host 3 gives no status, and is a voter of 4 groups; start it, because");
+}
+
+#[test]
+fn hosts_without_a_majority_name_the_remedy_that_works() {
+    let hosts = Hosts::new(3);
+    let [first, second, _third] = [1, 2, 3].map(|id| hosts.start(id, ""));
+    hosts.json("group create 1 --machine lengths --on 1,2,3");
+    block_on(hosts.group(1).session().propose(&"abc".to_owned())).unwrap();
+    let on_third = || block_on(hosts.group(1).query_at(raft_rsm::NodeId(3), &())).ok();
+    eventually("the command", || on_third().filter(|length| *length == 3));
+    drop((first, second));
+    let wiped = [1, 2].map(|id| {
+        hosts.site.empty(&format!("node{id}"));
+        hosts.start(id, "")
+    });
+    hosts.shows("hosts", "host 2 waits for its lost replicas, 1 in all; groups without a leader");
+    hosts.shows("group list --attention", "host 1 has no replica");
+    hosts.fails("hosts --check", 1, "attention");
+    wiped[0].1.get("/readyz").refused(503, "waiting");
+    hosts.shows("group show 1", "lost for ever: save the group with `group backup 1`");
+
+    hosts.json("group backup 1 --to backup");
+    hosts.json("group restore 2 --from backup");
+    hosts.json("group destroy 1 --yes");
+    eventually("readiness", || {
+        wiped.iter().all(|it| it.1.get("/readyz").status == 200).then_some(())
+    });
+    assert_eq!(block_on(hosts.group(2).query(&())).unwrap(), 3);
+}
+
+/// Appends a letter to one group after the other, until `is_over` is set. Returns the answered commands of each.
+fn write_to_all(client: &HostClient, count: u64, writer: u64, is_over: &AtomicBool) -> Vec<usize> {
+    let groups = Vec::from_iter((1..=count).map(|id| client.group::<Lengths<0>>(GroupId(id))));
+    let mut answered = vec![0; groups.len()];
+    let order = (0..groups.len()).cycle().skip(usize::try_from(writer * count / 4).unwrap());
+    for (number, at) in order.enumerate().take_while(|_| !is_over.load(Ordering::Relaxed)) {
+        let name = format!("{writer} {number}");
+        eventually("an answer", || {
+            block_on(groups[at].propose_once(name.as_bytes(), &"x".to_owned())).ok()
+        });
+        answered[at] += 1;
+    }
+    answered
+}
+
+#[test]
+fn hosts_are_wiped_in_turn_under_load_and_lose_nothing() {
+    let hosts = Hosts::new(3);
+    let count = if test_support::is_long() { 10_000 } else { 20 };
+    let start = |id| hosts.start(id, " --groups-max 10000");
+    let mut running = [1, 2, 3].map(|id| Some(start(id)));
+    for first in (1..=count).step_by(1000) {
+        let last = count.min(first + 999);
+        hosts.json(&format!("group create {first}-{last} --machine lengths --on 1,2,3"));
+    }
+    let client = &hosts.client();
+    let is_over = &AtomicBool::new(false);
+    let answered = thread::scope(|scope| {
+        let writers =
+            [0, 1, 2, 3].map(|it| scope.spawn(move || write_to_all(client, count, it, is_over)));
+        let replace_all = catch_unwind(AssertUnwindSafe(|| {
+            for (id, host) in (1..).zip(&mut running) {
+                drop(host.take());
+                hosts.site.empty(&format!("node{id}"));
+                let (_, http) = host.insert(start(id));
+                // The time limit applies to each step of the progress.
+                let mut replicas = json!(null);
+                while http.get("/readyz").status != 200 {
+                    replicas = eventually("progress", || {
+                        let status = http.get("/v1/status").json(200);
+                        let now = json!([status["replicas"], status["missing"], status["ready"]]);
+                        (now != replicas || status["ready"] == true).then_some(now)
+                    });
+                }
+            }
+        }));
+        is_over.store(true, Ordering::Relaxed);
+        replace_all.unwrap();
+        writers.map(|writer| writer.join().unwrap())
+    });
+    for (at, id) in (1..=count).enumerate() {
+        let length = block_on(client.group::<Lengths<0>>(GroupId(id)).query(&())).unwrap();
+        assert_eq!(
+            length,
+            answered.iter().map(|of_writer| of_writer[at]).sum::<usize>(),
+            "group {id}"
+        );
+    }
+    println!("{} commands", answered.iter().flatten().sum::<usize>());
+}
+
+#[test]
+fn two_commands_bring_all_groups_to_new_hosts() {
+    let hosts = Hosts::new(2);
+    let site = &hosts.site;
+    let count = if test_support::is_long() { 1000 } else { 6 };
+    let start_all =
+        |options: &str| [1, 2].map(|id| hosts.start(id, &format!(" --groups-max 2000{options}")));
+    let running = start_all("");
+    hosts.json(&format!("group create 1-{count} --machine lengths --on 1,2"));
+    hosts.json("group create 0 --machine <b>other --on 2");
+    for id in 1..=count {
+        block_on(hosts.group(id).session().propose(&"x".repeat(id.try_into().unwrap()))).unwrap();
+    }
+    assert_eq!(hosts.json("group backup --all --to all"), json!({ "backed_up": count + 1 }));
+    hosts.fails("group backup 1-2 --to all", 2, "choose a new directory");
+    assert_eq!(hosts.json("inspect --data all/0")["group"]["machine"], "<b>other");
+    drop(running);
+
+    assert_eq!(hosts.json("inspect --data node2")["groups"][0]["voters"], json!([2]));
+    assert_eq!(hosts.json("inspect --data node2 --group 0 --entries 1")["kind"], "configuration");
+    hosts.fails("inspect --data node1 --group 0", 1, "no replica of group 0");
+    assert_eq!(hosts.json("backup --data node2 --group 0-1 --to stopped")["backed_up"], 2);
+    assert_eq!(hosts.json("backup --data node2 --group 1 --to one")["group"]["id"], 1);
+
+    let empty_all = || ["node1", "node2"].map(|name| site.empty(name));
+    empty_all();
+    let running = start_all("");
+    hosts.fails("group restore --all --from all", 1, "with a new --cluster-id");
+    drop(running);
+    empty_all();
+    let _running = start_all(" --cluster-id 00000000000000bb");
+    hosts.json("group restore 0-0 --from stopped");
+    assert_eq!(hosts.json("group restore --all --from all"), json!({ "restored": count + 1 }));
+    for id in 1..=count {
+        assert_eq!(block_on(hosts.group(id).query(&())).unwrap() as u64, id);
+    }
+    assert_eq!(hosts.json("group show 0")["voters"], json!([2]));
+    assert_eq!(hosts.json("group show 1")["voters"], json!([1, 2]));
 }
 
 #[test]

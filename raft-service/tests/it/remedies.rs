@@ -132,7 +132,7 @@ impl Site {
         assert_eq!(self.operate(1, "query Total"), 5);
     }
 
-    fn empty(&self, directory: &str) {
+    pub(crate) fn empty(&self, directory: &str) {
         fs::remove_dir_all(self.path(directory)).unwrap();
         fs::create_dir(self.path(directory)).unwrap();
     }

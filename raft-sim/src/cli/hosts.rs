@@ -2,14 +2,17 @@
 
 use std::num::NonZeroUsize;
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
+use raft_rsm::host::GroupId;
 
 use super::arguments::parse_range;
-use super::{VIOLATED, show};
-use crate::hosts::{Setup, run_groups, sweep};
+use super::{USAGE, VIOLATED, html, show};
+use crate::Timeline;
+use crate::hosts::{Counts, Setup, run_groups, shrink, sweep};
 
 /// Simulates hosts with several groups and all faults, while operators create, move and destroy the groups.
 #[derive(Parser)]
@@ -29,24 +32,101 @@ struct Arguments {
     /// Number of threads [default: number of cores]
     #[arg(long, value_name = "N")]
     jobs: Option<NonZeroUsize>,
+
+    /// After a violation, look for a run with fewer faults and groups that fails in the same way
+    #[arg(long)]
+    shrink: bool,
+
+    /// Write the first failing run, or else the first run, as a diagram of one group to this HTML file [default
+    /// after a violation: timeline-SEED.html, in target/ if that exists]
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
+
+    /// The group in the diagram [default: the first one that the violation names, or else 0]
+    #[arg(long, value_name = "ID")]
+    group: Option<u64>,
+
+    /// Only let the faults with these numbers happen, separated by commas; --shrink prints them
+    #[arg(long, value_name = "NUMBERS", value_delimiter = ',', num_args = 0..)]
+    keep: Option<Vec<usize>>,
+
+    /// Number of further groups without commands [default: drawn]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(..=1000))]
+    crowd: Option<u64>,
+}
+
+impl Arguments {
+    fn setup(&self, seed: u64) -> Setup {
+        let mut setup = Setup::draw(seed);
+        setup.traces = false;
+        setup.keep = self.keep.as_ref().map(|keep| keep.iter().copied().collect());
+        setup.crowd = self.crowd.unwrap_or(setup.crowd);
+        setup
+    }
+
+    fn write_timeline(&self, file: &Path, setup: Setup, problem: &str) -> Result<(), String> {
+        let named = problem
+            .split("group ")
+            .skip(1)
+            .find_map(|rest| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok());
+        let group = GroupId(self.group.or(named).unwrap_or(0));
+        let (timeline, command) = (Timeline::default(), replay(&setup));
+        let _ = run(Setup { timeline: Some((group, timeline.clone())), ..setup });
+        html::write(file, &timeline, &format!("{command} --group {group}"))
+    }
+}
+
+fn run(setup: Setup) -> Result<Counts, String> {
+    run_groups(setup, |_| ())
+}
+
+/// Returns the command that repeats a run.
+fn replay(setup: &Setup) -> String {
+    let mut command = format!("raft-sim hosts --seeds {}..{}", setup.seed, setup.seed + 1);
+    if setup.crowd != Setup::draw(setup.seed).crowd {
+        command += &format!(" --crowd {}", setup.crowd);
+    }
+    if let Some(keep) = &setup.keep {
+        let numbers = Vec::from_iter(keep.iter().map(usize::to_string));
+        command += format!(" --keep {}", numbers.join(",")).trim_end();
+    }
+    command
 }
 
 /// Runs the command, whose name is the first argument of the program.
 pub fn run_hosts() -> ExitCode {
-    let Arguments { seeds, trace, jobs } = Arguments::parse_from(std::env::args_os().skip(1));
+    let arguments = Arguments::parse_from(std::env::args_os().skip(1));
+    let Arguments { seeds, trace, jobs, .. } = &arguments;
     // A panic is reported as a violation.
     std::panic::set_hook(Box::new(|_| ()));
     let (began, count) = (Instant::now(), seeds.end - seeds.start);
     let jobs = jobs.or(trace.then_some(NonZeroUsize::MIN));
-    let run = |seed| run_groups(Setup { traces: trace, ..Setup::draw(seed) }, |_| ());
-    let (counts, failed) = sweep(seeds, jobs, &run, &show::line);
+    let run_seed = |seed| run(Setup { traces: *trace, ..arguments.setup(seed) });
+    let (counts, failed) = sweep(seeds.clone(), jobs, &run_seed, &show::line);
     counts.iter().for_each(|(kind, count)| show::line(&format!("{count:>12}  {kind}")));
     show::line(&format!(
         "{count} seeds in {:.1?}, {} with a violation",
         began.elapsed(),
         failed.len()
     ));
-    let Some(seed) = failed.first() else { return ExitCode::SUCCESS };
-    show::line(&format!("replay: raft-sim hosts --seeds {seed}..{} --trace", seed + 1));
+    let Some((seed, problem)) = failed.first_key_value() else {
+        let setup = arguments.setup(seeds.start);
+        let written = arguments.html.as_ref().map(|file| arguments.write_timeline(file, setup, ""));
+        let Some(Err(problem)) = written else { return ExitCode::SUCCESS };
+        show::error(&problem);
+        return ExitCode::from(USAGE);
+    };
+    let mut found = (arguments.setup(*seed), problem.clone());
+    if arguments.shrink {
+        show::note("looking for a smaller run");
+        found = shrink(&found.0, run).unwrap_or(found);
+        show::line(&format!("smallest run: {}", found.1));
+    }
+    let (setup, problem) = found;
+    show::line(&format!("replay: {} --trace", replay(&setup)));
+    let file = arguments.html.clone().unwrap_or_else(|| html::default_file(Path::new(""), *seed));
+    if let Err(problem) = arguments.write_timeline(&file, setup, &problem) {
+        show::error(&problem);
+    }
     ExitCode::from(VIOLATED)
 }

@@ -186,6 +186,11 @@ impl Inode {
     pub(super) fn flip(&mut self, byte: usize, bit: usize) {
         self.bytes[byte] ^= 1 << bit;
     }
+
+    /// Zeroes up to `length` bytes, without a trace among the pending changes.
+    pub(super) fn zero(&mut self, start: usize, length: usize) {
+        self.bytes.iter_mut().skip(start).take(length).for_each(|byte| *byte = 0);
+    }
 }
 
 /// Undoes all `pending` changes and returns them, oldest first.

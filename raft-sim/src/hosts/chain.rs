@@ -18,6 +18,8 @@ pub(super) struct Chain {
     pub(super) padding_bytes: usize,
     pub(super) never_blocks: bool,
     pub(super) checks: Arc<Checks>,
+    /// Tells whether a command must panic.
+    pub(super) trap: Arc<dyn Fn() -> bool + Send + Sync>,
 }
 
 impl StateMachine for Chain {
@@ -47,6 +49,7 @@ impl StateMachine for Chain {
             context.version() >= Chain::since(&command),
             "command {command} comes before its version"
         );
+        assert!(!(self.trap)(), "{}", super::PLANNED_PANIC);
         self.checks.applies(self.group, self.state, context.index, command);
         self.state = (self.state.0 + 1, command);
         self.state

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
 use raft_rsm::NodeId;
 
 use super::{HOST_CLIENT, World, lock};
@@ -15,12 +14,11 @@ use crate::event::{Crash, Site};
 use crate::network::{Conditions, SlowLink};
 
 type Fault = (&'static str, fn(&World, NodeId, &mut Random));
-type Loss = (&'static str, for<'a> fn(&'a World, NodeId, &'a mut Random) -> BoxFuture<'a, ()>);
 
 /// The first faults take one host out, and leave the others connected.
 const OUTAGES: usize = 5;
 
-pub(super) const FAULTS: [Fault; 19] = [
+pub(super) const FAULTS: [Fault; 23] = [
     ("crash", |world, id, random| world.crash(id, any_crash(random))),
     ("shutdown", |world, id, _| world.shut_down(id)),
     ("pause", |world, id, _| _ = world.life(id).map(|it| world.executor.pause(it.process))),
@@ -86,17 +84,28 @@ pub(super) const FAULTS: [Fault; 19] = [
         use Operation::{Create, Read, Remove, Rename, Write};
         world.fail(id, *random.choose(&[Write, Write, Create, Rename, Remove, Read]));
     }),
+    ("hanging machines", |world, id, random| {
+        let until = world.now() + Duration::from_secs(*random.choose(&[1, 2, 6]));
+        world.hang_machines(id, until);
+        let mut stuck_until = lock(&world.stuck_until);
+        *stuck_until = until.max(*stuck_until);
+    }),
+    ("panicking machine", |world, id, _| {
+        lock(&world.watch.panicking).insert(id);
+        lock(&world.restarts).insert(id);
+    }),
+    ("new address", |world, id, random| {
+        world.crash(id, any_crash(random));
+        let address = format!("host{id}:{}", random.within(2..60_000));
+        lock(&world.directory).addresses.insert(id, address);
+        world.start(id);
+    }),
+    ("limit of connections", |world, id, random| {
+        lock(&world.directory).calls_max.insert(id, random.index(4));
+    }),
 ];
 
-/// The faults that destroy data. They hit only [`super::Setup::unreliable`].
-pub(super) const LOSSES: [Loss; 4] = [
-    ("lost disk", |world, id, _| async move { world.wipe(id) }.boxed()),
-    ("deleted or replaced directory", |world, id, random| world.lose_directory(id, random).boxed()),
-    ("bit rot", |world, id, random| world.rot(id, random).boxed()),
-    ("old copy", |world, id, _| async move { world.roll_back(id, true) }.boxed()),
-];
-
-fn any_crash(random: &mut Random) -> Crash {
+pub(super) fn any_crash(random: &mut Random) -> Crash {
     *random.choose(&[Crash::Killed, Crash::PowerLost])
 }
 
@@ -122,16 +131,7 @@ impl World {
 
     /// Lets up to three faults overlap with the consequences of a loss of data, and ends them.
     pub(super) async fn round_of_faults(&self, random: &mut Random) {
-        if let Some(id) = self.setup.unreliable.filter(|it| self.watch.tolerates_loss_of(*it)) {
-            let (kind, lose) = LOSSES[*random.choose(&[0, 1, 2, 2, 2, 3, 3, 3])];
-            if kind != "old copy" || lock(&self.copy).is_some() {
-                self.report(kind, id);
-                lose(self, id, random).await;
-            }
-            if random.chance(0.3) || lock(&self.copy).is_none() {
-                self.copy_disk(id);
-            }
-        }
+        self.lose_data(&mut Random::new(random.next())).await;
         for _ in 0..=random.index(3) {
             self.inject(&FAULTS, random);
             self.pause(random, 800).await;
@@ -146,13 +146,28 @@ impl World {
 
     fn inject(&self, faults: &[Fault], random: &mut Random) -> NodeId {
         let ((kind, begin), id) = (*random.choose(faults), *random.choose(&self.ids));
-        self.report(kind, id);
-        begin(self, id, random);
+        // With a generator of its own, a skipped fault changes no later draw.
+        let random = &mut Random::new(random.next());
+        if self.happens(kind, id) {
+            begin(self, id, random);
+        }
         id
     }
 
-    fn report(&self, kind: &'static str, id: NodeId) {
+    /// Numbers a drawn fault, and reports it unless the setup skips it.
+    pub(super) fn happens(&self, kind: &'static str, id: NodeId) -> bool {
+        let number = self.drawn_faults.fetch_add(1, Ordering::Relaxed);
+        let happens = self.setup.keep.as_ref().is_none_or(|keep| keep.contains(&number));
+        if happens {
+            self.trace(format_args!("fault {number}"));
+            self.report(kind, id);
+        }
+        happens
+    }
+
+    pub(super) fn report(&self, kind: &'static str, id: NodeId) {
         self.trace(format_args!("{kind}: host {id}"));
+        self.watch.fault(kind, id);
         self.count(kind);
         if self
             .host(id)
@@ -168,8 +183,12 @@ impl World {
         self.network.heal();
         self.network.set_conditions(Conditions::reliable());
         self.network.set_slow_link(None);
+        self.watch.healed();
+        lock(&self.directory).calls_max.clear();
+        lock(&self.watch.panicking).clear();
         for (id, disk) in &self.disks {
             disk.heal();
+            disk.set_capacity_bytes(lock(&self.capacities).get(id).copied());
             let restarts = lock(&self.restarts).remove(id);
             lock(&self.watch.failing).remove(id);
             match self.life(*id).filter(|_| !restarts) {
@@ -215,6 +234,11 @@ impl World {
         self.executor.spawn(life.process, "deliver", tell.boxed());
     }
 
+    /// Until the time `until`, the machines of the host complete no command, except those that never block.
+    pub fn hang_machines(&self, id: NodeId, until: Duration) {
+        self.life(id).iter().for_each(|life| *lock(&life.machines_hang_until) = until);
+    }
+
     pub(super) fn shut_down(&self, id: NodeId) {
         if let Some((life, host)) = self.life(id).zip(self.host(id)) {
             self.executor.spawn(
@@ -231,80 +255,5 @@ impl World {
         self.disks[&id].fail_next(operation, 1, ErrorKind::Other);
         lock(&self.watch.failing).insert(id);
         lock(&self.restarts).insert(id);
-    }
-
-    /// Restarts the host with an empty disk.
-    pub fn wipe(&self, id: NodeId) {
-        self.crash(id, Crash::PowerLost);
-        self.disks[&id].wipe();
-        *lock(&self.copy) = None;
-        lock(&self.lost_replicas).insert(id);
-        self.start(id);
-    }
-
-    /// The host must stop by itself. The operator then treats its disk as lost.
-    async fn lose_directory(&self, id: NodeId, random: &mut Random) {
-        self.await_disks().await;
-        if let Some(host) = self.host(id) {
-            lock(&self.watch.failing).insert(id);
-            match random.chance(0.5) {
-                true => self.disks[&id].hide_names(),
-                false => self.disks[&id].replace_files_by_copies(),
-            }
-            let has_stopped = || {
-                host.status()
-                    .failure
-                    .map(drop)
-                    .ok_or(format!("host {id} runs without its directory"))
-            };
-            self.until(Duration::from_millis(1500), has_stopped).await;
-            lock(&self.watch.failing).remove(&id);
-        }
-        self.wipe(id);
-    }
-
-    /// Flips bits, and restarts the host. If it refuses to start, restores them.
-    async fn rot(&self, id: NodeId, random: &mut Random) {
-        let (disk, opens_within) = (&self.disks[&id], Duration::from_millis(20));
-        // A start renews the sync marker. Without the marker, damage to the last record looks like a torn write.
-        self.restart(id, Crash::Killed);
-        self.sleep(opens_within).await;
-        self.crash(id, Crash::Killed);
-        // Most bytes of the log are dead or have a copy, so a single flip seldom needs a repair.
-        let (count, mut flips) = (*random.choose(&[1, 8, 32]), Vec::new());
-        for flip in (0..count).filter_map(|_| disk.flip()) {
-            if count == 1 || ["/shared/log", "/groups"].iter().any(|it| flip.path().starts_with(it))
-            {
-                self.trace(format_args!("flipped {flip}"));
-                flips.push(flip);
-            } else {
-                disk.undo(&flip);
-            }
-        }
-        lock(&self.watch.failing).insert(id);
-        self.start(id);
-        self.sleep(opens_within).await;
-        lock(&self.watch.failing).remove(&id);
-        if self.life(id).is_some_and(|life| lock(&life.ports.inbox).is_none()) {
-            self.count("starts refused after bit rot");
-            self.crash(id, Crash::Killed);
-            flips.iter().rev().for_each(|flip| disk.undo(flip));
-            self.start(id);
-        }
-    }
-
-    pub fn copy_disk(&self, id: NodeId) {
-        *lock(&self.copy) = Some(self.disks[&id].copy());
-    }
-
-    /// Restarts the host on the result of [`World::copy_disk`]. If `verifies` is set, it has the option
-    /// `verify_start` from now on, which makes an old copy safe under any other fault.
-    pub fn roll_back(&self, id: NodeId, verifies: bool) {
-        self.crash(id, Crash::Killed);
-        self.disks[&id].restore(lock(&self.copy).take().unwrap());
-        self.watch.rolled_back(id);
-        lock(&self.lost_replicas).insert(id);
-        lock(&self.verifying).extend(verifies.then_some(id));
-        self.start(id);
     }
 }

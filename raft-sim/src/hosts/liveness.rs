@@ -15,7 +15,7 @@ const SETTLES_WITHIN: Duration = Duration::from_secs(25);
 impl World {
     /// Waits until `check` passes. Panics with its error after the time `within`.
     pub async fn until(&self, within: Duration, check: impl Fn() -> Result<(), String>) {
-        let ends_at = self.now() + within;
+        let ends_at = self.now() + within + self.time_for_turns();
         while let Err(problem) = check() {
             assert!(self.now() < ends_at, "{problem}");
             self.sleep(Duration::from_millis(100)).await;
@@ -25,16 +25,52 @@ impl World {
     /// Waits until each group has a leader, has caught up and sleeps, without the hosts in `down`.
     pub async fn settle(&self, groups: &[GroupId], down: &[NodeId]) {
         let within = if down.is_empty() { SETTLES_WITHIN } else { Duration::from_secs(10) };
-        let ends_at = self.now() + within;
+        let ends_at = self.now() + within + self.time_for_turns();
         for id in groups {
             let explain = |problem| format!("group {id} {problem}{}", self.describe(*id));
             while let Err(problem) = self.is_settled(*id, down) {
                 assert!(self.now() < ends_at, "{}", explain(problem));
                 // The stop of a replica can outlast the fault.
                 self.restart_stopped_restores();
+                if self.now() + within / 2 > ends_at {
+                    self.end_needless_verification(*id);
+                }
                 self.sleep(Duration::from_millis(100)).await;
             }
         }
+    }
+
+    /// Returns how long a group may wait behind the crowd, if only a few replicas of a host may work at a time.
+    fn time_for_turns(&self) -> Duration {
+        Duration::from_secs(self.setup.crowd / (2 * self.setup.turns_max as u64))
+    }
+
+    /// Judges like `/readyz` of one host.
+    pub fn readiness(&self, id: NodeId) -> Result<(), String> {
+        let status = self.host(id).ok_or(format!("host {id} does not run"))?.status();
+        let led: usize = status.leaders.values().sum();
+        let no_leader = (led * 2 < status.replicas).then(|| "leaders".to_owned());
+        let reason = status.failure.or(status.waits_for).or(no_leader);
+        reason.map_or(Ok(()), |reason| Err(format!("host {id} waits for {reason}")))
+    }
+
+    /// Judges like `hosts --check`, apart from its warning about small disks.
+    pub fn check(&self) -> Result<(), String> {
+        let mut statuses = Vec::new();
+        for id in &self.ids {
+            self.readiness(*id)?;
+            statuses.extend(self.host(*id).map(|host| host.status()));
+        }
+        for status in &statuses {
+            let voters: usize = statuses.iter().filter_map(|it| it.voters.get(&status.id)).sum();
+            let is_well = status.problems + status.warnings == 0
+                && status.without_contact.is_empty()
+                && voters <= status.replicas;
+            if !is_well {
+                return Err(format!("host {} needs attention: {status:?}", status.id));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the status of the leader with the latest term.
@@ -67,7 +103,7 @@ impl World {
                 // An interrupted move can leave a learner whose replica is deleted.
                 None if !leader.configuration.is_voter(host)
                     || lock(&self.lost_replicas).contains(&host)
-                    || self.watch.missing_founders(id).contains(&host) =>
+                    || (!self.setup.heals && self.watch.missing_founders(id).contains(&host)) =>
                 {
                     all_run = false
                 }
@@ -142,6 +178,9 @@ impl World {
                 );
                 text += &format!(", lost {lost:?}, {incarnation:?}, {configuration:?}");
             }
+        }
+        for error in self.ids.iter().filter_map(|host| self.readiness(*host).err()) {
+            text += &format!("\n  {error}");
         }
         text
     }

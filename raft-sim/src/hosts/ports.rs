@@ -1,21 +1,35 @@
-//! The transport of a host. It shows the packets of each group to the checkers.
+//! The transport and the connector of a host. They show the packets of each group to the checkers, and add the
+//! addresses and the limits of connections, which the simulated network lacks.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use raft_rsm::host::GroupId;
 use raft_rsm::raft_core::Member;
-use raft_rsm::transport::{BindError, Connector, Inbox, Packet, Service};
-use raft_rsm::{ClusterId, Identity, Ports, Transport};
+use raft_rsm::transport::{BindError, CallError, Connector, Inbox, Packet, Service};
+use raft_rsm::{ClusterId, Identity, NodeId, Ports, Transport};
 
 use super::lock;
 use super::watch::Watch;
+
+/// The present state of the ports of all hosts.
+#[derive(Default)]
+pub(super) struct Directory {
+    pub(super) addresses: BTreeMap<NodeId, String>,
+    /// The most calls that each of these hosts takes at a time.
+    pub(super) calls_max: BTreeMap<NodeId, usize>,
+    calls: BTreeMap<NodeId, usize>,
+}
 
 #[derive(Clone)]
 pub(super) struct HostPorts {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) connector: Arc<dyn Connector>,
     pub(super) watch: Arc<Watch>,
+    pub(super) directory: Arc<Mutex<Directory>>,
     /// Set when the host begins to listen.
     pub(super) inbox: Arc<Mutex<Option<Weak<dyn Inbox>>>>,
 }
@@ -35,7 +49,8 @@ impl Ports for HostPorts {
 impl Transport for HostPorts {
     fn start(&self, inbox: Arc<dyn Inbox>, service: Arc<dyn Service>) {
         *lock(&self.inbox) = Some(Arc::downgrade(&inbox));
-        self.transport.start(inbox, service);
+        let watched = WatchedInbox { inbox, watch: Arc::clone(&self.watch) };
+        self.transport.start(Arc::new(watched), service);
     }
 
     fn set_peers(&self, peers: &[Member]) {
@@ -53,7 +68,111 @@ impl Transport for HostPorts {
         }
     }
 
+    /// A real transport learns the address when the peer connects.
+    fn address_of(&self, peer: NodeId) -> Option<String> {
+        lock(&self.directory).addresses.get(&peer).cloned()
+    }
+
     async fn shutdown(&self) {
         self.transport.shutdown().await;
+    }
+}
+
+struct WatchedInbox {
+    inbox: Arc<dyn Inbox>,
+    watch: Arc<Watch>,
+}
+
+impl Inbox for WatchedInbox {
+    fn deliver(&self, packet: Packet) {
+        self.inbox.deliver(packet);
+    }
+
+    fn deliver_in_group(&self, group: GroupId, packet: Packet) {
+        self.watch.delivered(group, &packet);
+        self.inbox.deliver_in_group(group, packet);
+    }
+
+    fn is_host(&self) -> bool {
+        self.inbox.is_host()
+    }
+
+    fn disconnected(&self, peer: NodeId) {
+        self.inbox.disconnected(peer);
+    }
+}
+
+/// Reaches a host only at its present address, and only within its limit of calls.
+pub(super) struct Dialer {
+    connector: Arc<dyn Connector>,
+    directory: Arc<Mutex<Directory>>,
+    /// The addresses at the start of the calling host. `None` for a client, which always has the present ones.
+    listed: Option<BTreeMap<NodeId, String>>,
+    learned: Mutex<Vec<(NodeId, String)>>,
+}
+
+impl Dialer {
+    pub(super) fn new(
+        connector: Arc<dyn Connector>,
+        directory: &Arc<Mutex<Directory>>,
+        listed: Option<BTreeMap<NodeId, String>>,
+    ) -> Arc<Dialer> {
+        let directory = Arc::clone(directory);
+        Arc::new(Dialer { connector, directory, listed, learned: Mutex::default() })
+    }
+
+    fn begin(&self, to: NodeId) -> Result<Call<'_>, &'static str> {
+        let Directory { addresses, calls_max, calls } = &mut *lock(&self.directory);
+        let present = addresses.get(&to);
+        let is_learned = lock(&self.learned).iter().any(|it| it.0 == to && Some(&it.1) == present);
+        if !is_learned && self.listed.as_ref().is_some_and(|listed| listed.get(&to) != present) {
+            return Err("no process listens at its address");
+        }
+        let count = calls.entry(to).or_default();
+        if calls_max.get(&to).is_some_and(|max| *count >= *max) {
+            return Err("it is busy: it has reached its limit of connections");
+        }
+        *count += 1;
+        Ok(Call { directory: &self.directory, to })
+    }
+}
+
+/// Counts a call against the limit of its host.
+struct Call<'d> {
+    directory: &'d Mutex<Directory>,
+    to: NodeId,
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        *lock(self.directory).calls.entry(self.to).or_default() -= 1;
+    }
+}
+
+#[async_trait]
+impl Connector for Dialer {
+    async fn call(
+        &self,
+        to: NodeId,
+        request: Bytes,
+        deadline: Duration,
+    ) -> Result<Bytes, CallError> {
+        let _call = self
+            .begin(to)
+            .map_err(|reason| CallError::NotSent { to, reason: reason.to_owned() })?;
+        self.connector.call(to, request, deadline).await
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        self.connector.nodes()
+    }
+
+    fn wants_to_learn(&self) -> bool {
+        false
+    }
+
+    fn learn(&self, nodes: &[(NodeId, String)]) {
+        *lock(&self.learned) = nodes.to_vec();
+        self.connector.learn(nodes);
     }
 }

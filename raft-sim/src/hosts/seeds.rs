@@ -1,6 +1,6 @@
 //! Draws the settings of a run, and runs ranges of seeds.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::Mutex;
@@ -8,10 +8,12 @@ use std::thread;
 use std::time::Duration;
 
 use raft_rsm::NodeId;
+use raft_rsm::host::GroupId;
 
-use super::faults::{FAULTS, LOSSES};
+use super::faults::FAULTS;
+use super::losses::LOSSES;
 use super::{Counts, lock};
-use crate::Random;
+use crate::{Random, Timeline};
 
 /// The seeds of a test. They must draw each kind of fault.
 const SEEDS: u64 = 40;
@@ -22,7 +24,7 @@ const SEEDS: u64 = 40;
 pub struct Setup {
     pub seed: u64,
     pub hosts: u64,
-    /// The only host that may lose data. If there is one, each of its groups needs three voters.
+    /// The first host that may lose data. If there is one, each of its groups needs three voters.
     pub unreliable: Option<NodeId>,
     /// Whether hosts may start with version 1 of their machines.
     pub upgrades: bool,
@@ -34,7 +36,15 @@ pub struct Setup {
     pub batch_delay_max: Duration,
     /// How long the clients and the operators work.
     pub busy_for: Duration,
+    /// The number of further groups, which get no commands.
+    pub crowd: u64,
+    /// Whether the hosts heal themselves. Otherwise they stand for an earlier release.
+    pub heals: bool,
+    /// If set, only the faults with these numbers happen.
+    pub keep: Option<BTreeSet<usize>>,
     pub traces: bool,
+    /// Records the events of one group.
+    pub timeline: Option<(GroupId, Timeline)>,
 }
 
 impl Setup {
@@ -51,6 +61,10 @@ impl Setup {
             turns_max: 256,
             batch_delay_max: Duration::from_millis(2),
             busy_for: Duration::ZERO,
+            crowd: 0,
+            heals: true,
+            keep: None,
+            timeline: None,
             traces: std::env::var_os("HOST_TRACE").is_some(),
         }
     }
@@ -68,23 +82,28 @@ impl Setup {
             batch_delay_max: Duration::from_millis(*random.choose(&[2, 2, 2, 20, 150])),
             tail_bytes_max: *random.choose(&[300, 2000, 1 << 29, 1 << 29]),
             turns_max: *random.choose(&[1, 2, 256, 256]),
+            crowd: match random.index(200) {
+                0 => 200,
+                1..20 => 12,
+                _ => 0,
+            },
             ..Setup::plain(hosts)
         }
     }
 }
 
 /// Runs the seeds on `jobs` threads, or on all cores. Passes each violation to `report` at once. Returns
-/// the counts of the other runs, and the failed seeds.
+/// the counts of the other runs, and the violation of each failed seed.
 pub(crate) fn sweep(
     seeds: Range<u64>,
     jobs: Option<NonZeroUsize>,
     run: &(dyn Fn(u64) -> Result<Counts, String> + Sync),
     report: &(dyn Fn(&str) + Sync),
-) -> (Counts, BTreeSet<u64>) {
+) -> (Counts, BTreeMap<u64, String>) {
     let jobs = jobs.or(thread::available_parallelism().ok()).map_or(1, usize::from);
     let threads = seeds.clone().take(jobs);
     let (seeds, counts, failed) =
-        (Mutex::new(seeds), Mutex::new(Counts::new()), Mutex::new(BTreeSet::new()));
+        (Mutex::new(seeds), Mutex::new(Counts::new()), Mutex::new(BTreeMap::new()));
     let work = || {
         for seed in std::iter::from_fn(|| lock(&seeds).next()) {
             match run(seed) {
@@ -93,7 +112,7 @@ pub(crate) fn sweep(
                     .for_each(|(kind, n)| *lock(&counts).entry(kind).or_default() += n),
                 Err(problem) => {
                     report(&format!("seed {seed}: {problem}"));
-                    lock(&failed).insert(seed);
+                    lock(&failed).insert(seed, problem);
                 }
             }
         }
@@ -110,7 +129,7 @@ pub fn run_seeds(work: &[&'static str], run: impl Fn(u64) -> Result<Counts, Stri
     });
     let (counts, failed) = sweep(seeds.clone(), None, &run, &|line| println!("{line}"));
     println!("{counts:?}");
-    assert!(failed.is_empty(), "these seeds have failed: {failed:?}");
+    assert!(failed.is_empty(), "these seeds have failed: {:?}", failed.keys());
     let faults = FAULTS.iter().map(|it| it.0).chain(LOSSES.iter().map(|it| it.0));
     for kind in faults.chain(work.iter().copied()).filter(|_| seeds.end - seeds.start >= SEEDS) {
         assert!(counts.contains_key(kind), "no run had: {kind}");

@@ -1,16 +1,22 @@
 //! The run of one seed. First clients and operators work under faults. Then faults hit the sleeping groups.
+//! At last an operator follows one procedure of the manual.
 
 mod departure;
+mod operations;
+mod space;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use futures::future::{join_all, join4};
+use futures::StreamExt;
+use futures::future::{join, join_all, join5};
 use raft_rsm::host::{GroupError, GroupId, HostClient, HostOptions};
 use raft_rsm::{Consistency, NodeId};
 
+use super::ballast::Ballast;
 use super::chain::{Chain, Checks};
-use super::{Counts, Setup, World, lock};
+use super::{Counts, Setup, World};
 use crate::Random;
 use crate::observed::{Features, Folder, ObservedMachine};
 
@@ -19,6 +25,12 @@ type Machine = ObservedMachine<Chain>;
 const GROUPS: [GroupId; 4] = [GroupId(0), GroupId(1), GroupId(2), GroupId(u64::MAX - 1)];
 const DESTROYED: GroupId = GROUPS[1];
 const RESTORED: GroupId = GroupId(3);
+
+/// The groups of [`Setup::crowd`] have ids from here on.
+const FIRST_OF_CROWD: u64 = 1000;
+
+/// A host has deleted a replica that it does not need within this time.
+const DELETES_WITHIN: Duration = Duration::from_secs(25);
 
 /// Runs the story of a seed. A test of the checkers can `plant` an error before it begins.
 pub fn run_groups(setup: Setup, plant: fn(&World)) -> Result<Counts, String> {
@@ -40,7 +52,8 @@ fn add_machine(
     checks: Arc<Checks>,
 ) -> HostOptions {
     let (probe, random) = (world.probe(host), world.random("machines"));
-    options.machine(move |group| {
+    options.machine(|_| Ballast::default()).machine(move |group| {
+        let trap = probe.trap();
         let (mut random, checks) = (random.fork(&group.to_string()), Arc::clone(&checks));
         let (padding_bytes, never_blocks) = (*random.choose(&[0, 0, 1500]), random.chance(0.5));
         let new = move || Chain {
@@ -49,6 +62,7 @@ fn add_machine(
             padding_bytes,
             never_blocks,
             checks: Arc::clone(&checks),
+            trap: Arc::clone(&trap),
         };
         let machine = Machine::new(Arc::new(Mutex::new(new())), probe.observer(group));
         match random.chance(0.3) {
@@ -75,7 +89,9 @@ impl Story<'_> {
         let random = &mut world.random("the end");
         let users = join_all((0..4).map(|number| self.use_groups(number)));
         let operators = join_all((4..random.within(5..8)).map(|number| self.operate(number)));
-        let (.., is_restored) = join4(users, operators, world.faults(), self.restore()).await;
+        let others = join(self.subscribe(), self.gather_crowd());
+        let (.., is_restored) =
+            join5(users, operators, others, world.faults(), self.restore()).await;
 
         let is_kept = |id: &GroupId| *id != DESTROYED && (*id != RESTORED || is_restored);
         let (groups, destroyed): (Vec<_>, Vec<_>) =
@@ -85,6 +101,7 @@ impl Story<'_> {
             assert_eq!(self.create(client, id).await, Err(GroupError::Destroyed(id)));
             world.assert_only_on(id, &[]);
         }
+        self.create_ballast(client, &self.crowd()).await.into_iter().for_each(Result::unwrap);
         // This completes an interrupted creation. It sends no request to a replica.
         for id in groups.iter().filter(|id| **id != RESTORED) {
             self.create(client, *id).await.unwrap();
@@ -102,7 +119,54 @@ impl Story<'_> {
             world.await_no_packets(&groups).await;
             world.count("runs that end without any packet of a group");
         }
+        world.settle(&self.crowd(), &[]).await;
         self.departure(&groups).await;
+        world.heal();
+        self.procedure(&groups).await;
+    }
+
+    fn crowd(&self) -> Vec<GroupId> {
+        (FIRST_OF_CROWD..).take(self.world.setup.crowd.try_into().unwrap()).map(GroupId).collect()
+    }
+
+    /// The faults can interrupt these creations too.
+    async fn gather_crowd(&self) {
+        self.create_ballast(&self.world.client(11), &self.crowd()).await;
+    }
+
+    /// Creates groups with three voters.
+    async fn create_ballast(
+        &self,
+        client: &HostClient,
+        groups: &[GroupId],
+    ) -> Vec<Result<(), GroupError>> {
+        let create = |id: GroupId| async move {
+            let mut hosts = self.world.ids.clone();
+            self.world.random(&format!("hosts of {id}")).shuffle(&mut hosts);
+            client.create::<Ballast>(id, &hosts[..3]).await
+        };
+        join_all(groups.iter().copied().map(create)).await
+    }
+
+    /// Follows the state of one group after the other. The updates of a subscription never go back.
+    async fn subscribe(&self) {
+        let Story { world, checks, .. } = self;
+        let (hosts, mut random) = (world.client(9), world.random("subscriber"));
+        while world.is_busy() {
+            world.pause(&mut random, 500).await;
+            let id = *random.choose(&GROUPS);
+            let mut least = checks.acknowledged(id);
+            let mut updates = hosts.group::<Machine>(id).subscribe(&());
+            let follow = async {
+                while let Some(update) = updates.next().await {
+                    let Ok(update) = update else { continue };
+                    checks.read(id, least, update.answer);
+                    least = update.answer.0;
+                    world.count("updates of subscriptions");
+                }
+            };
+            world.briefly(follow).await;
+        }
     }
 
     /// Takes one or two hosts out. The groups that keep a majority must recover without them.
@@ -134,10 +198,10 @@ impl Story<'_> {
             let hosts = self.hosts_of(id, "last");
             let placed = self.client.place(id, &hosts).await;
             placed.unwrap_or_else(|error| panic!("{hosts:?}: {error}{}", world.describe(id)));
-            world.assert_only_on(id, &hosts);
+            // A host may have begun to bring back a replica that the move has just removed.
+            world.until(DELETES_WITHIN, || world.is_only_on(id, &hosts)).await;
         };
         join_all(groups.iter().copied().map(place)).await;
-        lock(&world.lost_replicas).clear();
         world.settle(groups, &[]).await;
     }
 
@@ -225,7 +289,7 @@ impl Story<'_> {
                     "place" => Some(client.place(id, &hosts).await),
                     "drain"
                         if world.setup.unreliable.is_some()
-                            && hosts[0] == self.restoring_host() =>
+                            && hosts[0] == world.reliable_host() =>
                     {
                         Some(client.drain(&hosts[1..2]).await)
                     }
@@ -254,8 +318,9 @@ impl Story<'_> {
         let client = world.client(10);
         for attempt in (0_u32..).take_while(|_| world.is_busy()) {
             world.pause(&mut random, 4000).await;
+            // The restored group has only one voter, so it must stay away from the hosts that lose data.
             let (id, from, to) =
-                (*random.choose(&GROUPS), *random.choose(&world.ids), self.restoring_host());
+                (*random.choose(&GROUPS), *random.choose(&world.ids), world.reliable_host());
             let (path, starts) =
                 (PathBuf::from(format!("/{attempt}")), world.watch.totals(id).starts);
             let Some(source) = world.watch.statuses(id).remove(&from) else { continue };
@@ -283,11 +348,6 @@ impl Story<'_> {
             return is_restored;
         }
         false
-    }
-
-    /// The restored group has only one voter, so it must stay away from the host that loses data.
-    fn restoring_host(&self) -> NodeId {
-        NodeId(if self.world.setup.unreliable == Some(NodeId(2)) { 3 } else { 2 })
     }
 
     async fn create(&self, client: &HostClient, id: GroupId) -> Result<(), GroupError> {

@@ -11,7 +11,8 @@ use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::transport::Packet;
 use raft_rsm::{Incarnation, NodeId, Status, StopReason, Storage};
 
-use super::{BEATS, Counts, lock};
+use super::{BEATS, Counts, Setup, lock};
+use crate::Timeline;
 use crate::checkers::{
     Checker, Durability, ElectionSafety, LeaderAppendOnly, LeaderCompleteness, LogMatching, View,
 };
@@ -21,6 +22,7 @@ use crate::event::{Crash, Digest, Event, Listener, ParcelId};
 use crate::executor::Executor;
 use crate::network::describe;
 use crate::observed::{DATABASE_FAILED, ObservedStorage, Observer};
+use crate::recorder::Violation;
 
 type ReadStatus = Box<dyn Fn(&mut dyn FnMut(&Status)) + Send + Sync>;
 type Filter = Box<dyn FnMut(GroupId, &mut Packet) -> bool + Send>;
@@ -28,6 +30,11 @@ type Filter = Box<dyn FnMut(GroupId, &mut Packet) -> bool + Send>;
 pub(super) struct Watch {
     executor: Executor,
     traces: bool,
+    timeline: Option<(GroupId, Timeline)>,
+    /// The packets of the timeline's group that have not arrived.
+    in_flight: Mutex<Vec<(ParcelId, Arc<Packet>)>>,
+    /// The hosts on which the next command panics.
+    pub(super) panicking: Mutex<BTreeSet<NodeId>>,
     groups: Mutex<BTreeMap<GroupId, Group>>,
     /// The hosts whose disks may return errors until their next start.
     pub(super) failing: Mutex<BTreeSet<NodeId>>,
@@ -73,23 +80,72 @@ impl Default for Group {
 }
 
 impl Group {
-    /// Returns the hosts of the voters that an interrupted creation has not started, if the group has
-    /// changed its hosts since. Only a further move replaces them.
+    /// Returns the hosts of the voters that an interrupted creation has not started, and can no longer start:
+    /// the group has changed its hosts since, or the host has another replica. Only a leader replaces them.
     fn missing_founders(&self) -> Vec<NodeId> {
-        let latest =
-            self.configurations.iter().filter(|(first, latest)| first.voters() != latest.voters());
-        let voters = latest.flat_map(|(_, it)| it.voters().iter().chain(it.outgoing()));
-        voters
+        let Some((first, latest)) = &self.configurations else { return Vec::new() };
+        let has_moved = first.voters() != latest.voters();
+        (latest.voters().iter().chain(latest.outgoing()))
             .filter(|it| it.incarnation.is_some_and(|it| !self.started.contains(&it)))
+            .filter(|it| has_moved || self.incarnations.contains_key(&it.id))
             .map(|it| it.id)
             .collect()
     }
 }
 
 impl Watch {
-    pub(super) fn new(executor: Executor, traces: bool) -> Watch {
-        let (groups, failing, stopped_restores, filter, counts, violation) = Default::default();
-        Watch { executor, traces, groups, failing, stopped_restores, filter, counts, violation }
+    pub(super) fn new(executor: Executor, setup: &Setup) -> Watch {
+        Watch {
+            executor,
+            traces: setup.traces,
+            timeline: setup.timeline.clone(),
+            in_flight: Mutex::default(),
+            panicking: Mutex::default(),
+            groups: Mutex::default(),
+            failing: Mutex::default(),
+            stopped_restores: Mutex::default(),
+            filter: Mutex::default(),
+            counts: Mutex::default(),
+            violation: Mutex::default(),
+        }
+    }
+
+    fn timeline_of(&self, id: GroupId) -> Option<&Timeline> {
+        self.timeline.as_ref().filter(|(group, _)| *group == id).map(|(_, timeline)| timeline)
+    }
+
+    /// Adds an event to the timeline that no checker needs.
+    fn draw(&self, event: impl FnOnce() -> Event) {
+        if let Some((id, timeline)) = &self.timeline {
+            self.with(*id, |group| timeline.record(self.executor.now(), &group.view, &event()));
+        }
+    }
+
+    pub(super) fn fault(&self, kind: &'static str, host: NodeId) {
+        self.draw(|| Event::Fault { kind, what: format!("host {host}") });
+    }
+
+    pub(super) fn healed(&self) {
+        self.draw(|| Event::Healed);
+    }
+
+    pub(super) fn delivered(&self, id: GroupId, packet: &Packet) {
+        if self.timeline_of(id).is_none() {
+            return;
+        }
+        let mut in_flight = lock(&self.in_flight);
+        if let Some(at) = in_flight.iter().rposition(|(_, sent)| **sent == *packet) {
+            let (parcel, _) = in_flight.remove(at);
+            drop(in_flight);
+            self.draw(|| Event::Delivered { parcel, to: packet.to() });
+        }
+    }
+
+    pub(super) fn end_timeline(&self, problem: &str) {
+        if let Some((_, timeline)) = &self.timeline {
+            let (checker, problem) = ("hosts".to_owned(), problem.to_owned());
+            timeline.violate(&Violation { checker, problem, at: self.executor.now() }, false);
+        }
     }
 
     pub(super) fn violate(&self, problem: String) {
@@ -124,8 +180,15 @@ impl Watch {
             self.trace(format_args!("group {id}: {event:?}"));
         }
         let now = self.executor.now();
+        let timeline = self.timeline_of(id);
+        timeline.iter().for_each(|timeline| timeline.record(now, &group.view, event));
         for checker in &mut group.checkers {
             if let Err(problem) = checker.observe(now, &group.view, event) {
+                if let Some(timeline) = timeline {
+                    let checker = checker.name().to_owned();
+                    timeline
+                        .violate(&Violation { checker, problem: problem.clone(), at: now }, true);
+                }
                 self.violate(format!("group {id}: {}: {problem}", checker.name()));
             }
         }
@@ -138,6 +201,9 @@ impl Watch {
                 group.totals.packets += 1;
                 group.totals.messages += u64::from(matches!(packet, Packet::Raft(_)));
                 let (parcel, packet) = (ParcelId(group.totals.packets), Arc::new(packet.clone()));
+                if self.timeline_of(id).is_some() {
+                    lock(&self.in_flight).push((parcel, Arc::clone(&packet)));
+                }
                 self.check(id, group, &Event::Sent { parcel, packet, bytes: 0, digest: Digest(0) });
             });
         }
@@ -215,6 +281,12 @@ pub(super) struct HostProbe {
 }
 
 impl HostProbe {
+    /// Returns a function that tells whether the next command on this host must panic.
+    pub(super) fn trap(&self) -> Arc<dyn Fn() -> bool + Send + Sync> {
+        let (watch, host) = (Arc::clone(&self.watch), self.host);
+        Arc::new(move || lock(&watch.panicking).remove(&host))
+    }
+
     pub(super) fn observer(&self, id: GroupId) -> Observer {
         let (watch, host) = (Arc::clone(&self.watch), self.host);
         let look = Arc::new(move || watch.with(id, |group| watch.look_at(id, group, host)));

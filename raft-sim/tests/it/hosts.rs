@@ -1,7 +1,9 @@
 //! Runs hosts with faults, while operators create, move and destroy their groups.
 
+mod healing;
 mod moves;
 mod planted;
+mod space;
 mod traps;
 mod turns;
 
@@ -37,6 +39,13 @@ fn groups_survive_faults_and_overlapping_operators() {
         "logs with freed segments",
         "faults at sleeping leaders",
         "groups that recover during an outage",
+        "updates of subscriptions",
+        "losses on a second host",
+        "drained hosts that are lost",
+        "restart after a check",
+        "replacement after a probe",
+        "loss of a majority",
+        "full hosts that get room again",
     ];
     run_seeds(&work, |seed| run_groups(Setup::draw(seed), |_| ()));
 }
@@ -54,4 +63,20 @@ fn command_prints_the_same_trace_for_the_same_seed() {
     assert!(trace.contains("the faults end") && second.starts_with(trace));
     assert!(summary.contains(" 0 with a violation"), "{summary}");
     assert_eq!(run("4..3").status.code(), Some(2));
+}
+
+#[test]
+fn command_draws_the_timeline_of_a_group() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("run.html");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_raft-sim"));
+    command.args(["hosts", "--seeds", "3..4", "--trace", "--group", "2", "--keep", "0", "--html"]);
+    let trace = String::from_utf8(command.arg(&file).output().unwrap().stdout).unwrap();
+    assert!(trace.contains(" fault 0\n") && !trace.contains(" fault 1\n"));
+    let page = std::fs::read_to_string(file).unwrap();
+    for part in
+        ["--keep 0 --group 2", r#""fault","#, r#""role","#, r#""message","#, r#""arrival","#]
+    {
+        assert!(page.contains(part), "{part}");
+    }
 }

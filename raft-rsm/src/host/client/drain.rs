@@ -1,8 +1,12 @@
 //! Moves all groups away from some hosts.
+//!
+//! After a successful drain, the operator empties the host. So a drain must not take a failed link for a host
+//! that is down: only that host may know a group of which it has the only replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use raft_core::NodeId;
@@ -18,25 +22,47 @@ const MOVING_MAX: usize = 128;
 /// After this many errors, a call begins with no further group, because they probably share a cause.
 const ERRORS_MAX: usize = 1000;
 
+/// A drained host counts as down if it has been silent for this time, or for the deadline if that is shorter.
+const DOWN_AFTER: Duration = Duration::from_secs(10);
+
+/// The pause before a silent host is asked again.
+const ASK_AGAIN: Duration = Duration::from_millis(200);
+
+/// The most searches that may find further groups. Beyond it, some program keeps adding groups to the hosts.
+const SEARCHES_MAX: usize = 8;
+
 /// The hosts that are not drained. Their numbers of replicas include the planned moves.
 type Targets = BTreeMap<NodeId, HostStatus>;
 
+/// The result of asking all hosts.
+#[derive(Default)]
+struct Search {
+    /// The groups with a member or a replica on a drained host.
+    affected: BTreeSet<GroupId>,
+    targets: Targets,
+    /// The drained hosts that have not listed their replicas, each with the reason.
+    silent: BTreeMap<NodeId, GroupError>,
+    /// The first error of another host.
+    error: Option<GroupError>,
+}
+
 impl HostClient {
-    /// Moves all groups away from these hosts, which need not run. Each replica goes to the other host with
-    /// the fewest replicas, among those that have its machine and are below their limit. So name all hosts that
+    /// Moves all groups away from these hosts, which need not run. Each replica goes to the other host with the
+    /// fewest replicas, among those that work, have its machine, and have room for it. So name all hosts that
     /// must stay empty. Up to 128 groups move at the same time, and the deadline applies to each group.
     ///
-    /// The call cannot find a group whose hosts are all down.
+    /// A silent host counts as down if it stays silent for 10 seconds, or until a shorter deadline, and no other
+    /// host is in contact with it. The call cannot find a group whose hosts are all down.
     ///
     /// # Errors
-    /// The first error, after all groups were tried or 1,000 have failed: one of the other hosts does not
-    /// answer, a group has no leader, or too few hosts remain for its voters.
+    /// The first error, after all groups were tried or 1,000 have failed: a host does not answer and is not a
+    /// drained one that is down, a group has no leader, or too few hosts remain for its voters.
     pub async fn drain(&self, hosts: &[NodeId]) -> Result<(), GroupError> {
         self.drain_with(hosts, |_, _| ()).await
     }
 
     /// Like [`HostClient::drain`]. After each group, `progress` gets the result for this group, and the
-    /// number of all groups that the call tries to move.
+    /// number of all groups that the call has found so far.
     ///
     /// # Errors
     /// Those of [`HostClient::drain`].
@@ -45,40 +71,113 @@ impl HostClient {
         hosts: &[NodeId],
         mut progress: impl FnMut(&Result<(), GroupError>, usize),
     ) -> Result<(), GroupError> {
-        let (mut targets, mut affected, mut result) = (Targets::new(), BTreeSet::new(), Ok(()));
-        for host in self.sorted(&self.hosts.listed)? {
-            let (is_drained, mut count) = (hosts.contains(&host), 0);
-            let visit = |it: GroupStatus| {
-                count += 1;
-                if is_drained || hosts.iter().any(|host| it.configuration.contains(*host)) {
-                    affected.insert(it.id);
-                }
-            };
-            match self.visit_groups(host, !is_drained, visit).await {
-                Ok(()) if is_drained => {}
-                Err(_) if is_drained && count == 0 => {}
-                Ok(()) => match self.repeat(|| self.status(host)).await {
-                    Ok(status) => {
-                        _ = targets.insert(host, HostStatus { replicas: count, ..status })
-                    }
-                    Err(error) => result = result.and(Err(error)),
-                },
-                Err(error) => result = result.and(Err(error)),
+        let patience = DOWN_AFTER.min(self.options.deadline);
+        let mut silent_since = BTreeMap::new();
+        let mut tried = BTreeSet::new();
+        for _ in 0..SEARCHES_MAX {
+            let Search { affected, targets, silent, error } = self.search(hosts).await?;
+            let now = self.runtime.now();
+            silent_since.retain(|host, _| silent.contains_key(host));
+            silent.keys().for_each(|host| _ = silent_since.entry(*host).or_insert(now));
+            let new = Vec::from_iter(affected.into_iter().filter(|id| tried.insert(*id)));
+            if !new.is_empty() {
+                let report = |moved: &_| progress(moved, tried.len());
+                let moved = self.move_all(new, hosts, targets, report).await;
+                error.map_or(moved, Err)?;
+                continue;
+            }
+            error.map_or(Ok(()), Err)?;
+            let Some(since) = silent_since.values().max() else { return Ok(()) };
+            let down_at = since.saturating_add(patience);
+            if !self.any_returns(&silent, down_at).await {
+                return self.refuse_running(silent, targets.into_keys()).await;
             }
         }
-        let (targets, all) = (Mutex::new(targets), affected.len());
+        Err(GroupError::Unavailable(
+            "the drained hosts keep getting groups, or keep failing".to_owned(),
+        ))
+    }
+
+    async fn search(&self, drained: &[NodeId]) -> Result<Search, GroupError> {
+        let mut search = Search::default();
+        for host in self.sorted(&self.hosts.listed)? {
+            let is_drained = drained.contains(&host);
+            let mut count = 0;
+            let visit = |it: GroupStatus| {
+                count += 1;
+                if is_drained || drained.iter().any(|host| it.configuration.contains(*host)) {
+                    search.affected.insert(it.id);
+                }
+            };
+            let listed = self.visit_groups(host, !is_drained, visit).await;
+            if is_drained {
+                search.silent.extend(listed.err().map(|error| (host, error)));
+                continue;
+            }
+            let status = match listed {
+                Ok(()) => self.repeat(|| self.status(host)).await,
+                Err(error) => Err(error),
+            };
+            match status {
+                Ok(it) => _ = search.targets.insert(host, HostStatus { replicas: count, ..it }),
+                Err(error) => _ = search.error.get_or_insert(error),
+            }
+        }
+        Ok(search)
+    }
+
+    /// Returns whether one of the silent hosts answers before the time `until`.
+    async fn any_returns(&self, silent: &BTreeMap<NodeId, GroupError>, until: Duration) -> bool {
+        while self.runtime.now() < until {
+            self.runtime.sleep(ASK_AGAIN).await;
+            for host in silent.keys() {
+                if self.status(*host).await.is_ok() {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Fails if one of the `others` is in contact with a silent host.
+    async fn refuse_running(
+        &self,
+        silent: BTreeMap<NodeId, GroupError>,
+        others: impl Iterator<Item = NodeId>,
+    ) -> Result<(), GroupError> {
+        let mut has_witness = false;
+        for other in others {
+            has_witness = true;
+            let contacts = self.repeat(|| self.status(other)).await?.in_contact;
+            if let Some((host, error)) = silent.iter().find(|(host, _)| contacts.contains(host)) {
+                return Err(GroupError::Unavailable(format!(
+                    "host {host} may have further groups, and host {other} is still in contact with it: {error}"
+                )));
+            }
+        }
+        silent.into_values().next().filter(|_| !has_witness).map_or(Ok(()), Err)
+    }
+
+    async fn move_all(
+        &self,
+        mut groups: Vec<GroupId>,
+        hosts: &[NodeId],
+        targets: Targets,
+        mut report: impl FnMut(&Result<(), GroupError>),
+    ) -> Result<(), GroupError> {
+        let targets = Mutex::new(targets);
         let errors = AtomicUsize::new(0);
         // A repeated call must not stop at the same groups.
-        let mut affected = Vec::from_iter(affected);
         let salt = self.runtime.random();
-        affected.sort_by_cached_key(|id| hash([salt, id.0]));
+        groups.sort_by_cached_key(|id| hash([salt, id.0]));
         let begun = std::iter::from_fn(|| {
-            affected.pop().filter(|_| errors.load(Ordering::Relaxed) < ERRORS_MAX)
+            groups.pop().filter(|_| errors.load(Ordering::Relaxed) < ERRORS_MAX)
         });
         let moves = stream::iter(begun).map(|id| self.move_away(id, hosts, &targets));
         let mut moves = moves.buffer_unordered(MOVING_MAX);
+        let mut result = Ok(());
         while let Some(moved) = moves.next().await {
-            progress(&moved, all);
+            report(&moved);
             errors.fetch_add(moved.is_err().into(), Ordering::Relaxed);
             result = result.and(moved);
         }
@@ -99,12 +198,16 @@ impl HostClient {
             let has_replica = |it: &HostStatus| replicas.contains_key(&it.id);
             let free = targets.values_mut().filter(|it| {
                 !voters.contains(&it.id)
+                    && it.takes_replicas()
                     && it.machines.contains(&replicas[&leader].machine)
                     && (it.replicas < it.replicas_max || has_replica(it))
             });
-            let best = free.min_by_key(|it| (!has_replica(it), it.replicas));
+            let best =
+                free.min_by_key(|it| (!has_replica(it), it.waits_for.is_some(), it.replicas));
             let target = best.ok_or_else(|| {
-                GroupError::Refused(format!("no other host can take group {id}; add a host"))
+                GroupError::Refused(format!(
+                    "no other host works, and has the machine and the room for group {id}; add a host"
+                ))
             })?;
             target.replicas += usize::from(!has_replica(target));
             voters[at] = target.id;

@@ -8,7 +8,7 @@ use raft_core::NodeId;
 
 use super::HostClient;
 use crate::host::protocol::{Request, Upload};
-use crate::host::{GroupError, GroupId};
+use crate::host::{GroupError, GroupId, GroupLabel, check_machine};
 use crate::runtime::blocking;
 use crate::storage::Inspection;
 use crate::storage::fs::{FileSystem, ReadOnly};
@@ -40,7 +40,8 @@ impl HostClient {
     ) -> Result<(), GroupError> {
         self.sorted(&[host])?;
         self.refuse_used_id(id, &[]).await?;
-        let items = self.read(backup.to_owned(), items).await?;
+        let (label, items) = self.read(backup.to_owned(), contents).await?;
+        check_machine(label.as_ref(), machine)?;
         let (mut sent, bytes) = (0, items.iter().filter_map(|(_, bytes)| *bytes).sum());
         let request = |step| Request::Upload(id, machine.to_owned(), step);
         let send = |step: Upload| {
@@ -76,11 +77,10 @@ impl HostClient {
     }
 }
 
-/// Verifies a backup, and returns its contents. A folder precedes its files.
-fn items(backup: &Path) -> io::Result<Vec<Item>> {
-    Inspection::of(backup)
-        .and_then(|it| it.damage.map_or(Ok(()), Err))
-        .map_err(io::Error::other)?;
+/// Verifies a backup, and returns its label and its contents. A folder precedes its files.
+fn contents(backup: &Path) -> io::Result<(Option<GroupLabel>, Vec<Item>)> {
+    let found = Inspection::of(backup).map_err(io::Error::other)?;
+    found.damage.map_or(Ok(()), Err).map_err(io::Error::other)?;
     let (mut items, mut folders) = (Vec::new(), vec![Vec::new()]);
     while let Some(folder) = folders.pop() {
         let dir = backup.join(PathBuf::from_iter(&folder));
@@ -90,7 +90,7 @@ fn items(backup: &Path) -> io::Result<Vec<Item>> {
             items.push((names, found.is_file().then_some(found.len())));
         }
     }
-    Ok(items)
+    Ok((found.group, items))
 }
 
 fn chunk(path: &Path, offset: u64) -> io::Result<Vec<u8>> {

@@ -74,6 +74,7 @@ use crate::codec::payload::Draft;
 use crate::error::ProposeError;
 use crate::replica::snapshot_transfer::receiving::Chunks;
 use crate::status::Status;
+use crate::storage::room::Claim;
 
 /// The result of a duty that needs no timer.
 const NEVER: Duration = Duration::MAX;
@@ -109,6 +110,7 @@ impl Duties {
     pub(super) fn new(
         state: &mut State,
         stored: &Stored,
+        claim: Option<Claim>,
         program_version: u32,
         listed: Option<Vec<NodeId>>,
         random: u64,
@@ -120,7 +122,8 @@ impl Duties {
             disk_space: match stored.home {
                 Home::Folder => DiskSpace::new(stored.free_bytes).with_database(&state.options),
                 Home::Snapshots | Home::OwnDatabase => DiskSpace::new(stored.free_bytes),
-            },
+            }
+            .with_claim(claim),
             membership: Membership::default(),
             tick_entries: TickEntries::default(),
             apply_stall: ApplyStall::new(
@@ -278,6 +281,7 @@ impl Duties {
     pub(super) fn publish(&self, status: &mut Status, state: &State) {
         status.knows_removal = self.is_removed();
         status.diverged = self.divergence.found();
+        status.machine_hangs = self.apply_stall.is_late();
         status.disk_full = self.disk_space.is_full();
         status.version_waits_for = self.versions.awaited(state);
         status.forgetful.clone_from(&self.warnings.ever_forgetful);

@@ -58,8 +58,6 @@ pub(crate) struct Io {
     check: Option<BoxFuture<'static, Completion>>,
     /// The other calls in progress. A shutdown drops them without waiting.
     calls: Option<FuturesUnordered<BoxFuture<'static, Completion>>>,
-    /// The free space, if a host has told it at once.
-    free_bytes: Option<u64>,
     /// The timer, with the time at which it fires.
     timer: Option<(Duration, BoxFuture<'static, ()>)>,
     /// The queue to the task that receives snapshots. The first chunk starts this task.
@@ -81,7 +79,6 @@ impl Io {
             write: MaybeDone::Gone,
             check: None,
             calls: None,
-            free_bytes: None,
             timer: None,
             chunks: None,
             pace: host
@@ -114,9 +111,6 @@ impl Io {
         if let Some(Poll::Ready(checked)) = self.check.as_mut().map(|check| check.poll_unpin(cx)) {
             completions.push(checked);
             self.check = None;
-        }
-        if self.free_bytes.is_some() {
-            completions.push(Completion::FreeSpace(self.free_bytes.take()));
         }
         while let Some(calls) = self.calls.as_mut().filter(|calls| !calls.is_empty())
             && let Poll::Ready(Some(completion)) = calls.poll_next_unpin(cx)
@@ -182,12 +176,6 @@ impl Io {
     }
 
     pub(super) fn measure_free_space(&mut self) {
-        if self.host.is_some()
-            && let Some(bytes @ Some(_)) = self.parts.storage.room_bytes().now_or_never()
-        {
-            self.free_bytes = bytes;
-            return;
-        }
         let storage = Arc::clone(&self.parts.storage);
         self.calls
             .get_or_insert_default()

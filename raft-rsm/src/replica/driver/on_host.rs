@@ -136,6 +136,11 @@ impl OnHost {
         if self.has_new_request {
             self.published.awaited_until = state.after(state.options.request_timeout);
         }
+        if self.has_new_request && state.leads() {
+            for host in link.host.contacts.full_hosts() {
+                duties.disk_space.heard_of_disk(host, state.is_member(host), state);
+            }
+        }
         if is_awaited && state.node.leader().is_none() {
             self.turn.exempt_until(self.published.awaited_until);
         }

@@ -8,7 +8,7 @@ use raft_core::{EntryId, LogIndex, Restored, SnapshotMeta};
 use crate::error::{StartError, with_causes};
 use crate::replica::applier::Opened;
 use crate::replica::bookmark::{Bookmark, Unreadable};
-use crate::replica::driver::Home;
+use crate::replica::driver::{Home, was_member};
 use crate::replica::machine::Machine;
 use crate::runtime::blocking;
 use crate::storage::{StateFolder, StorageError, has_stub};
@@ -54,6 +54,10 @@ impl Loaded {
             (None, None) => (Home::Snapshots, KEEP_TOGETHER.to_owned()),
             (Some(_), _) => (Home::OwnDatabase, KEEP_TOGETHER.to_owned()),
         };
+        // The machine may keep its database when a host deletes the replica. If the group returns, that database
+        // has committed entries which the new replica is still to get.
+        let is_new_replica = storage.on_host().is_some_and(|it| !was_member(it.host(), log));
+        let may_be_ahead = home == Home::OwnDatabase && is_new_replica;
         // A repair also cuts off entries, but the node gets those again.
         let (storage, whole_log) = (Arc::clone(storage), lost.is_none().then(|| log.clone()));
         let work = move || {
@@ -86,7 +90,8 @@ impl Loaded {
             Unusable::Other(error) => error,
         })?;
         if let Some(bookmark) = &bookmark {
-            let checked = bookmark.check(log, lost, &clusters);
+            let awaited = if may_be_ahead { Some(bookmark.meta.last) } else { lost };
+            let checked = bookmark.check(log, awaited, &clusters);
             checked.map_err(|problem| refused(format!("{problem}; {advice}")))?;
             bookmark.raise_commit(log);
         }

@@ -67,7 +67,8 @@ impl Restore {
         let source = Source::open(&source, backup)?;
         drop(self.lock);
         let fill = &mut |file, offset, piece: &mut [u8]| source.fill(file, offset, piece);
-        Target { fs: target, dir: self.dir }.write_marked(&source.manifest, fill, None).map(drop)
+        let target = Target { fs: target, dir: self.dir, label: None };
+        target.write_marked(&source.manifest, fill, None).map(drop)
     }
 
     /// Undoes [`Restore::begin`] as far as possible, for example because the backup is damaged. The

@@ -11,10 +11,12 @@ use super::super::data_dir::{IDENTITY, LOCK, LOG, Owner, SYNC_MARKER};
 use super::super::export::{Original, STEP_BYTES, export};
 use super::super::fs::empty_if_missing;
 use super::super::log_state::LogState;
-use super::super::{Inspection, SnapshotReader, StorageError};
+use super::super::{Inspection, SnapshotReader, StateFolder, StorageError};
 use super::GroupStorage;
 use super::index::{Log, base};
 use super::record::{Change, Sections};
+use super::request::IfFull;
+use super::space::Purpose;
 use crate::sync::OnDrop;
 
 impl Original for GroupStorage {
@@ -44,27 +46,45 @@ impl Original for GroupStorage {
 impl GroupStorage {
     /// Opens a copy of the replica. Its files vanish with the result.
     pub(crate) fn export(&self) -> Result<Source, StorageError> {
+        self.export_with(None)
+    }
+
+    /// Like [`GroupStorage::export`], for a replica that does not run. Its database can take no snapshot, so
+    /// the copy gets the files of that database.
+    pub(crate) fn export_stopped(&self) -> Result<Source, StorageError> {
+        self.export_with(Some(&self.state_folder()))
+    }
+
+    fn export_with(&self, database: Option<&StateFolder>) -> Result<Source, StorageError> {
         let image_bytes = self.open_image()?.map_or(0, |image| image.len_bytes());
-        let bytes = image_bytes.saturating_add(self.with(|group, _| group.log_bytes())?);
+        let database_bytes = database.map_or(0, StateFolder::len_bytes);
+        let log_bytes = self.with(|group, _| group.log_bytes())?;
+        let bytes = image_bytes.saturating_add(database_bytes).saturating_add(log_bytes);
         let of_others = self.log.exporting_bytes.fetch_add(bytes, Ordering::Relaxed);
         let _reserved = OnDrop(|| _ = self.log.exporting_bytes.fetch_sub(bytes, Ordering::Relaxed));
         if bytes.saturating_add(of_others) >= self.log.usage().room_bytes {
             let problem = format!(
-                "a backup needs room for {bytes} bytes on the disk of the host; free some space, or take \
-                 fewer backups at a time"
+                "a backup needs room for {bytes} bytes on the disk of the host; free some space, take \
+                 fewer backups at a time, or stop the host and back up its directory"
             );
             return Err(StorageError::refused(&self.dir(), problem));
         }
-        export(self, &self.log.env, &self.log.groups_dir())
+        export(self, database, &self.log.env, &self.log.groups_dir())
     }
 
     /// Makes the data directory in the folder of the group its replica. The snapshot and the database
     /// stay in their files. The last change is the base, so a crash leaves a whole replica or none.
     pub(crate) fn import(&self, label: &[u8]) -> Result<(), StorageError> {
-        let clear = || Sections::default().with(self.lease.group, Change::Clear);
+        // With another purpose, a later deletion could be written first, and `Clear` would erase its label.
+        let clear = || {
+            Sections::default()
+                .with(self.lease.group, Change::Clear)
+                .with_purpose(Purpose::Deletion)
+        };
         self.log.write_now(clear(), &self.lease)?;
         // Otherwise the entries that have filled the disk would count as live until the next start.
-        self.write_imported(label).inspect_err(|_| drop(self.log.submit(clear(), None, true)))
+        self.write_imported(label)
+            .inspect_err(|_| drop(self.log.submit(clear(), None, IfFull::Wait)))
     }
 
     fn write_imported(&self, label: &[u8]) -> Result<(), StorageError> {

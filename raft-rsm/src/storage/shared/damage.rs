@@ -13,6 +13,8 @@ use super::super::{StorageError, snapshots};
 use super::GroupStorage;
 use super::index::{Log, Snapshot, base};
 use super::record::{Change, Sections};
+use super::request::IfFull;
+use super::space::Purpose;
 use crate::codec::image::STUB_BYTES;
 
 /// Damage that only the data of another voter can replace.
@@ -43,7 +45,7 @@ impl GroupStorage {
             Some(Err(damage @ StorageError::Damaged { .. })) => Some(damage),
             verified => verified.transpose().map(|_| None)?,
         };
-        let mut repair = Sections::default();
+        let mut repair = Sections::default().with_purpose(Purpose::Upkeep);
         let has_all_entries = log.state.start.last.index == LogIndex::ZERO;
         if let Some((damage, snapshot)) = in_snapshot.as_ref().zip(snapshot.as_ref()) {
             repair = repair.with(group, Change::NoSnapshot);
@@ -77,7 +79,19 @@ impl GroupStorage {
 
     /// Removes the damaged data. The replica then gets it again from the leader.
     pub(crate) fn repair(&self, damage: Damage) -> impl Future<Output = Result<(), StorageError>> {
-        self.log.write(damage.repair, Some(&self.lease))
+        self.log.write(damage.repair, Some(&self.lease), IfFull::Wait)
+    }
+
+    /// Returns the first damage in the entries or the snapshot, and changes nothing. This function blocks.
+    pub(crate) fn first_damage(&self) -> Result<Option<StorageError>, StorageError> {
+        let state = self.with(|_, log| log.state.clone())?;
+        if let Some((_, damage)) = self.first_damaged_entry(&state)? {
+            return Ok(Some(damage));
+        }
+        match self.snapshot()?.map_or(Ok(()), |snapshot| self.verify_image(&snapshot, None)) {
+            Err(damage @ StorageError::Damaged { .. }) => Ok(Some(damage)),
+            verified => verified.map(|()| None),
+        }
     }
 
     fn first_damaged_entry(

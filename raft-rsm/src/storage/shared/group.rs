@@ -7,14 +7,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use raft_core::{Entry, EntryId, LogIndex, Restored, SnapshotMeta, Write};
+use raft_core::{Entry, EntryId, LogIndex, NodeId, Restored, SnapshotMeta, Write};
 
 use super::super::fs::FileSystem;
+use super::super::room::Claim;
 use super::super::{
     SnapshotReader, SnapshotWriter, StateFolder, Storage, StorageError, file_check,
 };
 use super::index::{Extent, Group, Log};
 use super::record::Sections;
+use super::request::IfFull;
 use super::{Lease, SharedLog};
 use crate::codec::entry_codec::decode_entry;
 use crate::runtime::blocking;
@@ -42,6 +44,15 @@ impl GroupStorage {
         self.log.dir_of(self.lease.group)
     }
 
+    pub(crate) fn host(&self) -> NodeId {
+        self.log.identity.node
+    }
+
+    /// Returns a new claim on the room that all replicas of the host share.
+    pub(crate) fn claim(&self) -> Claim {
+        self.log.room.claim()
+    }
+
     pub(crate) fn state_folder(&self) -> StateFolder {
         let identities = self.with(|_, log| [&[log.identity][..], &log.former].concat());
         let clusters = identities.iter().flatten().map(|identity| identity.cluster).collect();
@@ -53,6 +64,14 @@ impl GroupStorage {
         let group = index.groups.get(&self.lease.group);
         let found = group.and_then(|group| Some(read(group, group.log()?)));
         found.ok_or_else(|| StorageError::refused(&self.dir(), "the replica is deleted"))
+    }
+
+    /// Does the work of [`Storage::load_partial`].
+    pub(crate) fn stored(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
+        self.with(|group, log| {
+            let snapshot = group.snapshot.as_ref().map(|it| it.meta.clone());
+            (log.state.clone().restored(log.identity.incarnation, snapshot), log.lost)
+        })
     }
 
     /// Removes the folder of the group, if it exists. This function blocks.
@@ -67,7 +86,7 @@ impl GroupStorage {
     }
 
     /// Does the work of [`Storage::read`]. This function blocks.
-    pub(super) fn read_now(
+    pub(crate) fn read_now(
         &self,
         first: LogIndex,
         last: LogIndex,
@@ -135,10 +154,7 @@ impl Storage for GroupStorage {
     }
 
     async fn load_partial(&self) -> Result<(Restored, Option<EntryId>), StorageError> {
-        self.with(|group, log| {
-            let snapshot = group.snapshot.as_ref().map(|it| it.meta.clone());
-            (log.state.clone().restored(log.identity.incarnation, snapshot), log.lost)
-        })
+        self.stored()
     }
 
     async fn write(&self, write: Write) -> Result<(), StorageError> {
@@ -146,7 +162,7 @@ impl Storage for GroupStorage {
             return Err(StorageError::Stopped);
         }
         let sections = Sections::default().with_write(self.lease.group, write)?;
-        self.log.write(sections, Some(&self.lease)).await?;
+        self.log.write(sections, Some(&self.lease), IfFull::Wait).await?;
         self.lease.flags.is_writing.store(false, Ordering::Relaxed);
         Ok(())
     }

@@ -14,6 +14,7 @@ use super::super::{SnapshotReader, SnapshotWriter, StorageError};
 use super::GroupStorage;
 use super::index::Snapshot;
 use super::record::{Change, Sections};
+use super::space::Purpose;
 use crate::sync::lock;
 
 /// The longest image in the log. It is also at most a sixteenth of a segment.
@@ -125,8 +126,11 @@ impl SnapshotWriter for Writer {
                 Sections::default().with(lease.group, Change::Snapshot(meta))
             }
         };
+        // A snapshot counts as upkeep if the compaction frees more than its image takes.
+        let gains = self.small.len() as u64 <= lease.log_bytes.load(Ordering::Relaxed);
+        let purpose = if gains { Purpose::Upkeep } else { Purpose::Commands };
         // After any other error, only a restart shows whether the log names the new file.
-        let written = log.write_now(sections, lease);
+        let written = log.write_now(sections.with_purpose(purpose), lease);
         let is_known = written.as_ref().err().is_none_or(StorageError::is_full);
         if is_known && lease.flags.has_files.load(Ordering::Relaxed) {
             storage.remove_old_images(false)?;

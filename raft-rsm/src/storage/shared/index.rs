@@ -22,6 +22,10 @@ pub(super) struct Index {
     pub(super) groups: GroupMap<Box<Group>>,
     /// About the size of a new log with the same contents.
     pub(super) live_bytes: u64,
+    /// The number of groups that have a replica.
+    pub(super) replicas: u64,
+    /// How much longer the bases are than their records. A move writes the current terms and members.
+    pub(super) grown_bytes: u64,
 }
 
 #[derive(Default)]
@@ -40,6 +44,9 @@ pub(super) struct Base {
     pub(super) label: Box<[u8]>,
     pub(super) log: Option<Log>,
     pub(super) segment: u64,
+    /// Its size in that segment.
+    written_bytes: u64,
+    /// The size that a move would give it.
     bytes: u64,
 }
 
@@ -97,7 +104,11 @@ impl Index {
             let extents: Vec<_> = pieces.into_iter().map(place).collect();
             let group = self.groups.entry(id).or_default();
             self.live_bytes -= group.live_bytes();
+            self.replicas -= u64::from(group.log().is_some());
+            self.grown_bytes -= group.grown_bytes();
             let applied = group.apply(change, segment, extents);
+            self.grown_bytes += group.grown_bytes();
+            self.replicas += u64::from(group.log().is_some());
             self.live_bytes += group.live_bytes();
             applied.map_err(|problem| format!("group {id}: {problem}"))?;
         }
@@ -114,6 +125,10 @@ impl Index {
 impl Group {
     pub(super) fn log(&self) -> Option<&Log> {
         self.base.as_ref()?.log.as_ref()
+    }
+
+    fn grown_bytes(&self) -> u64 {
+        self.base.as_ref().map_or(0, |base| base.bytes.saturating_sub(base.written_bytes))
     }
 
     fn live_bytes(&self) -> u64 {
@@ -149,7 +164,8 @@ impl Group {
                     }
                     None => self.clear(),
                 }
-                self.base = Some(Base { label: label.into(), log, segment, bytes });
+                self.base =
+                    Some(Base { label: label.into(), log, segment, written_bytes: bytes, bytes });
             }
             // A task may outlive its replica.
             Change::Write(_) | Change::Entries(_) | Change::Snapshot(_) if is_deleted => {}
@@ -173,9 +189,15 @@ impl Group {
     }
 
     fn write(&mut self, written: &Written, extents: Vec<Extent>) -> Result<(), String> {
-        if let Some(log) = self.base.as_mut().and_then(|base| base.log.as_mut()) {
+        if let Some(Base { label, log: Some(log), bytes, .. }) = &mut self.base {
+            let shape =
+                |it: &LogState| (it.start.last, it.terms.last().term, it.configurations.len());
+            let before = shape(&log.state);
             written.apply_to(&mut log.state)?;
             log.lost.take_if(|lost| *lost <= log.state.terms.last());
+            if shape(&log.state) != before {
+                *bytes = 2 * listed_bytes(&base(label, Some(log))) + LISTED_PIECE_BYTES;
+            }
         }
         if written.reset.is_some() {
             (self.extents, self.entry_bytes) = Default::default();

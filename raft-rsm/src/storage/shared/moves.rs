@@ -95,7 +95,7 @@ impl Step {
     /// Reads the data. A damaged piece keeps its checksum, so its replica still finds the damage.
     pub(super) fn read(mut self, segments: &Segments) -> Result<Step, StorageError> {
         for extent in &self.extents {
-            if !segments.read(extent, &mut self.sections.data)? {
+            if !segments.salvage(extent, &mut self.sections.data)? {
                 return Err(StorageError::Stopped);
             }
         }

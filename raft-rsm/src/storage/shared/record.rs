@@ -15,7 +15,8 @@
 //! ```
 //!
 //! The list has all terms, votes and indexes, and the data has none of them. So damage to one end of a
-//! record loses nothing, and damage to a piece loses only entries of one group.
+//! record loses nothing, and damage to a piece loses only entries of one group. `lists.rs` covers the loss
+//! of both ends.
 
 use bytes::{Buf, BufMut};
 use raft_core::{
@@ -25,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::super::log_state::StoredState;
 use super::super::{StorageError, salted_checksum};
+use super::space::Purpose;
 use crate::codec::entry_codec::{encode_entry, encoded_entry_len};
 use crate::identity::{GroupId, Identity};
 
@@ -102,9 +104,15 @@ impl Piece {
 pub(super) struct Sections {
     pub(super) list: Vec<Section>,
     pub(super) data: Vec<u8>,
+    /// Decides how much of the reserve they may use on a full disk. The record does not store it.
+    pub(super) purpose: Purpose,
 }
 
 impl Sections {
+    pub(super) fn with_purpose(self, purpose: Purpose) -> Sections {
+        Sections { purpose, ..self }
+    }
+
     pub(super) fn with(mut self, group: GroupId, change: Change) -> Sections {
         self.list.push(Section { group, change, pieces: Vec::new() });
         self
@@ -140,7 +148,9 @@ impl Sections {
             }
         }
         let written = Written { reset, compact, first, terms, configurations, hard_state };
-        self.with_entries(group, Change::Write(written), &entries)
+        let has_commands = entries.iter().any(|it| matches!(it.payload, Payload::Command(_)));
+        let purpose = if has_commands { Purpose::Commands } else { Purpose::Upkeep };
+        self.with_purpose(purpose).with_entries(group, Change::Write(written), &entries)
     }
 
     pub(super) fn with_entries(
@@ -197,7 +207,13 @@ pub(super) struct List {
 impl Header {
     /// Returns the first or the second header of a record, if one begins at the offset `at`.
     pub(super) fn at(segment: &[u8], at: usize, salt: u64) -> Option<Header> {
-        let mut bytes = segment.get(at..)?.get(..HEADER_BYTES)?.strip_prefix(&MAGIC)?;
+        let header = Header::decode(segment.get(at..)?, salt)?;
+        let places = [header.offset.into(), header.end() - HEADER_BYTES as u64];
+        places.contains(&(at as u64)).then_some(header)
+    }
+
+    fn decode(bytes: &[u8], salt: u64) -> Option<Header> {
+        let mut bytes = bytes.get(..HEADER_BYTES)?.strip_prefix(&MAGIC)?;
         if bytes.get_u32_le() != salted_checksum(bytes, salt) {
             return None;
         }
@@ -208,8 +224,7 @@ impl Header {
             data_bytes: bytes.get_u32_le(),
             list_checksum: bytes.get_u32_le(),
         };
-        let places = [header.offset.into(), header.end() - HEADER_BYTES as u64];
-        (places.contains(&(at as u64)) && header.end() <= u32::MAX.into()).then_some(header)
+        (header.end() <= u32::MAX.into()).then_some(header)
     }
 
     fn encode(&self, salt: u64) -> Vec<u8> {
@@ -229,17 +244,64 @@ impl Header {
         self.data_offset() + u64::from(self.data_bytes) + copies
     }
 
-    /// Returns the intact copies of the list.
-    fn lists<'s>(&self, segment: &'s [u8]) -> impl Iterator<Item = &'s [u8]> {
-        let first = u64::from(self.offset) + HEADER_BYTES as u64;
-        let second = self.data_offset() + u64::from(self.data_bytes);
-        let copies =
-            [first, second].into_iter().filter_map(|at| part(segment, at, self.list_bytes));
-        copies.filter(|list| crc32fast::hash(list) == self.list_checksum)
+    /// Returns the length of the header and the list at the start of the record.
+    pub(super) fn frame_bytes(&self) -> usize {
+        HEADER_BYTES + self.list_bytes as usize
     }
 
-    pub(super) fn list(&self, segment: &[u8]) -> Option<List> {
-        let (oldest, mut rest) = self.lists(segment).next()?.split_first_chunk()?;
+    fn list_at<'s>(&self, bytes: &'s [u8], at: u64) -> Option<&'s [u8]> {
+        part(bytes, at, self.list_bytes).filter(|list| crc32fast::hash(list) == self.list_checksum)
+    }
+
+    /// Returns the offset of the second list.
+    fn data_end(&self) -> u64 {
+        self.data_offset() + u64::from(self.data_bytes)
+    }
+
+    /// Returns the frame, if one of the two lists in the segment is intact.
+    pub(super) fn frame<'s>(&self, segment: &'s [u8]) -> Option<Frame<'s>> {
+        let first = self.list_at(segment, u64::from(self.offset) + HEADER_BYTES as u64);
+        let list = first.or_else(|| self.list_at(segment, self.data_end()))?;
+        Some(Frame { header: *self, list })
+    }
+
+    /// Returns whether all pieces of the record are intact.
+    pub(super) fn has_pieces(&self, segment: &[u8], list: &List) -> bool {
+        let mut at = self.data_offset();
+        list.sections.iter().flat_map(|section| &section.pieces).all(|piece| {
+            let data = part(segment, at, piece.bytes);
+            at += u64::from(piece.bytes);
+            data.is_some_and(|data| piece.matches(data))
+        })
+    }
+}
+
+/// The header and the verified list of a record.
+#[derive(Copy, Clone)]
+pub(super) struct Frame<'b> {
+    pub(super) header: Header,
+    list: &'b [u8],
+}
+
+impl<'b> Frame<'b> {
+    /// Reads the result of [`Frame::copy_to`] at the start of `bytes`.
+    pub(super) fn of_copy(bytes: &'b [u8], salt: u64) -> Option<Frame<'b>> {
+        let header = Header::decode(bytes, salt)?;
+        Some(Frame { header, list: header.list_at(bytes, HEADER_BYTES as u64)? })
+    }
+
+    pub(super) fn len_bytes(&self) -> usize {
+        self.header.frame_bytes()
+    }
+
+    /// Appends the header and the list, as they stand at the start of the record.
+    pub(super) fn copy_to(&self, out: &mut Vec<u8>, salt: u64) {
+        out.extend_from_slice(&self.header.encode(salt));
+        out.extend_from_slice(self.list);
+    }
+
+    pub(super) fn decode(&self) -> Option<List> {
+        let (oldest, mut rest) = self.list.split_first_chunk()?;
         let (mut sections, mut data_bytes) = (Vec::new(), 0);
         while !rest.is_empty() {
             let section: Section;
@@ -248,24 +310,25 @@ impl Header {
             sections.push(section);
         }
         let oldest = u64::from_le_bytes(*oldest);
-        (data_bytes == u64::from(self.data_bytes)).then_some(List { oldest, sections })
+        (data_bytes == u64::from(self.header.data_bytes)).then_some(List { oldest, sections })
     }
 
-    /// Returns whether all bytes of the record are intact.
-    pub(super) fn is_whole(&self, segment: &[u8], salt: u64, list: &List) -> bool {
-        let is_copy_at = |at: u64| {
-            usize::try_from(at).is_ok_and(|at| Header::at(segment, at, salt) == Some(*self))
+    /// Returns the headers and the lists that are damaged in the segment: each offset with its right bytes.
+    pub(super) fn damaged_parts(&self, segment: &[u8], salt: u64) -> Vec<(u64, Vec<u8>)> {
+        let header = self.header.encode(salt);
+        let start = u64::from(self.header.offset);
+        let parts = [
+            (start, &header[..]),
+            (start + HEADER_BYTES as u64, self.list),
+            (self.header.data_end(), self.list),
+            (self.header.end() - HEADER_BYTES as u64, &header[..]),
+        ];
+        let is_intact = |at: u64, right: &[u8]| {
+            let rest = usize::try_from(at).ok().and_then(|at| segment.get(at..));
+            rest.is_some_and(|rest| rest.starts_with(right))
         };
-        let mut at = self.data_offset();
-        let mut pieces = list.sections.iter().flat_map(|section| &section.pieces);
-        is_copy_at(self.offset.into())
-            && is_copy_at(self.end() - HEADER_BYTES as u64)
-            && self.lists(segment).count() == 2
-            && pieces.all(|piece| {
-                let data = part(segment, at, piece.bytes);
-                at += u64::from(piece.bytes);
-                data.is_some_and(|data| piece.matches(data))
-            })
+        let damaged = parts.into_iter().filter(|(at, right)| !is_intact(*at, right));
+        damaged.map(|(at, right)| (at, right.to_vec())).collect()
     }
 }
 

@@ -4,13 +4,16 @@
 //! by which the code refers to it, and a random salt for the checksums of its headers.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use raft_core::Incarnation;
 
 use super::super::StorageError;
 use super::super::fs::{File, FileSystem, read_up_to};
+use super::super::reserve::BLOCK_BYTES;
 use super::index::Extent;
 use crate::sync::lock;
 
@@ -18,7 +21,7 @@ use crate::sync::lock;
 const OPEN_MAX: usize = 32;
 
 pub(super) struct Segments {
-    fs: Arc<dyn FileSystem>,
+    pub(super) fs: Arc<dyn FileSystem>,
     pub(super) dir: PathBuf,
     incarnation: Incarnation,
     state: Mutex<State>,
@@ -34,7 +37,8 @@ fn name(segment: u64, salt: u64) -> String {
     format!("{segment:020}-{salt:016x}.log")
 }
 
-fn parse(text: &str) -> Option<(u64, u64)> {
+/// Returns the segment and the salt in the name of a file.
+pub(super) fn parse(text: &str) -> Option<(u64, u64)> {
     let (segment, salt) = text.strip_suffix(".log")?.split_once('-')?;
     let (segment, salt) = (segment.parse().ok()?, u64::from_str_radix(salt, 16).ok()?);
     (name(segment, salt) == text && (1..u64::MAX / 2).contains(&segment)).then_some((segment, salt))
@@ -62,8 +66,12 @@ impl Segments {
         lock(&self.state).salts.keys().copied().collect()
     }
 
+    pub(super) fn name(&self, segment: u64) -> String {
+        name(segment, lock(&self.state).salts.get(&segment).map_or(0, |salt| *salt))
+    }
+
     pub(super) fn path(&self, segment: u64) -> PathBuf {
-        self.dir.join(name(segment, lock(&self.state).salts.get(&segment).map_or(0, |salt| *salt)))
+        self.dir.join(self.name(segment))
     }
 
     /// Returns the salt of the checksums. With the incarnation in it, the files of other hosts do not pass.
@@ -117,18 +125,94 @@ impl Segments {
             .map_err(|error| StorageError::io("read", &self.path(extent.segment))(error))
     }
 
+    /// Like [`Segments::read`], but a piece that the disk fails to read twice keeps zeroes in its lost part.
+    pub(super) fn salvage(&self, extent: &Extent, out: &mut Vec<u8>) -> Result<bool, StorageError> {
+        let start = out.len();
+        for _ in 0..2 {
+            out.truncate(start);
+            match self.read(extent, out) {
+                Err(error) if is_lost(&error) => {}
+                read => return read,
+            }
+        }
+        tracing::error!(path = %self.path(extent.segment).display(), "the disk cannot read a part of the log; replace it");
+        Ok(true)
+    }
+
     /// Returns a verified piece, or `None` if its segment was removed.
     pub(super) fn piece(&self, extent: &Extent) -> Result<Option<Vec<u8>>, StorageError> {
         let mut data = Vec::new();
-        match self.read(extent, &mut data)? {
-            true if !extent.piece.matches(&data) => {
+        match self.read(extent, &mut data) {
+            Err(error) if is_lost(&error) => Err(self.damaged(extent, "the disk cannot read it")),
+            Ok(true) if !extent.piece.matches(&data) => {
                 Err(self.damaged(extent, "its checksum is wrong"))
             }
-            is_there => Ok(is_there.then_some(data)),
+            read => Ok(read?.then_some(data)),
         }
     }
 
     pub(super) fn damaged(&self, extent: &Extent, problem: &str) -> StorageError {
         StorageError::damaged(&self.path(extent.segment), extent.offset.into(), problem)
     }
+}
+
+/// A whole file of the log.
+#[derive(Default)]
+pub(super) struct Contents {
+    pub(super) bytes: Vec<u8>,
+    /// The ranges that the disk cannot read. `bytes` has zeroes there.
+    unreadable: Vec<Range<usize>>,
+}
+
+impl Contents {
+    pub(super) fn read(file: &dyn File, path: &Path) -> Result<Contents, StorageError> {
+        let len = file.len_bytes().map_err(StorageError::io("read", path))?;
+        let too_long = |_| StorageError::damaged(path, 0, "it is longer than any file of a log");
+        let bytes = vec![0; u32::try_from(len).map_err(too_long)? as usize];
+        let mut contents = Contents { bytes, unreadable: Vec::new() };
+        let read = match read_up_to(file, &mut contents.bytes, 0) {
+            Err(error) if is_unreadable(&error) => contents.read_each_block(file),
+            read => read.map(drop),
+        };
+        read.map(|()| contents).map_err(StorageError::io("read", path))
+    }
+
+    fn read_each_block(&mut self, file: &dyn File) -> io::Result<()> {
+        let block_bytes = usize::try_from(BLOCK_BYTES).unwrap_or(usize::MAX);
+        for (block, start) in self.bytes.chunks_mut(block_bytes).zip((0..).step_by(block_bytes)) {
+            match read_up_to(file, block, start as u64) {
+                Err(error) if is_unreadable(&error) => {
+                    block.fill(0);
+                    self.unreadable.push(start..start + block.len());
+                }
+                read => _ = read?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_whole(&self) -> bool {
+        self.unreadable.is_empty()
+    }
+
+    /// Fails if the disk could not read some byte from `offset` on.
+    pub(super) fn check_from(&self, offset: usize, path: &Path) -> Result<(), StorageError> {
+        match self.unreadable.iter().find(|range| range.end > offset) {
+            Some(range) => Err(StorageError::damaged(
+                path,
+                range.start as u64,
+                "the disk cannot read it, which may pass; check the disk, and start again",
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+fn is_lost(error: &StorageError) -> bool {
+    matches!(error, StorageError::Io { action: "read", source, .. } if is_unreadable(source))
+}
+
+/// Returns whether the error is `EIO`, with which a disk reports a lost sector.
+fn is_unreadable(error: &io::Error) -> bool {
+    cfg!(unix) && error.raw_os_error() == Some(5)
 }

@@ -11,7 +11,7 @@ use futures::executor::block_on;
 use raft_core::{Entry, EntryId, LogIndex, NodeId, Term};
 
 use self::disk::TestDisk;
-use self::story::{Host, LABEL, SEGMENT_BYTES, Story, View, identity, members, write_of};
+use self::story::{Host, LABEL, SEGMENT_BYTES, Story, View, Views, identity, members, write_of};
 use super::*;
 use crate::Storage;
 use crate::runtime::ThreadRuntime;
@@ -79,20 +79,24 @@ fn long_stories_survive_a_restart_after_each_step() {
     }
 }
 
-/// Repairs the damaged groups, and returns their number. All others must be unchanged.
-fn repair_all(disk: &TestDisk, host: Host, story: &Story) -> usize {
-    let mut repaired = Vec::new();
-    for (group, _) in story.views().iter().filter(|(_, view)| view.is_some()) {
+fn repair_all(disk: &TestDisk, host: Host, story: &Story) -> BTreeSet<GroupId> {
+    repair(disk, host, &story.views())
+}
+
+/// Repairs the damaged groups, and returns them. All others must be as in `views`.
+fn repair(disk: &TestDisk, host: Host, views: &Views) -> BTreeSet<GroupId> {
+    let mut repaired = BTreeSet::new();
+    for (group, _) in views.iter().filter(|(_, view)| view.is_some()) {
         let storage = host.log.storage(*group).unwrap();
         if let Some(damage) = storage.verify(None).unwrap() {
-            repaired.push(*group);
+            repaired.insert(*group);
             host.run(storage.repair(damage)).unwrap();
         }
     }
     drop(host);
     disk.crash();
-    let (mut found, mut rebuilt) = (Host::open(disk).unwrap().views(), 0);
-    for (group, before) in story.views() {
+    let mut found = Host::open(disk).unwrap().views();
+    for (group, before) in views.clone() {
         let after = found.remove(&group).unwrap();
         let (Some(before), Some(after)) = (&before, &after) else {
             assert_eq!(after, before);
@@ -110,11 +114,11 @@ fn repair_all(disk: &TestDisk, host: Host, story: &Story) -> usize {
             let restored = raft_core::Restored { snapshot: None, ..before.restored.clone() };
             assert_eq!(*after, View { restored, image: None, ..before.clone() });
             assert_eq!(after.restored.start.last.index, LogIndex::ZERO);
-            rebuilt += 1;
+            repaired.insert(group);
         }
     }
     assert!(found.is_empty());
-    repaired.len() + rebuilt
+    repaired
 }
 
 #[test]
@@ -127,7 +131,7 @@ fn flip_of_each_byte_affects_at_most_one_group() {
             let (disk, mut bytes) = (good.copy(at as u64), contents.clone());
             bytes[at] ^= 1 << (at % 8);
             disk.put(&path, &bytes);
-            let affected = repair_all(&disk, Host::open(&disk).unwrap(), &story);
+            let affected = repair_all(&disk, Host::open(&disk).unwrap(), &story).len();
             assert!(affected <= 1, "{} {at}", path.display());
             (flips, repairs) = (flips + 1, repairs + affected);
         }
@@ -136,25 +140,133 @@ fn flip_of_each_byte_affects_at_most_one_group() {
 }
 
 #[test]
-fn lost_range_or_file_is_repaired_or_refused() {
+fn lost_range_is_repaired_and_lost_file_is_refused() {
     let (good, story) = small_log(2);
-    let (mut refused, mut opened) = (0, 0);
+    let mut repairs = 0;
     for path in segments(&good) {
         let contents = good.contents(&path);
         for (at, len) in (0..contents.len()).step_by(40).flat_map(|at| [(at, 64), (at, 1 << 20)]) {
             let (disk, mut bytes) = (good.copy(0), contents.clone());
             bytes.iter_mut().skip(at).take(len).for_each(|byte| *byte = 0);
             disk.put(&path, &bytes);
-            match Host::open(&disk) {
-                Ok(host) => opened += 1 + repair_all(&disk, host, &story),
-                Err(error) => refused += usize::from(error.to_string().contains(DISK_IS_LOST)),
-            }
+            repairs += repair_all(&disk, Host::open(&disk).unwrap(), &story).len();
         }
         let disk = good.copy(0);
         disk.life().remove(&path).unwrap();
         assert!(matches!(Host::open(&disk), Err(StorageError::Damaged { .. })), "{path:?}");
     }
-    assert!(refused > 0 && opened > 0);
+    assert!(repairs > 0);
+}
+
+fn copy_of(segment: &Path) -> PathBuf {
+    Path::new("/shared/lists").join(segment.file_name().unwrap())
+}
+
+fn zero(disk: &TestDisk, path: &Path, range: std::ops::Range<usize>) {
+    let mut bytes = disk.contents(path);
+    bytes.iter_mut().take(range.end).skip(range.start).for_each(|byte| *byte = 0);
+    disk.put(path, &bytes);
+}
+
+#[test]
+fn lost_block_costs_only_the_groups_with_data_in_it() {
+    lose_each_block(|disk, path, block| {
+        zero(disk, path, block);
+        true
+    });
+}
+
+#[cfg(unix)]
+#[test]
+fn unreadable_block_costs_only_the_groups_with_data_in_it() {
+    lose_each_block(|disk, path, block| {
+        let is_last = segments(disk).last().is_some_and(|last| last == path);
+        let bytes = disk.contents(path);
+        let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+        let may_hide_records = is_last && block.end > end;
+        disk.make_unreadable(path, block);
+        if may_hide_records {
+            let error = Host::open(disk).err().unwrap().to_string();
+            assert!(error.contains("the disk cannot read it"), "{error}");
+        }
+        !may_hide_records
+    });
+}
+
+#[cfg(unix)]
+#[test]
+fn unreadable_piece_does_not_stop_the_moves() {
+    let disk = TestDisk::new(0);
+    let host = Host::open(&disk).unwrap();
+    let [idle, busy] = [1, 2].map(|group| host.create(GroupId(group)));
+    host.run(idle.write(write_of(2, &[7; 100]))).unwrap();
+    let piece = *lock(&host.log.index).groups[&GroupId(1)].extents.values().next_back().unwrap();
+    // Each write replaces the previous one, so the log fills with dead data.
+    let write = || host.run(busy.write(write_of(2, &[7; 500]))).unwrap();
+    while host.log.segments.all().last() == Some(&piece.segment) {
+        write();
+    }
+    let first = piece.offset as usize;
+    disk.make_unreadable(&host.log.segments.path(piece.segment), first..first + 1);
+    while host.log.segments.all().contains(&piece.segment) {
+        write();
+    }
+    assert!(idle.first_damage().unwrap().is_some() && busy.first_damage().unwrap().is_none());
+}
+
+/// `lose` damages a block, and returns whether the host must start afterwards.
+fn lose_each_block(lose: impl Fn(&TestDisk, &Path, std::ops::Range<usize>) -> bool) {
+    const BLOCK_BYTES: usize = 4096;
+    let good = TestDisk::new(0);
+    let host = Host::with_segments_of(&good, 5 * BLOCK_BYTES as u64).unwrap();
+    // A group writes for a while, so most blocks have the data of only a few.
+    for group in (0..24).map(|group| host.create(GroupId(group))) {
+        (2..8).for_each(|index| host.run(group.write(write_of(index, &[7; 150]))).unwrap());
+    }
+    let before = host.views();
+    let mut extents = Vec::new();
+    for (id, group) in &lock(&host.log.index).groups {
+        let place = |it: &index::Extent| (*id, host.log.segments.path(it.segment), *it);
+        extents.extend(group.extents.values().map(place));
+    }
+    drop(host);
+    good.kill();
+    let files = segments(&good).into_iter().flat_map(|segment| [copy_of(&segment), segment]);
+    let mut blocks = 0;
+    for path in files {
+        for start in (0..good.contents(&path).len()).step_by(BLOCK_BYTES) {
+            let disk = good.copy(0);
+            if !lose(&disk, &path, start..start + BLOCK_BYTES) {
+                continue;
+            }
+            let is_hit = |(_, file, extent): &&(GroupId, PathBuf, index::Extent)| {
+                let (first, bytes) = (extent.offset as usize, extent.piece.bytes as usize);
+                *file == path && first < start + BLOCK_BYTES && start < first + bytes
+            };
+            let hit = BTreeSet::from_iter(extents.iter().filter(is_hit).map(|it| it.0));
+            let repaired = repair(&disk, Host::open(&disk).unwrap(), &before);
+            assert!(repaired.is_subset(&hit) && hit.len() <= 4, "{path:?} {start}: {repaired:?}");
+            blocks += usize::from(!repaired.is_empty());
+        }
+    }
+    assert!(blocks > 10, "{blocks}");
+}
+
+#[test]
+fn start_renews_the_lists_so_that_losses_do_not_add_up() {
+    let (disk, story) = small_log(2);
+    let segment = &segments(&disk)[0];
+    // Release 0.1.2 has written no copies.
+    disk.life().remove(&copy_of(segment)).unwrap();
+    for path in [&copy_of(segment), segment, &copy_of(segment)] {
+        drop(Host::open(&disk).unwrap());
+        disk.crash();
+        zero(&disk, path, 0..usize::MAX);
+    }
+    let both = disk.copy(0);
+    repair_all(&disk, Host::open(&disk).unwrap(), &story);
+    zero(&both, segment, 0..usize::MAX);
+    assert!(Host::open(&both).err().unwrap().to_string().contains(DISK_IS_LOST));
 }
 
 #[test]
@@ -285,6 +397,24 @@ fn deletion_passes_entries_that_do_not_fit() {
 }
 
 #[test]
+fn full_log_frees_its_only_segment_after_deletions() {
+    let disk = TestDisk::new(0);
+    let host = Host::with_segments_of(&disk, 1 << 20).unwrap();
+    let groups = Vec::from_iter((0..8).map(|group| host.create(GroupId(group))));
+    disk.set_free_bytes(Some(400_000));
+    let mut writes = (2..).flat_map(|index| groups.iter().map(move |group| (group, index)));
+    // The write that does not fit is dropped, as when its replica stops.
+    writes.find(|(it, index)| host.try_run(&mut it.write(write_of(*index, &[7; 3000]))).is_none());
+    assert_eq!(host.log.usage().room_bytes, 0);
+    drop(groups);
+    (1..8).for_each(|group| host.run(host.log.delete(GroupId(group), b"destroyed")).unwrap());
+    host.log.flush(&mut lock(&host.log.writer), true);
+    let usage = host.log.usage();
+    assert!(usage.bytes < 2 * usage.live_bytes, "{usage:?}");
+    assert_eq!(host.views().values().flatten().count(), 1);
+}
+
+#[test]
 fn full_disk_refuses_a_backup_and_ends_without_a_write() {
     let disk = TestDisk::new(0);
     let host = Host::open(&disk).unwrap();
@@ -308,7 +438,7 @@ fn restore_that_fills_the_disk_leaves_no_live_data() {
         let (old, new) = (host.create(GroupId(1)), host.log.storage(GroupId(2)).unwrap());
         host.run(old.write(write_of(2, &[7; 1000]))).unwrap();
         crate::storage::data_dir::create_dirs(&*host.log.env.fs, &new.dir()).unwrap();
-        assert!(crate::storage::export::write_copy(&old, &old.log.env, &new.dir()).unwrap());
+        assert!(crate::storage::export::write_copy(&old, None, &old.log.env, &new.dir()).unwrap());
         let live_bytes = host.log.usage().live_bytes;
         disk.set_free_bytes(Some(free_bytes));
         let is_restored = new.import(b"restored").is_ok();
@@ -334,11 +464,15 @@ fn group_cannot_start_while_its_earlier_write_waits() {
 
 #[test]
 fn removed_file_stops_the_log() {
-    let disk = TestDisk::new(0);
-    let host = Host::open(&disk).unwrap();
-    disk.life().remove(Path::new("/shared/identity")).unwrap();
-    host.log.flush(&mut lock(&host.log.writer), true);
-    assert!(host.log.problem().unwrap().contains("removed or renamed"));
+    let (good, _) = small_log(1);
+    let files = segments(&good).into_iter().flat_map(|segment| [copy_of(&segment), segment]);
+    for path in files.chain(["/shared/identity".into()]) {
+        let disk = good.copy(0);
+        let host = Host::open(&disk).unwrap();
+        disk.life().remove(&path).unwrap();
+        host.log.flush(&mut lock(&host.log.writer), true);
+        assert!(host.log.problem().unwrap().contains("removed or renamed"), "{path:?}");
+    }
 }
 
 /// One group, and the task of the log on threads.
@@ -365,7 +499,7 @@ impl StorageUnderTest for OnThreads {
         let state = LogState::first_start(configuration);
         let log = Log { identity: identity(NodeId(1)), former: Vec::new(), state, lost: None };
         let sections = Sections::default().with(GroupId(1), base(LABEL, Some(&log)));
-        block_on(storage.log.write(sections, None)).unwrap();
+        block_on(storage.log.write(sections, None, IfFull::Wait)).unwrap();
         Arc::new(storage)
     }
 

@@ -19,8 +19,10 @@ use super::frame::{Frame, FrameKind, GOODBYE};
 use super::queue::{BatchQueue, PushError};
 use super::reader::{FrameReader, ReadError};
 use super::security::{Cause, Denial};
+use super::shares::{Load, Shares};
 use super::writer::{FrameWriter, KeepAlive};
 use crate::Principal;
+use crate::identity::GroupId;
 use crate::sync::{OnDrop, lock};
 use crate::transport::{Recipient, Reply, Service};
 
@@ -45,15 +47,29 @@ struct Caller {
     requests: Arc<Requests>,
     id: u64,
     request_bytes: usize,
+    /// The group whose share has this request.
+    group: Option<GroupId>,
 }
 
 impl Recipient for Caller {
     fn send(self: Box<Self>, answer: Option<Bytes>) {
+        if let Some(group) = self.group {
+            lock(&self.requests.inflight).shares.give_back(group, self.request_bytes);
+        }
         self.requests.answer(self.id, answer, self.request_bytes);
     }
 
     fn is_gone(&self) -> bool {
         lock(&self.requests.inflight).closed
+    }
+
+    fn take_share(&mut self, group: GroupId) -> bool {
+        let limits = &self.requests.context.limits;
+        let limit =
+            Load { count: limits.requests_inflight_max, bytes: limits.requests_inflight_bytes_max };
+        let is_taken = lock(&self.requests.inflight).shares.take(group, self.request_bytes, limit);
+        self.group = is_taken.then_some(group);
+        is_taken
     }
 }
 
@@ -67,6 +83,7 @@ enum Outgoing {
 struct Inflight {
     count: usize,
     bytes: usize,
+    shares: Shares,
     /// The time of the latest request, on the runtime's clock. Before the first one, the time at
     /// which the connection was opened.
     active_at: Duration,
@@ -166,7 +183,8 @@ impl Requests {
             let Some(delivery) = delivery.as_ref().filter(|_| !self.context.is_stopped()) else {
                 return Err(ReadError::bad_frame("this node is shutting down"));
             };
-            let reply = Reply::to(Caller { requests: Arc::clone(self), id, request_bytes });
+            let reply =
+                Reply::to(Caller { requests: Arc::clone(self), id, request_bytes, group: None });
             let Some(client) = &self.client else {
                 // The sender could also connect as a peer.
                 delivery.service.call_from_node(body, reply);

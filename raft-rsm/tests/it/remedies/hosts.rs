@@ -59,10 +59,7 @@ fn data_moves_between_host_and_node_through_a_backup() {
     let mut site = Site::with_marked_group(&[1]);
     site.stop(1);
     let as_node = ServeOptions::new(&site.list, NodeId(1), site.path(1), Begin::Again);
-    assert_fails(
-        block_on(as_node.clone().serve(Sum::<0>(0))),
-        "start the host and back up a group",
-    );
+    assert_fails(block_on(as_node.clone().serve(Sum::<0>(0))), "or back up a group of the host");
     site.start(1, |host| host);
     let backup = site.back_up_group(ONE);
     site.stop(1);

@@ -1,6 +1,5 @@
 //! The commands that create, move, repair and destroy groups.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -10,36 +9,12 @@ use raft_rsm::host::{GroupError, GroupId, HostClient};
 
 use super::list::summaries;
 use super::progress::Progress;
-use super::{Common, NewGroup, host, warn};
+use super::{Common, NewGroup, host, joined, warn};
 use crate::command_line::named;
 use crate::failure::Failure;
-
-/// The most groups that one command line can name.
-const NAMED_MAX: usize = 1_000_000;
+use crate::operator::group_list::{GROUPS_HELP, GroupList, groups};
 
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-
-const GROUPS_HELP: &str = "The ids of the groups, such as 7 or 1-100,250";
-
-#[derive(Clone, Debug)]
-struct Groups(Vec<GroupId>);
-
-fn groups(text: &str) -> Result<Groups, String> {
-    let (mut ranges, mut count) = (Vec::new(), 0_usize);
-    for part in text.split(',') {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let range = match (first.parse::<u64>(), last.parse()) {
-            (Ok(first), Ok(last)) if first <= last => first..=last,
-            _ => return Err("expected numbers or ranges, such as 7 or 1-100,250".to_owned()),
-        };
-        count = count.saturating_add(range.size_hint().0);
-        ranges.push(range);
-    }
-    if count > NAMED_MAX {
-        return Err(format!("expected at most {NAMED_MAX} groups"));
-    }
-    Ok(Groups(BTreeSet::from_iter(ranges.into_iter().flatten()).into_iter().map(GroupId).collect()))
-}
 
 #[derive(Debug, Args)]
 #[command(after_help = named("\
@@ -50,7 +25,7 @@ Example:
   {program} group create 1-100 --machine counter --on 1,2,3"))]
 pub(crate) struct CreateArgs {
     #[arg(value_parser = groups, help = GROUPS_HELP)]
-    groups: Groups,
+    groups: GroupList,
     #[command(flatten)]
     new: NewGroup,
     #[command(flatten)]
@@ -64,7 +39,7 @@ pub(super) async fn create(CreateArgs { groups, new, common }: CreateArgs) -> Re
         // The wait limits the number of elections at a time. Too many of them overload the hosts.
         with_leader(&client, id, &common).await.map(drop)
     };
-    Progress::new("created").each(&common, &groups.0, create).await
+    Progress::new("created").each(&common, &groups.ids, create).await
 }
 
 /// Waits until a group has a leader, unless none of its replicas runs.
@@ -79,9 +54,10 @@ async fn with_leader(
         match Group::of(client, id).await {
             Ok(group) if group.leader.is_some() => return Ok(group),
             Ok(group) if is_late || group.replicas().all(|(_, it)| it.problem.is_some()) => {
-                return Err(GroupError::Unavailable(format!(
-                    "group {id} exists, but has no leader; see `group show {id}`"
-                )));
+                let plain =
+                    || format!("group {id} exists, but has no leader; see `group show {id}`");
+                let lack = group.lack_of_majority().filter(|_| is_late);
+                return Err(GroupError::Unavailable(lack.unwrap_or_else(plain)));
             }
             Err(error) if is_late || !matches!(error, GroupError::Unavailable(_)) => {
                 return Err(error);
@@ -99,7 +75,7 @@ Example, which moves a replica from host 1 to host 4:
   {program} group place 7 --on 2,3,4"))]
 pub(crate) struct PlaceArgs {
     #[arg(value_parser = groups, help = GROUPS_HELP)]
-    groups: Groups,
+    groups: GroupList,
     /// All hosts that have a replica afterwards, such as 2,3,4
     #[arg(long, value_name = "HOSTS", required = true, value_delimiter = ',', value_parser = host)]
     on: Vec<NodeId>,
@@ -124,7 +100,7 @@ pub(super) async fn place(
         }
         client.place(id, &on).await
     };
-    Progress::new("placed").each(&common, &groups.0, place).await
+    Progress::new("placed").each(&common, &groups.ids, place).await
 }
 
 pub(super) async fn repair(common: Common) -> Result<(), Failure> {
@@ -143,7 +119,7 @@ All hosts in --cluster must run. They remember the ids for ever, and refuse new 
 lost, `drain` it first, and take it out of --cluster.")]
 pub(crate) struct DestroyArgs {
     #[arg(value_parser = groups, help = GROUPS_HELP)]
-    groups: Groups,
+    groups: GroupList,
     /// Confirm that the data is deleted for ever
     #[arg(long)]
     yes: bool,
@@ -157,7 +133,7 @@ pub(crate) struct DestroyArgs {
 pub(super) async fn destroy(args: DestroyArgs) -> Result<(), Failure> {
     let DestroyArgs { groups, yes, force, common } = args;
     if !yes {
-        let groups = counted(groups.0.len(), "group");
+        let groups = counted(groups.ids.len(), "group");
         return Err(Failure::environment(format!(
             "this deletes all data of {groups} for ever; add --yes to confirm"
         )));
@@ -177,13 +153,14 @@ pub(super) async fn destroy(args: DestroyArgs) -> Result<(), Failure> {
             None => client.destroy(id).await,
         }
     };
-    Progress::new("destroyed").each(&common, &groups.0, destroy).await
+    Progress::new("destroyed").each(&common, &groups.ids, destroy).await
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = named("\
-Each replica goes to the other host with the fewest replicas, so name all hosts that must stay empty. The groups keep the \
-number of their replicas, and serve during the move. If the command is interrupted, run it again. A restart needs no drain.
+Each replica goes to the other host with the fewest replicas, among those that work and have room. So name all hosts that \
+must stay empty. The groups keep the number of their replicas, and serve during the move. If the command is interrupted, run \
+it again. A restart needs no drain. The command waits 10 seconds for a silent host before it takes that host for down.
 
 Example, which replaces host 1 after host 4 was started:
   {program} drain 1 --cluster $RAFT_CLUSTER,4=10.0.0.4:7101"))]
@@ -197,7 +174,15 @@ pub(crate) struct DrainArgs {
 
 pub(super) async fn drain(DrainArgs { hosts, common }: DrainArgs) -> Result<(), Failure> {
     let others = common.cluster.addresses().map(|(id, _)| id).filter(|id| !hosts.contains(id));
-    let (client, survey) = common.connect(&Vec::from_iter(others)).await?;
+    let (client, survey) = common.connect(&[]).await?;
+    for other in others {
+        if let Some(Err(error)) = survey.0.get(&other) {
+            let all = joined(&[&hosts[..], &[other]].concat());
+            return Err(Failure::environment(format!(
+                "host {other} must run for this command; start it, or drain it too with `drain {all}`: {error}"
+            )));
+        }
+    }
     for host in &hosts {
         let state = match survey.0.get(host) {
             Some(Ok(_)) => continue,
@@ -212,12 +197,4 @@ pub(super) async fn drain(DrainArgs { hosts, common }: DrainArgs) -> Result<(), 
     progress
         .watch(&common, client.drain_with(&hosts, |result, all| progress.count(result, all)))
         .await
-}
-
-#[test]
-fn groups_are_numbers_and_ranges_within_a_limit() {
-    assert_eq!(groups("7,1-3,2").unwrap().0, [1, 2, 3, 7].map(GroupId));
-    for wrong in ["", "a", "1,", "-1", "3-1", "1-2-3", "0-1000000", "1,0-18446744073709551615"] {
-        assert!(groups(wrong).is_err(), "{wrong}");
-    }
 }

@@ -15,6 +15,7 @@ use crate::stdio::tell;
 
 /// The most groups that change at the same time.
 const CHANGING_MAX: usize = 128;
+const COPYING_MAX: usize = 16;
 
 /// After this many errors, a command begins with no further group, because they probably share a cause.
 const ERRORS_MAX: usize = 1000;
@@ -39,6 +40,8 @@ pub(super) async fn reporting<T>(work: impl Future<Output = T>, state: impl Fn()
 pub(super) struct Progress {
     /// The change in the past tense, such as `created`.
     verb: &'static str,
+    /// The most groups that [`Progress::each`] changes at the same time.
+    at_once: usize,
     /// The number of all groups, or 0 before the first result.
     all: Cell<usize>,
     done: Cell<usize>,
@@ -47,7 +50,12 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn new(verb: &'static str) -> Progress {
-        Progress { verb, ..Progress::default() }
+        Progress { verb, at_once: CHANGING_MAX, ..Progress::default() }
+    }
+
+    /// Like [`Progress::new`], for work that keeps files open and needs a thread for each group.
+    pub(super) fn of_copies(verb: &'static str) -> Progress {
+        Progress { at_once: COPYING_MAX, ..Progress::new(verb) }
     }
 
     /// Takes the result for one of `all` groups.
@@ -79,8 +87,8 @@ impl Progress {
         let (verb, done) = (self.verb, self.done.get());
         let failure = match error {
             None => {
-                return common
-                    .print(&format!("{verb} {}", counted(done, "group")), &json!({ verb: done }));
+                let text = format!("{verb} {}", counted(done, "group"));
+                return common.print(&text, &json!({ verb.replace(' ', "_"): done }));
             }
             Some(GroupError::Unavailable(why)) => {
                 Failure::environment(format!("{why}; run the command again to continue"))
@@ -97,9 +105,18 @@ impl Progress {
         groups: &[GroupId],
         change: impl AsyncFn(GroupId) -> Result<(), GroupError>,
     ) -> Result<(), Failure> {
+        self.watch(common, self.change_all(groups, change)).await
+    }
+
+    /// Changes each group. Returns the first error.
+    pub(super) async fn change_all(
+        &self,
+        groups: &[GroupId],
+        change: impl AsyncFn(GroupId) -> Result<(), GroupError>,
+    ) -> Result<(), GroupError> {
         let begun = groups.iter().take_while(|_| self.failed.get() < ERRORS_MAX);
-        let results = stream::iter(begun).map(|id| change(*id)).buffer_unordered(CHANGING_MAX);
+        let results = stream::iter(begun).map(|id| change(*id)).buffer_unordered(self.at_once);
         let results = results.inspect(|result| self.count(result, groups.len()));
-        self.watch(common, results.fold(Ok(()), async |first, next| first.and(next))).await
+        results.fold(Ok(()), async |first, next| first.and(next)).await
     }
 }

@@ -60,11 +60,10 @@ fn host_with_unusable_data_gets_its_groups_again() {
     let returns = || {
         site.empty("node3");
         let _host = hosts.start(3, "");
-        hosts.json("group place 1 --on 1,2,3");
         hosts.wait_for_data_on(3);
     };
 
-    let remedy = "start it with an empty directory, and `place` its groups again";
+    let remedy = "start it with an empty directory, and it gets its replicas back";
     fs::remove_dir_all(site.path("node3/shared/log")).unwrap();
     hosts.refuses("--id 3", remedy);
     fs::create_dir(site.path("node3/shared/log")).unwrap();

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{join_all, join3};
-use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
+use raft_rsm::{ClientError, NodeId, TransferError};
 
 use super::{Machine, Story};
 use crate::Random;
@@ -63,7 +63,11 @@ impl Story<'_> {
         world.trace(format_args!("departure of host {leader} from group {id}: {kind:?}"));
         match kind {
             Kind::Transfer => {
-                client.group::<Machine>(id).transfer_leadership(None).await.unwrap();
+                match client.group::<Machine>(id).transfer_leadership(None).await {
+                    // The leader is giving way to a voter with a higher priority.
+                    Err(ClientError::Transfer(TransferError::InProgress { .. })) => {}
+                    transferred => _ = transferred.unwrap(),
+                }
             }
             Kind::Shutdown => {
                 world.shut_down(leader);

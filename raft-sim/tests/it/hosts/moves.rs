@@ -7,7 +7,7 @@ use raft_rsm::raft_core::{Configuration, Member};
 use raft_sim::event::Crash;
 use raft_sim::hosts::World;
 
-use super::traps::{Count, ONE, SECOND, await_leader, with_groups, write};
+use super::traps::{Count, ONE, SECOND, await_leader, with_groups, without_healing, write};
 
 async fn create_on_two_of_three(world: &World) -> GroupId {
     let (client, id, last) = (world.client(0), GroupId(0), NodeId(3));
@@ -22,7 +22,7 @@ async fn create_on_two_of_three(world: &World) -> GroupId {
 
 #[test]
 fn creation_can_be_completed_after_a_loss_and_a_failed_move() {
-    with_groups(3, 0, |world, _| {
+    without_healing(3, 0, |world, _| {
         Box::pin(async move {
             let id = create_on_two_of_three(world).await;
             let follower = NodeId(3 - world.leader(id).unwrap().id.0);
@@ -43,7 +43,7 @@ fn creation_can_be_completed_after_a_loss_and_a_failed_move() {
 
 #[test]
 fn move_completes_an_interrupted_creation() {
-    with_groups(3, 0, |world, _| {
+    without_healing(3, 0, |world, _| {
         Box::pin(async move {
             let id = create_on_two_of_three(world).await;
             let first = world.leader(id).unwrap().configuration;
@@ -56,7 +56,7 @@ fn move_completes_an_interrupted_creation() {
 
 #[test]
 fn move_starts_a_missing_founder_after_the_leader_is_lost() {
-    with_groups(3, 0, |world, _| {
+    without_healing(3, 0, |world, _| {
         Box::pin(async move {
             let (id, client) = (create_on_two_of_three(world).await, world.patient_client());
             world.sleep(10 * SECOND).await;
@@ -73,7 +73,7 @@ fn move_starts_a_missing_founder_after_the_leader_is_lost() {
 
 #[test]
 fn learner_without_a_replica_blocks_no_verified_start() {
-    with_groups(4, 1, |world, groups| {
+    without_healing(4, 1, |world, groups| {
         Box::pin(async move {
             let learner = Member::of_incarnation(NodeId(4), raft_rsm::Incarnation(7), "host4:1");
             let voters = world.leader(groups[0]).unwrap().configuration.voters().to_vec();
@@ -96,7 +96,7 @@ fn learner_without_a_replica_blocks_no_verified_start() {
 
 #[test]
 fn repeated_creation_starts_no_founder_that_was_removed() {
-    with_groups(4, 0, |world, _| {
+    without_healing(4, 0, |world, _| {
         Box::pin(async move {
             let (client, id, [two, three, four]) =
                 (world.patient_client(), GroupId(0), [2, 3, 4].map(NodeId));
@@ -154,7 +154,7 @@ fn outdated_move_does_not_shut_out_a_running_voter() {
 
 #[test]
 fn move_checks_the_old_replica_of_a_host_that_answers_late() {
-    with_groups(4, 1, |world, groups| {
+    without_healing(4, 1, |world, groups| {
         Box::pin(async move {
             let client = world.patient_client();
             world.isolate(ONE);

@@ -58,6 +58,13 @@ pub(super) fn with_groups(hosts: u64, count: u64, story: Story) {
     with_groups_in(Setup::plain(hosts), count, story);
 }
 
+/// Like [`with_groups`], on hosts that leave all repairs to the operator, as release 0.1.2 does.
+pub(super) fn without_healing(hosts: u64, count: u64, story: Story) {
+    let mut setup = Setup::plain(hosts);
+    setup.heals = false;
+    with_groups_in(setup, count, story);
+}
+
 pub(super) type Story = for<'a> fn(&'a World, &'a [GroupId]) -> BoxFuture<'a, ()>;
 
 pub(super) fn with_groups_in(setup: Setup, count: u64, story: Story) {
@@ -358,8 +365,10 @@ fn dead_lagging_or_full_host_gets_no_leadership() {
             world.filter_packets(|_, packet| !matches!(packet, Packet::SnapshotChunk(_)));
             world.start(ONE);
             stay("lagging").await;
+            // The host frees its dead data first. Then the snapshots fit, but less than a segment is free.
+            world.disks[&ONE].set_full(true);
+            world.sleep(2 * SECOND).await;
             world.filter_packets(|_, _| true);
-            // The snapshots fit, but less than a segment is free.
             world.disks[&ONE].set_capacity_bytes(Some(world.disks[&ONE].used_bytes() + 16 * 1024));
             stay("full").await;
             world.heal();

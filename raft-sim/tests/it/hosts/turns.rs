@@ -15,6 +15,8 @@ const GROUPS: u64 = 40;
 fn with_one_turn(story: Story) {
     let mut setup = Setup::plain(3);
     setup.turns_max = 1;
+    // The replicas of a wiped host must stay lost.
+    setup.heals = false;
     with_groups_in(setup, GROUPS, story);
 }
 

@@ -54,6 +54,11 @@ impl ApplyStall {
         ApplyStall { timeout, current: None }
     }
 
+    /// Returns whether the current entry has taken longer than the timeout.
+    pub(super) fn is_late(&self) -> bool {
+        self.current.as_ref().is_some_and(|current| current.is_late)
+    }
+
     /// Records the state at the time `now`. `completed` is the last entry that the state machine
     /// has completed, or `None` if no further entry waits. `leads` is the current term if this node
     /// leads.

@@ -14,6 +14,7 @@ use crate::options::Options;
 use crate::replica::driver::node_map::NodeMap;
 use crate::replica::driver::peer_message::PeerMessage;
 use crate::replica::driver::state::{Action, State};
+use crate::storage::room::Claim;
 
 const MEASURE_EACH: Duration = Duration::from_millis(500);
 /// The node measures the free space again after it has filled an eighth of it, because snapshots
@@ -30,6 +31,8 @@ const DATABASE_MARGIN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 pub(crate) struct DiskSpace {
     /// The latest result of [`crate::Storage::room_bytes`].
     measured_bytes: Option<u64>,
+    /// If several replicas share the disk, their common room replaces the measurements.
+    claim: Option<Claim>,
     /// The size of the entries that were written since that measurement began.
     written_bytes: u64,
     /// The size of the commands that this leader has accepted, and has not written yet.
@@ -56,6 +59,19 @@ pub(crate) struct DiskSpace {
 impl DiskSpace {
     pub(super) fn new(measured_bytes: Option<u64>) -> DiskSpace {
         DiskSpace { measured_bytes, ..DiskSpace::default() }
+    }
+
+    pub(super) fn with_claim(self, claim: Option<Claim>) -> DiskSpace {
+        DiskSpace { claim, ..self }
+    }
+
+    /// Tells the other replicas of the disk about the accepted commands, and reads the room that they leave.
+    fn follow_shared_room(&mut self) {
+        if let Some(claim) = &mut self.claim {
+            claim.set(self.unwritten_bytes);
+            self.measured_bytes = Some(claim.room_bytes());
+            self.written_bytes = 0;
+        }
     }
 
     pub(super) fn with_database(self, options: &Options) -> DiskSpace {
@@ -92,11 +108,13 @@ impl DiskSpace {
 
     pub(crate) fn accepted(&mut self, command_bytes: usize) {
         self.unwritten_bytes += (Entry::OVERHEAD_BYTES + command_bytes) as u64;
+        self.follow_shared_room();
     }
 
     pub(crate) fn written(&mut self, bytes: u64) {
         self.written_bytes = self.written_bytes.saturating_add(bytes);
         self.unwritten_bytes = self.unwritten_bytes.saturating_sub(bytes);
+        self.follow_shared_room();
     }
 
     pub(crate) fn measured(&mut self, free_bytes: Option<u64>, state: &mut State) {
@@ -134,13 +152,16 @@ impl DiskSpace {
             self.heard_at = NodeMap::default();
         }
         self.full_peers.retain(|_, until| *until > now);
+        self.follow_shared_room();
         let Some(measured_bytes) = self.measured_bytes else { return NEVER };
         let is_due = self.measuring.is_none()
             && (now >= self.measure_at || self.written_bytes > measured_bytes / MEASURE_EACH_PART);
         if is_due {
-            (self.measuring, self.measure_at) =
-                (Some(self.written_bytes), state.after(MEASURE_EACH));
-            state.actions.push(Action::MeasureFreeSpace);
+            self.measure_at = state.after(MEASURE_EACH);
+            if self.claim.is_none() {
+                self.measuring = Some(self.written_bytes);
+                state.actions.push(Action::MeasureFreeSpace);
+            }
         }
         let is_full = self.is_database_full || self.free_bytes() <= self.wanted_bytes;
         let has_changed = is_full != std::mem::replace(&mut self.is_full, is_full);
@@ -171,6 +192,11 @@ impl DiskSpace {
         if command_bytes > state.options.core.limits.command_bytes_max {
             // The core refuses this command with a better reason.
             return Ok(());
+        }
+        self.follow_shared_room();
+        if self.is_full && self.claim.is_some() {
+            // Another replica may have freed the room.
+            self.run(state);
         }
         let wanted_bytes = self.unwritten_bytes + (Entry::OVERHEAD_BYTES + command_bytes) as u64;
         if !self.is_full && wanted_bytes >= self.free_bytes() {

@@ -60,6 +60,8 @@ impl Membership {
         state: &mut State,
         callers: &mut Callers,
     ) {
+        // The id names a host for all its groups, also after it has got a new address.
+        let may_move = state.is_on_host;
         let node = &mut state.node;
         // A large state can take longer than `catch_up_max`. So the change goes on as long as its
         // node repeats the request.
@@ -72,11 +74,12 @@ impl Membership {
         // process answers at its address, so the change would wait in vain.
         let is_former = |it: &Member| {
             it.id == member.id
-                && it.address == member.address
+                && (may_move || it.address == member.address)
                 && it.incarnation.is_some_and(|known| Some(known) != member.incarnation)
         };
+        let is_awaited = node.joining_voters().any(|id| id == member.id);
         if node.configuration().learners().iter().any(is_former)
-            && node.joining_voters().eq([member.id])
+            && is_awaited
             && node.cancel_change()
         {
             let problem = format!("node {} has lost its data again while it caught up", member.id);
@@ -84,8 +87,8 @@ impl Membership {
             // The node repeats its request.
             return caller.answer(Err(MembershipError::Busy));
         }
-        let node = &state.node;
-        self.change(MembershipChange::rejoin(member, node.configuration()), caller, state, callers);
+        let change = MembershipChange::rejoin(member, state.node.configuration(), may_move);
+        self.change(change, caller, state, callers);
     }
 
     fn begin(

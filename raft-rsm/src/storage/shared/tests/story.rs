@@ -115,7 +115,13 @@ pub(super) struct Host {
 
 impl Host {
     pub(super) fn open(disk: &TestDisk) -> Result<Host, StorageError> {
-        Ok(Host { log: SharedLog::open(&env(disk, Arc::new(Inline(0.into()))))? })
+        Host::with_segments_of(disk, SEGMENT_BYTES)
+    }
+
+    pub(super) fn with_segments_of(disk: &TestDisk, bytes: u64) -> Result<Host, StorageError> {
+        let mut env = env(disk, Arc::new(Inline(0.into())));
+        env.options.segment_bytes = bytes;
+        Ok(Host { log: SharedLog::open(&env)? })
     }
 
     /// Returns `None` if the disk is too full for `work`.

@@ -1,0 +1,97 @@
+//! Reads the directory of a host that does not run. All methods block, and none changes the directory.
+
+use std::fmt;
+use std::path::Path;
+
+use raft_core::{Entry, EntryId, LogIndex, Restored};
+
+use super::groups::Groups;
+use super::record::Record;
+use super::{GroupId, GroupLabel};
+use crate::Identity;
+use crate::storage::shared::StoppedLog;
+use crate::storage::{Inspection, StorageError};
+
+/// The locked directory of a stopped host. It serves the commands `inspect` and `backup`.
+pub struct HostDirectory {
+    /// The host.
+    pub identity: Identity,
+    /// The groups with a replica here, in ascending order.
+    pub groups: Vec<GroupLabel>,
+    stopped: StoppedLog,
+}
+
+/// The verified data of one replica.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct StoredReplica {
+    /// Its hard state, its log and its snapshot.
+    pub state: Restored,
+    /// See [`Inspection::lost`].
+    pub lost: Option<EntryId>,
+    /// The first damage in its entries or its snapshot.
+    pub damage: Option<StorageError>,
+}
+
+impl HostDirectory {
+    /// Returns `None` if `dir` is not the directory of a host.
+    ///
+    /// # Errors
+    /// The host runs, or its log cannot be read.
+    pub fn open(dir: &Path) -> Result<Option<HostDirectory>, StorageError> {
+        let Some(stopped) = StoppedLog::open(dir)? else { return Ok(None) };
+        let identity = stopped.log.identity;
+        let label = |(id, record)| match record {
+            Record::Replica(it) => {
+                Some(GroupLabel { cluster: identity.cluster, id, machine: it.machine })
+            }
+            Record::Moved | Record::Destroyed => None,
+        };
+        let groups = Groups::records(&stopped.log, dir)?.into_iter().filter_map(label).collect();
+        Ok(Some(HostDirectory { identity, groups, stopped }))
+    }
+
+    /// Reads all data of a replica, except its database.
+    ///
+    /// # Errors
+    /// The host has no such replica, or a file cannot be read.
+    pub fn verify(&self, group: GroupId) -> Result<StoredReplica, StorageError> {
+        let storage = self.stopped.storage(group)?;
+        let (state, lost) = storage.stored()?;
+        Ok(StoredReplica { state, lost, damage: storage.first_damage()? })
+    }
+
+    /// Reads like [`Inspection::entries`].
+    ///
+    /// # Errors
+    /// Those of [`HostDirectory::verify`], or an entry is damaged.
+    pub fn entries(
+        &self,
+        group: GroupId,
+        first: LogIndex,
+        last: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, StorageError> {
+        self.stopped.storage(group)?.read_now(first, last, bytes_max)
+    }
+
+    /// Writes a backup of a replica, like [`Inspection::back_up`]. The data passes through the private
+    /// directory `staging`.
+    ///
+    /// # Errors
+    /// Those of [`HostDirectory::verify`] and of [`Inspection::back_up`].
+    pub fn back_up(
+        &self,
+        group: &GroupLabel,
+        to: &Path,
+        staging: &Path,
+    ) -> Result<Inspection, StorageError> {
+        self.stopped.back_up(group.clone(), to, staging)
+    }
+}
+
+impl fmt::Debug for HostDirectory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HostDirectory").field("identity", &self.identity).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,39 @@
+//! Tells the program about the lives of the replicas.
+
+use std::sync::Arc;
+
+use super::{GroupError, GroupId};
+use crate::Runtime;
+use crate::runtime::blocking;
+
+/// A step in the life of a replica on this host: see [`super::HostOptions::on_replica`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ReplicaEvent {
+    /// The host is about to store a new replica, and has none of this group. Remove all data that the program
+    /// still keeps for the group. The replica is created only if the function returns.
+    Creating,
+    /// The replica runs, after its creation or after a start of the host. [`super::Host::group`] returns it.
+    Started,
+    /// The replica is deleted, because its group has moved or was destroyed, and its machine is dropped.
+    /// If the process ends just before this event, the event is lost.
+    Deleted,
+}
+
+pub(super) type Listener = Arc<dyn Fn(GroupId, ReplicaEvent) + Send + Sync>;
+
+/// Calls the listener on a thread that may block.
+pub(super) async fn tell(
+    listener: Option<&Listener>,
+    runtime: &dyn Runtime,
+    group: GroupId,
+    event: ReplicaEvent,
+) -> Result<(), GroupError> {
+    let Some(listener) = listener.cloned() else { return Ok(()) };
+    blocking(runtime, "open database", move || listener(group, event)).await.map_err(|_| {
+        let problem =
+            format!("the function `on_replica` has panicked at {event:?} of group {group}");
+        tracing::error!("{problem}");
+        GroupError::Refused(problem)
+    })
+}

@@ -1,0 +1,251 @@
+//! Decides the fate of this host's replica from the answers of the other hosts. It performs no I/O.
+//!
+//! **Nothing is created or deleted without a live majority:** a leader whom a majority of its voters follow
+//! at this moment. A replica that has missed a move would otherwise bring back the members that it knows.
+//!
+//! A live majority is not enough to delete a voter. Suppose that a group has moved from host 1 to hosts 2, 3
+//! and 4, and host 1 then starts on an old copy. It leads alone, and knows none of the true voters. So a voter
+//! is deleted only if the voters that it knows itself have given it up.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use raft_core::{Configuration, EntryId, Incarnation, Member, NodeId};
+
+use crate::host::{GroupError, GroupStatus};
+use crate::status::has_member;
+
+/// The replica on this host.
+pub(super) struct Own {
+    pub(super) incarnation: Incarnation,
+    pub(super) status: GroupStatus,
+}
+
+pub(super) struct Findings {
+    host: NodeId,
+    own: Option<Own>,
+    /// Whether this host has deleted a replica after a committed removal.
+    has_left: bool,
+    /// The answers of the other hosts.
+    answers: BTreeMap<NodeId, Result<GroupStatus, GroupError>>,
+    /// The other hosts that have deleted their replicas after a committed removal.
+    left: BTreeSet<NodeId>,
+}
+
+/// The answer of another host. `None` means that it has deleted its replica after a committed removal.
+pub(super) type Answer = Result<Option<GroupStatus>, GroupError>;
+
+/// A leader with a live majority.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) struct Leader<'f> {
+    pub(super) host: NodeId,
+    pub(super) status: &'f GroupStatus,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict<'f> {
+    /// The group names the replica on this host, or wants none here.
+    Member {
+        leader: Option<Leader<'f>>,
+    },
+    /// The group waits for a replica on this host that no longer exists.
+    Awaited {
+        leader: Leader<'f>,
+    },
+    /// The replica on this host is no member. The removal may still have to commit.
+    Removed {
+        leader: Leader<'f>,
+    },
+    /// A member of the group remembers its destruction.
+    Destroyed,
+    Undecided,
+}
+
+impl Findings {
+    pub(super) fn new(
+        host: NodeId,
+        own: Option<Own>,
+        has_left: bool,
+        all: Vec<(NodeId, Answer)>,
+    ) -> Findings {
+        let left = all.iter().filter(|(_, it)| matches!(it, Ok(None))).map(|it| it.0).collect();
+        let others = all.into_iter().filter_map(|(host, it)| Some((host, it.transpose()?)));
+        let mut answers = BTreeMap::from_iter(others);
+        // Two groups can have the same id by mistake. Only an operator can sort them out.
+        let mut origins = answers.values().flatten().map(|status| status.origin);
+        let origin = own.as_ref().map(|own| own.status.origin).or_else(|| origins.next());
+        let is_ambiguous = own.is_none() && origins.any(|other| Some(other) != origin);
+        let belongs = |status: &GroupStatus| Some(status.origin) == origin && !is_ambiguous;
+        answers.retain(|_, answer| answer.as_ref().ok().is_none_or(belongs));
+        Findings { host, own, has_left, answers, left }
+    }
+
+    fn replicas(&self) -> impl Iterator<Item = (NodeId, &GroupStatus)> {
+        let others = self.answers.iter().filter_map(|(host, it)| Some((*host, it.as_ref().ok()?)));
+        others.chain(self.own.iter().map(|own| (self.host, &own.status)))
+    }
+
+    fn leader(&self) -> Option<Leader<'_>> {
+        let leaders = self.replicas().filter(|(host, status)| status.leader == Some(*host));
+        let (host, status) = leaders.max_by_key(|(_, status)| status.term)?;
+        let leader = Leader { host, status };
+        let votes_for_it = |voter: &Member| {
+            self.replicas().any(|(host, it)| {
+                host == voter.id && follows(it, leader) && it.is_voter && names(it, voter)
+            })
+        };
+        has_majority(&status.configuration, votes_for_it).then_some(leader)
+    }
+
+    /// Returns the members according to the leader, or else according to the newest log.
+    fn members(&self) -> Option<&Configuration> {
+        let newest = || self.replicas().map(|(_, status)| status).max_by_key(|it| it.last);
+        let status = self.leader().map(|leader| leader.status).or_else(newest)?;
+        Some(&status.configuration)
+    }
+
+    pub(super) fn voters(&self) -> &[Member] {
+        self.members().map_or(&[], Configuration::voters)
+    }
+
+    fn is_own(&self, member: &Member) -> bool {
+        self.own.as_ref().is_some_and(|own| member.is(self.host, own.incarnation))
+    }
+
+    /// Returns whether the group has a voter on this host that the host does not have.
+    pub(super) fn lacks_voter(&self) -> bool {
+        let Some(members) = self.members() else { return false };
+        let is_lost = |voter: &Member| voter.id == self.host && !self.is_own(voter);
+        let is_outdated = self.has_left && self.leader().is_none();
+        let stays = members.voters().iter().any(|voter| voter.id == self.host);
+        let mut all = members.voters().iter().chain(members.outgoing());
+        stays && all.any(is_lost) && !is_outdated && !self.is_destroyed()
+    }
+
+    /// Returns the hosts that have not answered.
+    pub(super) fn silent(&self) -> impl Iterator<Item = NodeId> {
+        let is_silent = |it: &Result<_, _>| matches!(it, Err(GroupError::Unavailable(_)));
+        self.answers.iter().filter(move |(_, it)| is_silent(it)).map(|(host, _)| *host)
+    }
+
+    /// Returns whether only silent hosts can know the group, so that the answers prove nothing.
+    pub(super) fn is_blind(&self) -> bool {
+        let is_informed = |it: &GroupStatus| !it.configuration.voters().is_empty();
+        self.silent().next().is_some() && !self.answers.values().flatten().any(is_informed)
+    }
+
+    /// Returns another host that leads the group apart from the replica here, which is a sole voter. One of
+    /// the two runs on an old copy, and only an operator knows which. `known` is the previous result, which
+    /// outlasts an election or a silence of that host.
+    pub(super) fn other_leader(&self, known: Option<NodeId>) -> Option<NodeId> {
+        let own = &self.own.as_ref()?.status.configuration;
+        let is_sole = !own.is_joint() && matches!(own.voters(), [voter] if self.is_own(voter));
+        let is_apart = |(host, status): &(NodeId, &GroupStatus)| {
+            status.leader == Some(*host) && !status.configuration.contains(self.host)
+        };
+        let stays_apart = |host: &NodeId| match self.answers.get(host) {
+            Some(Ok(status)) => !status.configuration.contains(self.host),
+            Some(Err(error)) => matches!(error, GroupError::Unavailable(_)),
+            None => false,
+        };
+        let found = self.replicas().find(is_apart).map(|(host, _)| host);
+        found.or(known.filter(stays_apart)).filter(|_| is_sole)
+    }
+
+    /// Returns whether a running replica on another host counts on the vote of the replica here.
+    pub(super) fn is_needed(&self) -> bool {
+        let has_partner = self.answers.values().flatten().any(|status| status.problem.is_none());
+        has_partner && self.voters().iter().any(|voter| self.is_own(voter))
+    }
+
+    /// Only the word of a member counts, because another group may have had the same id. A replica that
+    /// knows no members has no data to lose.
+    fn is_destroyed(&self) -> bool {
+        let own = self.own.as_ref().map(|own| &own.status.configuration);
+        let members = own.filter(|it| !it.voters().is_empty()).or_else(|| self.members());
+        let is_member = |host| members.is_none_or(|it| it.voters().is_empty() || it.contains(host));
+        let mut answers = self.answers.iter();
+        answers.any(|(host, it)| matches!(it, Err(GroupError::Destroyed(_))) && is_member(*host))
+    }
+
+    pub(super) fn verdict(&self) -> Verdict<'_> {
+        if self.is_destroyed() {
+            return Verdict::Destroyed;
+        }
+        let Some(leader) = self.leader() else { return Verdict::Undecided };
+        let members = &leader.status.configuration;
+        let Some(own) = &self.own else {
+            return match members.contains(self.host) {
+                true => Verdict::Awaited { leader },
+                false => Verdict::Member { leader: None },
+            };
+        };
+        if has_member(members, self.host, own.incarnation) {
+            if self.is_estranged(own, leader) {
+                return Verdict::Removed { leader };
+            }
+            return match self.lacks_voter() {
+                true => Verdict::Awaited { leader },
+                false => Verdict::Member { leader: Some(leader) },
+            };
+        }
+        if members.contains(self.host) && own.status.last == EntryId::ZERO {
+            return Verdict::Awaited { leader };
+        }
+        match self.is_given_up(own, leader) {
+            true => Verdict::Removed { leader },
+            false => Verdict::Undecided,
+        }
+    }
+
+    /// Suppose that a voter has missed the replacement of all other voters, and is a learner now. It takes the
+    /// leader for one of another cluster, so it must begin anew.
+    fn is_estranged(&self, own: &Own, leader: Leader<'_>) -> bool {
+        let members = &leader.status.configuration;
+        own.status.is_voter
+            && !members.is_voter_as(self.host, own.incarnation)
+            && members
+                .voters()
+                .iter()
+                .all(|voter| voter.id == self.host || !names(&own.status, voter))
+            && self.is_given_up(own, leader)
+    }
+
+    /// Returns whether the replica knows that it is no voter, or can never get a majority of its own voters.
+    fn is_given_up(&self, own: &Own, leader: Leader<'_>) -> bool {
+        let voters = own.status.configuration.voters();
+        if !voters.iter().any(|voter| self.is_own(voter)) {
+            return true;
+        }
+        // A sole voter on an old copy follows itself, and a wiped host has forgotten the group. So neither
+        // proves that such a leader is the true one.
+        let leads_alone = leader.status.configuration.voters().len() == 1;
+        let has_given_up = |voter: &&Member| match self.answers.get(&voter.id) {
+            Some(Ok(status)) => follows(status, leader),
+            Some(Err(error)) => matches!(error, GroupError::Unknown(_)) && !leads_alone,
+            None => self.left.contains(&voter.id),
+        };
+        let witnesses = Vec::from_iter(voters.iter().filter(has_given_up).map(|voter| voter.id));
+        let is_own_word = leads_alone && witnesses == [leader.host];
+        witnesses.len() * 2 >= voters.len() && !is_own_word
+    }
+}
+
+fn follows(status: &GroupStatus, leader: Leader<'_>) -> bool {
+    status.problem.is_none()
+        && status.term == leader.status.term
+        && status.leader == Some(leader.host)
+}
+
+/// Returns whether a replica knows this voter with the same incarnation.
+fn names(status: &GroupStatus, voter: &Member) -> bool {
+    voter.incarnation.is_none_or(|it| status.configuration.is_voter_as(voter.id, it))
+}
+
+fn has_majority(members: &Configuration, agrees: impl Fn(&Member) -> bool) -> bool {
+    let is_majority =
+        |voters: &[Member]| voters.iter().filter(|it| agrees(it)).count() * 2 > voters.len();
+    is_majority(members.voters()) && (!members.is_joint() || is_majority(members.outgoing()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,128 @@
+//! Judges one replica on a host. It adds to [`Trouble`] what a single node learns by other means: a host cannot
+//! send a query to each of its replicas at each probe.
+
+use std::fmt;
+
+use raft_core::NodeId;
+
+use super::replica::Need;
+use crate::{Status, Trouble};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Health {
+    /// Whether the replica has a [problem](super::GroupStatus::problem).
+    pub(super) has_problem: bool,
+    pub(super) warning: Option<Warning>,
+    /// Whether other hosts count on the replica, and it could not stand in for one of them.
+    pub(super) delays_readiness: bool,
+    /// Whether the replica takes no part in its group, which may have removed it.
+    pub(super) is_suspect: bool,
+}
+
+/// The value of [`super::GroupStatus::warning`].
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Warning {
+    Trouble(Trouble),
+    NoVoter,
+    Behind,
+    Uncompared,
+    /// The replica leads, and the voter on this host, which runs, does not answer or catches up.
+    VoterLags(NodeId),
+    FollowerStalls(NodeId),
+    /// The replica is a sole voter, and this host leads the same group with other voters.
+    OtherLeader(NodeId),
+}
+
+impl Health {
+    /// Judges a replica that has not started, or has stopped.
+    pub(super) fn of_stopped(need: Need) -> Health {
+        let delays_readiness = need != Need::None;
+        Health { has_problem: true, warning: None, delays_readiness, is_suspect: true }
+    }
+
+    /// `runs` tells whether another host is in contact.
+    pub(super) fn of(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Health {
+        let mut health = Health { is_suspect: !is_voter(status), ..Health::default() };
+        let mut own_trouble = None;
+        let mut is_unfit = is_behind(status, need);
+        for trouble in Trouble::all(status) {
+            let is_unready = trouble.unready_code().is_some();
+            health.is_suspect |= is_unready;
+            // An election is no fault of this host. A command that hangs may do so on all hosts, and must not
+            // take their other groups out of service. The replica still votes and stores.
+            is_unfit |= is_unready && !matches!(trouble, Trouble::NoLeader | Trouble::MachineHangs);
+            match trouble {
+                Trouble::Stopped | Trouble::Waits => health.has_problem = true,
+                // `of_group` has these.
+                Trouble::Removed | Trouble::NoLeader => {}
+                Trouble::Repairing
+                | Trouble::CannotStore
+                | Trouble::MachineHangs
+                | Trouble::Diverged
+                | Trouble::DiskFull => own_trouble = own_trouble.or(Some(trouble)),
+            }
+        }
+        health.delays_readiness = is_unfit && need != Need::None;
+        let warning = own_trouble.map(Warning::Trouble).or_else(|| of_group(status, need, runs));
+        Health { warning: warning.filter(|_| status.running), ..health }
+    }
+}
+
+pub(super) fn is_voter(status: &Status) -> bool {
+    status.configuration.is_voter_as(status.id, status.incarnation)
+}
+
+/// The leader of a busy host sends its commit index late, so only the entries must have arrived.
+fn is_behind(status: &Status, need: Need) -> bool {
+    let Need::UpTo(goal) = need else { return false };
+    let applies = status.applied < goal.min(status.commit) && !status.machine_hangs;
+    status.durable < goal || applies
+}
+
+/// Returns the warning about the replica's place in its group.
+fn of_group(status: &Status, need: Need, runs: impl Fn(NodeId) -> bool) -> Option<Warning> {
+    let members = &status.configuration;
+    let lags_itself = status.catching_up.iter().any(|it| it.id == status.id);
+    let stalled = status.catching_up.iter().find(|it| it.stalled.is_some());
+    let lagging = status.catching_up.iter().map(|it| it.id).chain(status.silent.iter().copied());
+    // A host that is down is one warning, and not one for each of its groups.
+    let mut lagging = lagging.filter(|host| members.is_voter(*host) && runs(*host));
+    if !is_voter(status) {
+        Some(Warning::NoVoter)
+    } else if status.leader.is_none() {
+        Some(Warning::Trouble(Trouble::NoLeader))
+    } else if is_behind(status, need) || lags_itself {
+        Some(Warning::Behind)
+    } else if need == Need::Unknown && members.voters().len() > 1 {
+        Some(Warning::Uncompared)
+    } else {
+        let stalls = stalled.map(|it| Warning::FollowerStalls(it.id));
+        stalls.or_else(|| lagging.next().map(Warning::VoterLags))
+    }
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Warning::Trouble(trouble) => write!(f, "it {trouble}"),
+            Warning::NoVoter => {
+                f.write_str("it is no voter; unless the group is moving, `place` it again")
+            }
+            Warning::Behind => f.write_str("it has not caught up with its group yet"),
+            Warning::Uncompared => {
+                f.write_str("it may be behind; the other hosts have not answered yet")
+            }
+            Warning::VoterLags(host) => {
+                write!(f, "its voter on host {host} does not answer, or has not caught up yet")
+            }
+            Warning::OtherLeader(host) => write!(
+                f,
+                "host {host} leads this group too; one of the two runs on an old copy of its directory, and \
+                 must start with an empty one"
+            ),
+            Warning::FollowerStalls(host) => {
+                write!(f, "its follower on host {host} does not catch up; see the log")
+            }
+        }
+    }
+}

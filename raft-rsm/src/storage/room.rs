@@ -1,0 +1,65 @@
+//! The room for commands on a disk that several replicas share.
+//!
+//! A measurement of its own would mislead each replica. Suppose that 1 MB is free, and a hundred leaders
+//! accept 100 KB each before any of them has written. Or a replica wakes with an old measurement.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+#[derive(Default)]
+pub(crate) struct SharedRoom {
+    /// The bytes of commands that fit on the disk, as of the latest write or measurement.
+    measured_bytes: AtomicU64,
+    /// The size of the commands that the leaders have accepted, and have not written yet.
+    claimed_bytes: AtomicU64,
+}
+
+impl SharedRoom {
+    pub(super) fn set(&self, bytes: u64) {
+        self.measured_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn claim(self: &Arc<Self>) -> Claim {
+        Claim { room: Arc::clone(self), bytes: 0 }
+    }
+}
+
+/// The part of the room that one replica has promised to commands. It ends when the value is dropped.
+pub(crate) struct Claim {
+    room: Arc<SharedRoom>,
+    bytes: u64,
+}
+
+impl Claim {
+    pub(crate) fn set(&mut self, bytes: u64) {
+        if bytes != self.bytes {
+            self.room.claimed_bytes.fetch_add(bytes.wrapping_sub(self.bytes), Ordering::Relaxed);
+            self.bytes = bytes;
+        }
+    }
+
+    /// Returns the room that the other replicas have not claimed.
+    pub(crate) fn room_bytes(&self) -> u64 {
+        let of_others = self.room.claimed_bytes.load(Ordering::Relaxed).saturating_sub(self.bytes);
+        self.room.measured_bytes.load(Ordering::Relaxed).saturating_sub(of_others)
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+#[test]
+fn claim_reduces_the_room_of_others_until_it_ends() {
+    let room = Arc::new(SharedRoom::default());
+    room.set(100);
+    let [mut first, second] = [room.claim(), room.claim()];
+    first.set(70);
+    assert_eq!([first.room_bytes(), second.room_bytes()], [100, 30]);
+    first.set(20);
+    assert_eq!(second.room_bytes(), 80);
+    drop(first);
+    assert_eq!(second.room_bytes(), 100);
+}

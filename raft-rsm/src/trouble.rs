@@ -1,0 +1,84 @@
+//! Judges the health of one replica. The probes, the checks and the pages of nodes and hosts share this.
+
+use std::fmt;
+
+use crate::Status;
+
+/// A reason why a replica needs attention. Its text lacks a subject, as in "knows no leader".
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Trouble {
+    /// It stops, or has stopped.
+    Stopped,
+    /// See [`Status::is_removed`].
+    Removed,
+    /// See [`Status::waits_for`].
+    Waits,
+    /// See [`Status::lost`].
+    Repairing,
+    /// Its disk is too full for entries that are committed.
+    CannotStore,
+    /// See [`Status::machine_hangs`].
+    MachineHangs,
+    /// It knows no leader.
+    NoLeader,
+    /// See [`Status::diverged`].
+    Diverged,
+    /// Its disk is too full for commands.
+    DiskFull,
+}
+
+impl Trouble {
+    /// Returns the troubles in a status. Those that prevent service come first.
+    pub fn all(status: &Status) -> impl Iterator<Item = Trouble> + use<> {
+        let lacks_entries = status.durable < status.commit;
+        let all = [
+            (!status.running).then_some(Trouble::Stopped),
+            status.is_removed().then_some(Trouble::Removed),
+            status.waits_for.as_ref().map(|_| Trouble::Waits),
+            status.lost.map(|_| Trouble::Repairing),
+            (status.disk_full && lacks_entries).then_some(Trouble::CannotStore),
+            status.machine_hangs.then_some(Trouble::MachineHangs),
+            status.leader.is_none().then_some(Trouble::NoLeader),
+            status.diverged.map(|_| Trouble::Diverged),
+            (status.disk_full && !lacks_entries).then_some(Trouble::DiskFull),
+        ];
+        all.into_iter().flatten()
+    }
+
+    /// Returns the code with which a readiness probe fails, or `None` if the replica still serves.
+    #[must_use]
+    pub fn unready_code(self) -> Option<&'static str> {
+        match self {
+            Trouble::Stopped => Some("stopped"),
+            Trouble::Removed => Some("removed"),
+            Trouble::Waits => Some("waiting"),
+            Trouble::Repairing => Some("repairing"),
+            Trouble::CannotStore => Some("disk-full"),
+            Trouble::MachineHangs => Some("does-not-apply"),
+            Trouble::NoLeader => Some("no-leader"),
+            Trouble::Diverged | Trouble::DiskFull => None,
+        }
+    }
+}
+
+impl fmt::Display for Trouble {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Trouble::Stopped => "is stopping",
+            Trouble::Removed => "was removed from the members",
+            Trouble::Waits => "waits before it takes part",
+            Trouble::Repairing => "has lost entries, and waits for a leader to replace them",
+            Trouble::CannotStore => {
+                "has a full disk, and no room for committed entries; free some space"
+            }
+            Trouble::MachineHangs => {
+                "has a state machine that hangs in a command; see its log, and restart the process"
+            }
+            Trouble::NoLeader => "knows no leader",
+            Trouble::Diverged => {
+                "has a state that differs from that of another replica; see its log"
+            }
+            Trouble::DiskFull => "has a full disk; free some space",
+        })
+    }
+}

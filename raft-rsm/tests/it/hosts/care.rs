@@ -1,0 +1,251 @@
+//! Hosts that lose data or addresses, and groups that hang, panic, or keep their own databases.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, RwLock};
+use std::time::Duration;
+use std::{fs, io};
+
+use futures::future::join_all;
+use raft_rsm::host::{GroupError, GroupId, HostDirectory, HostOptions, ReplicaEvent};
+use raft_rsm::storage::Inspection;
+use raft_rsm::{Context, NodeId, SnapshotView, StateMachine, block_on};
+use test_support::{eventually, free_address};
+
+use super::{CLUSTER, ONE, PANIC, Site, Sum, TWO, assert_fails, connect_options, ids};
+
+impl Site {
+    fn wait_until_ready(&self, id: u64) {
+        eventually("readiness", || self.hosts[&id].status().waits_for.is_none().then_some(()));
+    }
+}
+
+#[test]
+fn host_that_is_replaced_at_a_new_address_heals_and_leads() {
+    let mut site = Site::stopped(3);
+    let start = |site: &mut Site, id| {
+        let priority = if id == 3 { 9 } else { 1 };
+        site.start(id, |it| it.options(move |_, options| options.priority = priority));
+    };
+    (1..=3).for_each(|id| start(&mut site, id));
+    site.create(ONE, &[1, 2, 3]).unwrap();
+    site.add(ONE, 5);
+    site.stop(3);
+    fs::remove_dir_all(site.path(3)).unwrap();
+    let [one, two] = [1, 2].map(|id| site.list.address(NodeId(id)).unwrap().to_owned());
+    let new = free_address().to_string();
+    site.list = format!("1={one},2={two},3={new}").parse().unwrap();
+    start(&mut site, 3);
+    let status = || site.hosts[&1].groups().remove(0);
+    eventually("the new leader", || status().leader.filter(|it| *it == NodeId(3)));
+    assert_eq!(status().configuration.member(NodeId(3)).unwrap().address, new);
+    let forwarding = site.hosts[&1].group::<Sum>(ONE).unwrap().forwarding();
+    assert_eq!(eventually("an answer", || block_on(forwarding.propose_once(b"a", 1)).ok()), 6);
+}
+
+#[test]
+fn host_repairs_a_lost_sector() {
+    let mut site = Site::new(3);
+    for group in [ONE, TWO] {
+        site.create(group, &[1, 2, 3]).unwrap();
+        (0..30).for_each(|_| _ = site.add(group, 1));
+        site.wait_for(group, 1, 30);
+    }
+    site.stop(1);
+    let segment = fs::read_dir(site.path("1/shared/log")).unwrap().next().unwrap().unwrap().path();
+    let mut bytes = fs::read(&segment).unwrap();
+    bytes[..4096].fill(0);
+    fs::write(segment, bytes).unwrap();
+    let stopped = HostDirectory::open(&site.path(1)).unwrap().unwrap();
+    assert!(stopped.verify(ONE).unwrap().damage.is_some());
+    drop(stopped);
+    site.start(1, |it| it);
+    site.wait_until_ready(1);
+    [ONE, TWO].into_iter().for_each(|group| site.wait_for(group, 1, 30));
+}
+
+#[test]
+fn replica_that_has_panicked_is_backed_up_running_or_stopped() {
+    let mut site = Site::new(1);
+    site.create(ONE, &[1]).unwrap();
+    site.add(ONE, 5);
+    let group = site.client.group::<Sum>(ONE);
+    block_on(group.propose(&PANIC)).unwrap_err();
+    eventually("the stop", || site.hosts[&1].groups().remove(0).problem);
+    let back_up = || block_on(group.back_up(NodeId(1), &site.path("first"), |_, _| ())).ok();
+    let first = eventually("a backup", back_up);
+    let label = first.group.clone().unwrap();
+    assert_eq!((label.cluster, label.id, &*label.machine), (CLUSTER, ONE, "apples"));
+    let as_pears = block_on(site.hosts[&1].restore::<Sum<1>>(TWO, &site.path("first")));
+    assert_fails(as_pears, "the machine \"apples\"");
+
+    assert_fails(HostDirectory::open(&site.path(1)), "stop the host");
+    site.stop(1);
+    let stopped = HostDirectory::open(&site.path(1)).unwrap().unwrap();
+    assert_eq!(stopped.groups, std::slice::from_ref(&label));
+    assert_fails(stopped.back_up(&label, &site.path("1/in"), &site.path("staging")), "inside");
+    let second = stopped.back_up(&label, &site.path("second"), &site.path("staging")).unwrap();
+    assert_eq!((second.last(), &second.group), (first.last(), &first.group));
+    fs::write(site.path("second/group"), "cluster 7\ngroup 2\nmachine apples\n").unwrap();
+    assert!(Inspection::of(&site.path("second")).unwrap().damage.is_some());
+}
+
+#[test]
+fn locate_tells_why_a_group_is_missing() {
+    let mut site = Site::new(2);
+    site.create(ONE, &[2]).unwrap();
+    let client = site.client.clone();
+    assert_eq!(block_on(client.locate(ONE)), Ok(ids(&[2])));
+    assert_eq!(block_on(client.locate(TWO)), Err(GroupError::Unknown(TWO)));
+    block_on(client.destroy(TWO)).unwrap();
+    site.stop(2);
+    assert_eq!(block_on(client.locate(TWO)), Err(GroupError::Destroyed(TWO)));
+    assert!(matches!(block_on(client.locate(ONE)), Err(GroupError::Unavailable(_))));
+}
+
+/// Each command that is not empty waits for the gate.
+struct Gated(Arc<RwLock<()>>);
+
+impl StateMachine for Gated {
+    type Command = String;
+    type Response = ();
+    type Query = ();
+    type Answer = ();
+
+    fn service_name() -> Option<&'static str> {
+        Some("gated")
+    }
+
+    fn apply(&mut self, _: &Context, text: String) {
+        if !text.is_empty() {
+            drop(self.0.read());
+        }
+    }
+
+    fn query(&self, (): ()) {}
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&())
+    }
+
+    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut (), image)
+    }
+}
+
+#[test]
+fn hanging_group_leaves_a_share_of_its_connection() {
+    let (mut site, gate) = (Site::stopped(1), Arc::new(RwLock::new(())));
+    let shared = Arc::clone(&gate);
+    site.start(1, |it| {
+        it.machine(move |_| Gated(Arc::clone(&shared)))
+            .options(|_, options| options.request_timeout = Duration::from_secs(3600))
+            .limits(|limits| limits.requests_inflight_max = 16)
+    });
+    block_on(site.client.create::<Gated>(ONE, &ids(&[1]))).unwrap();
+    site.create(TWO, &[1]).unwrap();
+    let client = connect_options(&site.list).deadline(Duration::from_secs(2)).connect_hosts();
+    let hanging = client.group::<Gated>(ONE);
+    eventually("a leader", || block_on(hanging.propose(&String::new())).ok());
+    let _closed = gate.write();
+    let text = "wait".to_owned();
+    let results = block_on(join_all((0..40).map(|_| hanging.propose(&text))));
+    let in_doubt = results.iter().filter(|it| it.as_ref().is_err_and(|it| it.may_take_effect()));
+    assert!(in_doubt.count() >= 8);
+    eventually("the other group", || block_on(client.group::<Sum>(TWO).query(&())).ok());
+}
+
+/// The sum and the bookmark of each group, as in one engine that the program has opened by itself.
+type Engine = Arc<Mutex<BTreeMap<GroupId, (u64, Vec<u8>)>>>;
+
+struct Outside {
+    group: GroupId,
+    sum: u64,
+    engine: Engine,
+}
+
+impl StateMachine for Outside {
+    type Command = u64;
+    type Response = u64;
+    type Query = ();
+    type Answer = u64;
+
+    fn service_name() -> Option<&'static str> {
+        Some("outside")
+    }
+
+    fn apply(&mut self, _: &Context, add: u64) -> u64 {
+        self.sum += add;
+        self.sum
+    }
+
+    fn query(&self, (): ()) -> u64 {
+        self.sum
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&self.sum)
+    }
+
+    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut self.sum, image)
+    }
+
+    fn saved_bookmark(&self) -> Option<Vec<u8>> {
+        Some(self.engine.lock().unwrap().get(&self.group).cloned().unwrap_or_default().1)
+    }
+
+    fn save_with_bookmark(&mut self, bookmark: &[u8]) -> io::Result<()> {
+        self.engine.lock().unwrap().insert(self.group, (self.sum, bookmark.to_vec()));
+        Ok(())
+    }
+}
+
+fn with_engine(options: HostOptions, engine: &Engine) -> HostOptions {
+    let engine = Arc::clone(engine);
+    options.machine(move |group| {
+        let sum = engine.lock().unwrap().get(&group).map_or(0, |it| it.0);
+        Outside { group, sum, engine: Arc::clone(&engine) }
+    })
+}
+
+/// Lets a group leave host 1 after a save of its database, and return later.
+fn leave_and_return(site: &Site) {
+    block_on(site.client.create::<Outside>(ONE, &ids(&[1]))).unwrap();
+    let group = site.client.group::<Outside>(ONE);
+    let session = group.session();
+    assert_eq!(block_on(session.propose(&5)), Ok(5));
+    block_on(site.hosts[&1].group::<Outside>(ONE).unwrap().snapshot()).unwrap();
+    block_on(site.client.place(ONE, &ids(&[2]))).unwrap();
+    assert_eq!(block_on(session.propose(&1)), Ok(6));
+    block_on(site.client.place(ONE, &ids(&[1]))).unwrap();
+    assert_eq!(block_on(session.propose(&1)), Ok(7));
+}
+
+#[test]
+fn group_returns_to_the_database_that_it_has_left_behind() {
+    let mut site = Site::stopped(2);
+    (1..=2).for_each(|id| site.start(id, |it| with_engine(it, &Engine::default())));
+    leave_and_return(&site);
+}
+
+#[test]
+fn program_learns_of_each_step_of_its_replicas() {
+    use ReplicaEvent::{Creating, Deleted, Started};
+    let (mut site, engine) = (Site::stopped(2), Engine::default());
+    let events = Arc::new(Mutex::new(Vec::new()));
+    let (seen, cleared) = (Arc::clone(&events), Arc::clone(&engine));
+    let listener = move |group, event| {
+        assert_ne!(group, TWO, "a planned panic");
+        if event != Started {
+            cleared.lock().unwrap().remove(&group);
+        }
+        seen.lock().unwrap().push(event);
+    };
+    site.start(1, |it| with_engine(it, &engine).on_replica(listener));
+    site.start(2, |it| with_engine(it, &Engine::default()));
+    leave_and_return(&site);
+    block_on(site.client.destroy(ONE)).unwrap();
+    eventually("all events", || (events.lock().unwrap().len() == 6).then_some(()));
+    assert_eq!(*events.lock().unwrap(), [Creating, Started, Deleted].repeat(2));
+    assert_fails(site.create(TWO, &[1]), "`on_replica` has panicked");
+}

@@ -1,0 +1,37 @@
+//! A machine whose groups only take space and time. Raft's checkers watch them like all others.
+
+use std::io;
+
+use raft_rsm::{Context, SnapshotView, StateMachine};
+
+/// Adds up the lengths of its commands.
+#[derive(Default)]
+pub(super) struct Ballast(usize);
+
+impl StateMachine for Ballast {
+    type Command = String;
+    type Response = usize;
+    type Query = ();
+    type Answer = usize;
+
+    fn service_name() -> Option<&'static str> {
+        Some("ballast")
+    }
+
+    fn apply(&mut self, _: &Context, text: String) -> usize {
+        self.0 += text.len();
+        self.0
+    }
+
+    fn query(&self, (): ()) -> usize {
+        self.0
+    }
+
+    fn snapshot(&self) -> Box<dyn SnapshotView> {
+        raft_rsm::snapshot_of(&self.0)
+    }
+
+    fn restore(&mut self, image: &mut dyn io::Read) -> io::Result<()> {
+        raft_rsm::restore_into(&mut self.0, image)
+    }
+}

@@ -1,0 +1,178 @@
+//! The faults that destroy data. No loss is ever undone: the hosts and the operator of the manual must cope.
+//!
+//! One host at a time may lose data. The turn passes to another host only when `hosts --check` would succeed.
+
+use std::path::Path;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use raft_rsm::NodeId;
+use raft_rsm::host::GroupId;
+
+use super::{World, lock};
+use crate::Random;
+use crate::event::Crash;
+
+type Loss = (&'static str, for<'a> fn(&'a World, NodeId, &'a mut Random) -> BoxFuture<'a, ()>);
+
+pub(super) const LOSSES: [Loss; 5] = [
+    ("lost disk", |world, id, _| async move { world.wipe(id) }.boxed()),
+    ("deleted or replaced directory", |world, id, random| world.lose_directory(id, random).boxed()),
+    ("bit rot", |world, id, random| world.rot(id, random).boxed()),
+    ("lost sector", |world, id, random| world.lose_sector(id, random).boxed()),
+    ("old copy", |world, id, _| async move { world.roll_back(id, true) }.boxed()),
+];
+
+/// A host has opened its log within this time after its start, unless its disk is slow or full.
+const OPENS_WITHIN: Duration = Duration::from_millis(20);
+
+/// Returns whether a host must start although this file is damaged in one place.
+fn may_be_damaged(path: &Path) -> bool {
+    path != Path::new("/shared/identity")
+}
+
+/// Returns whether the file has records, their lists, a snapshot or a database.
+fn has_data(path: &Path) -> bool {
+    ["/shared/log", "/shared/lists", "/groups"].iter().any(|folder| path.starts_with(folder))
+}
+
+impl World {
+    /// Draws a loss for the unreliable host, if the run has one.
+    pub(super) async fn lose_data(&self, random: &mut Random) {
+        let Some(id) = self.next_victim(random) else { return };
+        let (kind, lose) = LOSSES[*random.choose(&[0, 1, 2, 2, 3, 3, 4, 4])];
+        let copies = random.chance(0.3);
+        if (kind != "old copy" || lock(&self.copy).is_some()) && self.happens(kind, id) {
+            lose(self, id, random).await;
+        }
+        if copies || lock(&self.copy).is_none() {
+            self.copy_disk(id);
+        }
+    }
+
+    fn next_victim(&self, random: &mut Random) -> Option<NodeId> {
+        let mut victim = (*lock(&self.unreliable))?;
+        let other = *random.choose(&self.ids);
+        if other != victim && other != self.reliable_host() && self.check().is_ok() {
+            self.count("losses on a second host");
+            lock(&self.verified).clone_from(&lock(&self.verifying));
+            *lock(&self.copy) = None;
+            *lock(&self.unreliable) = Some(other);
+            victim = other;
+        }
+        self.watch.tolerates_loss_of(victim).then_some(victim)
+    }
+
+    /// Returns a host that never loses data while the clients work.
+    pub(super) fn reliable_host(&self) -> NodeId {
+        NodeId(if self.setup.unreliable == Some(NodeId(2)) { 3 } else { 2 })
+    }
+
+    /// Restarts the host with an empty disk.
+    pub fn wipe(&self, id: NodeId) {
+        self.crash(id, Crash::PowerLost);
+        self.disks[&id].wipe();
+        *lock(&self.copy) = None;
+        self.note_lost_replicas(id);
+        self.start(id);
+    }
+
+    fn note_lost_replicas(&self, id: NodeId) {
+        lock(&self.lost_replicas).extend((!self.setup.heals).then_some(id));
+    }
+
+    /// The host must stop by itself. The operator then treats its disk as lost.
+    async fn lose_directory(&self, id: NodeId, random: &mut Random) {
+        self.await_disks().await;
+        if let Some(host) = self.host(id) {
+            lock(&self.watch.failing).insert(id);
+            match random.chance(0.5) {
+                true => self.disks[&id].hide_names(),
+                false => self.disks[&id].replace_files_by_copies(),
+            }
+            let has_stopped = || {
+                host.status()
+                    .failure
+                    .map(drop)
+                    .ok_or(format!("host {id} runs without its directory"))
+            };
+            self.until(Duration::from_millis(1500), has_stopped).await;
+            lock(&self.watch.failing).remove(&id);
+        }
+        self.wipe(id);
+    }
+
+    async fn rot(&self, id: NodeId, random: &mut Random) {
+        self.stop_for_damage(id).await;
+        // Most bytes of the log are dead or have a copy, so a single flip seldom needs a repair.
+        let count = *random.choose(&[1, 8, 32]);
+        let mut must_start = count == 1;
+        for _ in 0..count {
+            if let Some(flip) = self.disks[&id].flip_in(|path| count == 1 || has_data(path)) {
+                self.trace(format_args!("flipped {flip}"));
+                must_start &= may_be_damaged(flip.path());
+            }
+        }
+        self.start_damaged(id, must_start).await;
+    }
+
+    async fn lose_sector(&self, id: NodeId, random: &mut Random) {
+        self.stop_for_damage(id).await;
+        let bytes = *random.choose(&[512, 4096]);
+        if let Some((path, offset)) = self.disks[&id].lose_block(bytes, has_data) {
+            self.trace(format_args!("lost {bytes} bytes at {offset} of {}", path.display()));
+        }
+        self.start_damaged(id, true).await;
+    }
+
+    /// Only files at rest get damage, and a start syncs all of them. It also renews the sync marker, without
+    /// which damage to the last record would look like a torn write.
+    async fn stop_for_damage(&self, id: NodeId) {
+        self.await_disks().await;
+        self.restart(id, Crash::Killed);
+        self.sleep(OPENS_WITHIN).await;
+        self.crash(id, Crash::Killed);
+    }
+
+    /// If the host refuses to start, the operator gives it an empty directory, as the error says.
+    async fn start_damaged(&self, id: NodeId, must_start: bool) {
+        lock(&self.watch.failing).insert(id);
+        self.start(id);
+        self.sleep(OPENS_WITHIN).await;
+        lock(&self.watch.failing).remove(&id);
+        if let Some(error) = self.life(id).and_then(|life| lock(&life.refusal).take()) {
+            assert!(!must_start, "host {id} does not start after damage in one place: {error}");
+            self.count("starts refused after bit rot");
+            self.wipe(id);
+        }
+    }
+
+    pub fn copy_disk(&self, id: NodeId) {
+        *lock(&self.copy) = Some(self.disks[&id].copy());
+    }
+
+    /// Restarts the host on the result of [`World::copy_disk`]. If `verifies` is set, it has the option
+    /// `verify_start` from now on, which makes an old copy safe under any other fault.
+    pub fn roll_back(&self, id: NodeId, verifies: bool) {
+        self.crash(id, Crash::Killed);
+        self.disks[&id].restore(lock(&self.copy).take().unwrap());
+        self.watch.rolled_back(id);
+        self.note_lost_replicas(id);
+        lock(&self.verifying).extend(verifies.then_some(id));
+        lock(&self.verified).remove(&id);
+        self.start(id);
+    }
+
+    /// A host that has kept `verify_start` waits for a voter that another host has lost, because it cannot
+    /// know that its own data is current. The operator knows, and starts it without the option, as its status says.
+    pub(super) fn end_needless_verification(&self, group: GroupId) {
+        for (id, status) in self.watch.statuses(group) {
+            if status.waits_for.is_some() && lock(&self.verified).remove(&id) {
+                self.count("verifications that the operator ends");
+                lock(&self.verifying).remove(&id);
+                self.restart(id, Crash::Killed);
+            }
+        }
+    }
+}

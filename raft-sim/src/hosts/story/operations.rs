@@ -1,0 +1,259 @@
+//! An operator follows a procedure of the manual, and then relies on what it promises.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use raft_rsm::host::GroupId;
+use raft_rsm::{LogIndex, NodeId};
+
+use super::{DELETES_WITHIN, Machine, Story};
+use crate::Random;
+use crate::event::{Crash, Site};
+use crate::hosts::faults::any_crash;
+
+/// The number of the client that drains a host.
+const OPERATOR: u64 = 20;
+
+/// The commands of the procedures have numbers from here on.
+const FIRST_COMMAND: u64 = 200 << 32;
+
+/// The id under which a group without a majority is restored.
+const REPLACEMENT: GroupId = GroupId(4);
+
+const HEALS_WITHIN: Duration = Duration::from_secs(60);
+
+/// The troubles during a drain.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Trouble {
+    /// The link between the operator and the drained host fails for a moment.
+    Glitch,
+    /// That link fails for the whole drain.
+    NoLink,
+    Restart,
+    HangingDisk,
+    Down,
+}
+
+impl Story<'_> {
+    pub(super) async fn procedure(&self, groups: &[GroupId]) {
+        let world = self.world;
+        let random = &mut world.random("procedure");
+        world.settle(groups, &[]).await;
+        match random.index(6) {
+            0 | 1 => self.drain_and_lose(groups, random).await,
+            2 => self.restart_in_turn(groups, random).await,
+            3 => self.replace_in_turn(groups, random).await,
+            4 => self.lose_majority(groups, random).await,
+            _ => self.fill_disk(groups, random).await,
+        }
+    }
+
+    /// Returns the voters according to the newest log. The group may be between two leaders.
+    fn voters(&self, id: GroupId) -> Vec<NodeId> {
+        let newest = self.world.watch.statuses(id).into_values().max_by_key(|status| status.last);
+        let members = newest.map(|status| status.configuration).unwrap_or_default();
+        members.voters().iter().map(|voter| voter.id).collect()
+    }
+
+    fn commit(&self, id: GroupId) -> LogIndex {
+        self.world.watch.statuses(id).values().map(|status| status.commit).max().unwrap_or_default()
+    }
+
+    /// Returns the groups that survive the loss of one host.
+    fn redundant(&self, groups: &[GroupId]) -> Vec<GroupId> {
+        groups.iter().copied().filter(|id| self.voters(*id).len() >= 3).collect()
+    }
+
+    /// Each group must take a command, and so show that it has all earlier ones.
+    pub(super) async fn append_to_all(&self, groups: &[GroupId], round: u64) {
+        join_all(groups.iter().map(|id| self.append(*id, FIRST_COMMAND + round))).await;
+    }
+
+    /// After a successful drain, the host can be lost.
+    async fn drain_and_lose(&self, groups: &[GroupId], random: &mut Random) {
+        use Trouble::{Down, Glitch, HangingDisk, NoLink, Restart};
+        let world = self.world;
+        let host = *random.choose(&world.ids);
+        // A drain fails for a group that has a voter on every host.
+        for id in groups.iter().filter(|id| self.voters(**id).len() == world.ids.len()) {
+            let others = Vec::from_iter(world.ids.iter().copied().filter(|it| *it != host));
+            self.client.place(*id, &others).await.unwrap();
+        }
+        world.settle(groups, &[]).await;
+        // The manual says that a drain cannot find a group whose hosts are all down.
+        let is_findable = groups.iter().all(|id| self.voters(*id) != [host]);
+        let troubles = [Glitch, Glitch, NoLink, Restart, HangingDisk, Down];
+        let trouble = *random.choose(&troubles[..if is_findable { 6 } else { 5 }]);
+        world.trace(format_args!("drain of host {host}: {trouble:?}"));
+        let link = (Site::Client(OPERATOR), Site::Node(host));
+        match trouble {
+            Glitch | NoLink => world.network.cut(link.0, link.1),
+            Restart | Down => world.crash(host, any_crash(random)),
+            HangingDisk => {
+                world.disks[&host].set_stuck_until(Some(world.now() + 10 * HEALS_WITHIN))
+            }
+        }
+        let millis_max = *random.choose(&[100, 3000]);
+        let end_trouble = async {
+            world.pause(random, millis_max).await;
+            match trouble {
+                Glitch => world.network.mend(link.0, link.1),
+                Restart => world.start(host),
+                NoLink | HangingDisk | Down => {}
+            }
+        };
+        let operator = world.client_with(OPERATOR, Duration::from_secs(15));
+        let (drained, ()) = join(operator.drain(&[host]), end_trouble).await;
+        world.trace(format_args!("drain of host {host}: {drained:?}"));
+        if drained.is_err() {
+            return world.count("drains that fail under a trouble");
+        }
+        world.count("drained hosts that are lost");
+        world.crash(host, Crash::PowerLost);
+        for id in groups.iter().copied().chain(self.crowd()) {
+            let replicas = world.replicas(id).into_values();
+            let newest = replicas.max_by_key(|it| it.last);
+            assert!(
+                newest.is_some_and(|it| !it.configuration.contains(host)),
+                "a successful drain has left group {id} on host {host}{}",
+                world.describe(id)
+            );
+        }
+        self.append_to_all(groups, 0).await;
+    }
+
+    /// After a successful check, any one host can be stopped without harm to a group of three voters.
+    async fn restart_in_turn(&self, groups: &[GroupId], random: &mut Random) {
+        let world = self.world;
+        let all = [groups, &self.crowd()].concat();
+        // An interrupted move may have left a learner, which fails the check until it is placed again.
+        let place = |id: GroupId| async move { self.client.place(id, &self.voters(id)).await };
+        join_all(all.iter().copied().map(place)).await.into_iter().for_each(Result::unwrap);
+        world.settle(&all, &[]).await;
+        let redundant = self.redundant(groups);
+        let commits = || Vec::from_iter(redundant.iter().map(|id| (*id, self.commit(*id))));
+        let mut answered = commits();
+        // A host that runs may lag for a moment, so only the restarted one must have the latest entries.
+        let mut restarted = world.ids.clone();
+        for round in 0..2 {
+            world.until(HEALS_WITHIN, || world.check()).await;
+            let host = *random.choose(&world.ids);
+            world.report("restart after a check", host);
+            self.assert_caught_up(&answered, &restarted);
+            // A group of one or two voters does not survive the loss of a disk.
+            let survives =
+                |id: &GroupId| redundant.contains(id) || !self.voters(*id).contains(&host);
+            let may_lose_disk = world.setup.unreliable.is_some() && groups.iter().all(survives);
+            world.crash(host, any_crash(random));
+            for step in 0..random.within(1..6) {
+                self.append_to_all(&redundant, 10 * round + step).await;
+            }
+            answered = commits();
+            restarted = vec![host];
+            match random.chance(0.3) {
+                true if may_lose_disk => world.wipe(host),
+                true | false => world.start(host),
+            }
+        }
+        world.until(HEALS_WITHIN, || world.check()).await;
+        self.assert_caught_up(&answered, &restarted);
+    }
+
+    /// Checks that each voter of these groups runs. On `hosts`, it must have a durable log up to the given entry.
+    fn assert_caught_up(&self, groups: &[(GroupId, LogIndex)], hosts: &[NodeId]) {
+        for (id, answered) in groups {
+            let statuses = self.world.watch.statuses(*id);
+            let newest = statuses.values().max_by_key(|status| status.last).unwrap();
+            for voter in newest.configuration.voters() {
+                let own = statuses.get(&voter.id).filter(|it| voter.is(it.id, it.incarnation));
+                assert!(
+                    own.is_some_and(|it| it.durable >= *answered || !hosts.contains(&it.id)),
+                    "the check passes while host {} is behind in group {id}{}",
+                    voter.id,
+                    self.world.describe(*id)
+                );
+            }
+        }
+    }
+
+    /// The operator replaces each host by an empty one, and only waits until it is ready.
+    async fn replace_in_turn(&self, groups: &[GroupId], random: &mut Random) {
+        let world = self.world;
+        let place = |id: GroupId| self.client.place(id, &world.ids[..3]);
+        let few = groups.iter().copied().filter(|id| self.voters(*id).len() < 3);
+        join_all(Vec::from_iter(few).into_iter().map(place))
+            .await
+            .into_iter()
+            .for_each(Result::unwrap);
+        let mut hosts = world.ids.clone();
+        random.shuffle(&mut hosts);
+        for host in &world.ids {
+            world.until(HEALS_WITHIN, || world.readiness(*host)).await;
+        }
+        for (round, host) in (0..3).zip(hosts) {
+            world.report("replacement after a probe", host);
+            world.wipe(host);
+            let ready = world.until(HEALS_WITHIN, || world.readiness(host));
+            join(ready, self.append_to_all(groups, round)).await;
+        }
+        self.append_to_all(groups, 3).await;
+        world.settle(&[groups, &self.crowd()].concat(), &[]).await;
+    }
+
+    /// Two hosts lose their disks at once. A group without a majority must stay as it is, until the operator
+    /// restores it under a new id.
+    async fn lose_majority(&self, groups: &[GroupId], random: &mut Random) {
+        let world = self.world;
+        let Some(id) = groups.iter().copied().find(|id| self.voters(*id).len() == 3) else {
+            return;
+        };
+        let mut voters = self.voters(id);
+        random.shuffle(&mut voters);
+        let (survivor, lost) = (voters[0], &voters[1..]);
+        let is_lost = |group: &GroupId| {
+            let voters = self.voters(*group);
+            voters.iter().filter(|it| lost.contains(it)).count() * 2 >= voters.len()
+        };
+        let (doomed, others): (Vec<_>, Vec<_>) =
+            groups.iter().copied().chain(self.crowd()).partition(is_lost);
+        let state = (self.checks.acknowledged(id), self.commit(id));
+        lost.iter().for_each(|host| world.crash(*host, Crash::PowerLost));
+        for host in lost {
+            world.report("loss of a majority", *host);
+            world.wipe(*host);
+        }
+        world.sleep(Duration::from_secs(4)).await;
+        let found = BTreeSet::from_iter(world.replicas(id).into_keys());
+        assert!(
+            found.is_disjoint(&BTreeSet::from_iter(lost.iter().copied())),
+            "{}",
+            world.describe(id)
+        );
+        for host in lost {
+            assert!(world.readiness(*host).is_err(), "host {host} is ready without group {id}");
+        }
+
+        let path = Path::new("/survivor");
+        let group = self.client.group::<Machine>(id);
+        group.back_up_through_memory(survivor, Arc::clone(&world.backups), path).await.unwrap();
+        self.checks.inherit(REPLACEMENT, id, state.1);
+        world.host(survivor).unwrap().restore::<Machine>(REPLACEMENT, path).await.unwrap();
+        self.client.place(REPLACEMENT, &voters).await.unwrap();
+        let restored = self.client.group::<Machine>(REPLACEMENT).query(&()).await.unwrap();
+        assert!(
+            restored.0 >= state.0,
+            "the restored group has {restored:?} instead of {}",
+            state.0
+        );
+
+        let destroyed = join_all(doomed.iter().map(|id| self.client.destroy(*id))).await;
+        destroyed.into_iter().for_each(Result::unwrap);
+        world.settle(&others, &[]).await;
+        for host in lost {
+            world.until(DELETES_WITHIN, || world.readiness(*host)).await;
+        }
+    }
+}
