@@ -36,9 +36,24 @@ pub(crate) enum Change {
     Leave(GroupId),
     /// All shards have reached their groups in the assignment with this number.
     Publish(u64),
+    /// The group `new` was restored from a backup of `old`, and takes its place.
+    Replace {
+        old: GroupId,
+        new: GroupId,
+    },
 }
 
 impl Controller {
+    fn replace(&mut self, old: GroupId, new: GroupId) {
+        let assignments = self.next.iter_mut().chain([&mut self.current]);
+        let owners = assignments.flat_map(|assignment| &mut assignment.owners);
+        owners.filter(|owner| **owner == old).for_each(|owner| *owner = new);
+        if self.groups.remove(&old) {
+            self.groups.insert(new);
+        }
+        self.left.insert(old);
+    }
+
     /// Returns an even distribution that moves as few shards as possible.
     fn balanced(&self) -> Vec<GroupId> {
         let owners = &self.current.owners;
@@ -64,6 +79,14 @@ impl StateMachine for Controller {
         Some("shard controller")
     }
 
+    fn version() -> u32 {
+        2
+    }
+
+    fn since(change: &Change) -> u32 {
+        if matches!(change, Change::Replace { .. }) { 2 } else { 1 }
+    }
+
     fn apply(&mut self, _: &Context, change: Change) -> Result<(), String> {
         match change {
             Change::Join(group) if self.left.contains(&group) => {
@@ -81,6 +104,7 @@ impl StateMachine for Controller {
                     self.current = next;
                 }
             }
+            Change::Replace { old, new } => self.replace(old, new),
         }
         let owners = self.balanced();
         if self.next.is_none() && owners != self.current.owners {

@@ -6,6 +6,7 @@
 //! | `controller.rs` | the machine of one group, which assigns the shards to the other groups |
 //! | `shards.rs` | the machine of those groups, which holds the keys |
 //! | `store.rs` | adds and removes groups, and moves their shards |
+//! | `store/replacement.rs` | finds the groups that were restored under new ids |
 //! | `clerk.rs` | reads and writes keys |
 
 mod clerk;

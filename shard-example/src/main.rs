@@ -29,9 +29,9 @@ enum Command {
     Demo,
     /// Create the controller, which assigns the shards to groups
     Init(On),
-    /// Create a group, and move its share of the shards to it
+    /// Create a group, and move its share of the shards to it; or let a restored group replace a destroyed one
     Join {
-        /// A number above 0 that no group has had
+        /// A number above 0 that no group has had, or that of the restored group
         group: u64,
         #[command(flatten)]
         on: On,

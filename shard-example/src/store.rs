@@ -1,5 +1,7 @@
 //! Adds and removes groups, and moves their shards.
 
+mod replacement;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -18,7 +20,8 @@ const MOVES_MAX: usize = 8;
 #[derive(Clone)]
 pub struct Store {
     hosts: HostClient,
-    controller: Client<Controller>,
+    /// Group 0, or the group that has replaced it.
+    controller: Arc<Mutex<Client<Controller>>>,
     groups: Arc<Mutex<BTreeMap<GroupId, Client<Shards>>>>,
 }
 
@@ -26,7 +29,8 @@ impl Store {
     /// Returns the store on these hosts.
     #[must_use]
     pub fn new(hosts: HostClient) -> Store {
-        Store { controller: hosts.group(CONTROLLER), hosts, groups: Arc::default() }
+        let controller = Arc::new(Mutex::new(hosts.group(CONTROLLER)));
+        Store { controller, hosts, groups: Arc::default() }
     }
 
     /// Creates the controller, which is group 0.
@@ -34,19 +38,23 @@ impl Store {
         Ok(self.hosts.create::<Controller>(CONTROLLER, hosts).await?)
     }
 
-    /// Creates a group, and moves its share of the shards to it.
+    /// Creates a group, and moves its share of the shards to it. If the group was restored from the backup of a
+    /// group that is destroyed now, it takes the place of that one instead.
     pub async fn join(&self, group: GroupId, hosts: &[NodeId]) -> Result<(), Error> {
-        self.state().await?;
+        let state = self.state().await?;
         if group == CONTROLLER {
             return Err(Error::Refused("group 0 is the controller; choose another id".to_owned()));
         }
         self.hosts.create::<Shards>(group, hosts).await?;
-        self.change(Change::Join(group)).await?;
+        let original = self.original_of(group, &state).await?;
+        let replace = |old| Change::Replace { old, new: group };
+        self.change(original.map_or(Change::Join(group), replace)).await?;
         self.finish_moves().await
     }
 
     /// Moves all shards away from a group, and destroys it.
     pub async fn leave(&self, group: GroupId) -> Result<(), Error> {
+        self.state().await?;
         self.change(Change::Leave(group)).await?;
         self.finish_moves().await?;
         Ok(self.hosts.destroy(group).await?)
@@ -103,16 +111,31 @@ impl Store {
     }
 
     pub(crate) async fn state(&self) -> Result<Controller, Error> {
-        match self.controller.query(&()).await {
-            Err(ClientError::NotAdmitted { reason }) => Err(Error::Refused(format!(
+        let reason = match self.controller().query(&()).await {
+            Err(ClientError::NotAdmitted { reason }) => reason,
+            state => return Ok(state?),
+        };
+        if !self.is_destroyed(CONTROLLER).await {
+            return Err(Error::Refused(format!(
                 "the store has no controller, which `init` creates: {reason}"
-            ))),
-            state => Ok(state?),
+            )));
         }
+        let restored = self.find_controller().await.ok_or_else(|| {
+            Error::Refused(
+                "the controller is destroyed; restore its backup under one new id".to_owned(),
+            )
+        })?;
+        *self.controller.lock().unwrap_or_else(PoisonError::into_inner) =
+            self.hosts.group(restored);
+        Ok(self.controller().query(&()).await?)
+    }
+
+    fn controller(&self) -> Client<Controller> {
+        self.controller.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     async fn change(&self, change: Change) -> Result<(), Error> {
-        self.controller.propose_until_answered(&change).await?.response.map_err(Error::Refused)
+        self.controller().propose_until_answered(&change).await?.response.map_err(Error::Refused)
     }
 
     pub(crate) fn group(&self, id: GroupId) -> Client<Shards> {

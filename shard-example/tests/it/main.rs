@@ -58,6 +58,30 @@ fn commands_move_a_shard_of_several_chunks() {
     keys.iter().for_each(|key| assert!(run(&format!("get {key}")) == format!("{key}{long}\n")));
 }
 
+#[test]
+fn store_finds_groups_that_were_restored_under_new_ids() {
+    let (dir, hosts) = (tempfile::tempdir().unwrap(), free_members(1));
+    let command = |line: &str| {
+        let mut command = Command::new(PROGRAM);
+        command.args(line.split(' ')).env("RAFT_CLUSTER", &hosts).current_dir(dir.path());
+        command
+    };
+    let run = |line: &str| Ran::of(&mut command(line)).ok().text().to_owned();
+    std::fs::create_dir(dir.path().join("data")).unwrap();
+    let _host =
+        Process::start(&mut command("host --id 1 --data data --cluster-id 0000000000000001"));
+    ["init --on 1", "join 1 --on 1", "join 2 --on 1"].into_iter().for_each(|line| drop(run(line)));
+    (0..KEYS).for_each(|key| drop(run(&format!("put {key} value{key}"))));
+    run("group backup --all --to all");
+    (0..3).for_each(|id| drop(run(&format!("group restore 1{id} --from all/{id}"))));
+    let early = Ran::of(&mut command("join 11 --on 1"));
+    assert!(early.stderr.contains("run `group destroy 1` first"), "{early:?}");
+    run("group destroy 0-2 --yes");
+    ["join 12 --on 1", "join 11 --on 1", "leave 1"].into_iter().for_each(|line| drop(run(line)));
+    assert_eq!(run("status"), "group 11: 32 shards\ngroup 12: 32 shards\n");
+    (0..KEYS).for_each(|key| assert_eq!(run(&format!("get {key}")), format!("value{key}\n")));
+}
+
 /// An answer, which says that the value of `key` had `bytes` bytes, and ended with `end`.
 struct Seen {
     key: usize,

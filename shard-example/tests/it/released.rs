@@ -7,7 +7,13 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 
+use raft_rsm::runtime::ThreadRuntime;
+use raft_rsm::{Cluster, ConnectOptions, block_on};
+use shard_example::{Clerk, Store};
 use test_support::{Process, Ran, eventually, free_members, released};
 
 use crate::PROGRAM;
@@ -155,4 +161,35 @@ fn upgrade_of_hosts_from_0_1_2_and_back_serves_both_clients() {
     }
     hosts.assert_is_complete(new);
     hosts.assert_is_complete(old);
+}
+
+#[test]
+#[ignore = "it needs a program that .ci/released builds"]
+fn upgrade_of_hosts_from_0_1_2_under_load_loses_no_write() {
+    let new = Path::new(PROGRAM);
+    let mut hosts = Hosts::start(&released::program("host", "0.1.2"));
+    hosts.wait_until_healthy(new);
+    let client = ConnectOptions::new(hosts.members.parse::<Cluster>().unwrap()).connect_hosts();
+    let is_over = Arc::new(AtomicBool::new(false));
+    let write = |number: u32| {
+        let mut clerk = Clerk::new(Store::new(client.clone()), Arc::new(ThreadRuntime::new()));
+        let is_over = Arc::clone(&is_over);
+        thread::spawn(move || {
+            let key = format!("load{number}");
+            let mut value = String::new();
+            while !is_over.load(Ordering::Relaxed) && value.len() < 60_000 {
+                value.push('x');
+                assert_eq!(block_on(clerk.append(&key, "x")).unwrap(), value.len());
+            }
+            (key, value)
+        })
+    };
+    let writers = [1, 2, 3, 4].map(write);
+    for id in IDS {
+        hosts.restart(id, new);
+        hosts.wait_until_healthy(new);
+    }
+    is_over.store(true, Ordering::Relaxed);
+    hosts.expected.extend(writers.map(|writer| writer.join().unwrap()));
+    hosts.assert_is_complete(new);
 }
