@@ -2,7 +2,8 @@
 //! passed by function calls, and writes are durable at once.
 //!
 //! The feature `service` adds the layers above the core, and `peers` adds other libraries. The
-//! feature `links` adds simulated links. `docs/performance.md` lists the programs and benchmarks.
+//! feature `links` adds simulated links, and `counts` a fixed amount of work for an instruction counter.
+//! `docs/performance.md` lists the programs and benchmarks.
 
 use std::time::Duration;
 
@@ -186,6 +187,10 @@ pub fn commands(count: usize, bytes: usize) -> impl Iterator<Item = Bytes> {
 mod bottleneck;
 #[cfg(all(feature = "links", target_os = "linux"))]
 pub mod catch_up;
+#[cfg(feature = "counts")]
+pub mod counts;
+#[cfg(any(feature = "counts", feature = "service"))]
+mod machine;
 #[cfg(feature = "service")]
 pub mod service;
 #[cfg(any(test, feature = "service"))]

@@ -30,7 +30,6 @@ mod http;
 mod kv;
 mod layers;
 mod load;
-mod machine;
 mod network;
 #[cfg(feature = "peers")]
 mod peers;

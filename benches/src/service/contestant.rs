@@ -118,26 +118,6 @@ pub(crate) trait Connection: Clone + Send + Sync + 'static {
     fn get(self, key: String) -> impl Future<Output = Result<Bytes>> + Send;
 }
 
-impl Counter {
-    /// Applies a command, and returns the response for the client.
-    pub(super) fn count(&mut self, command: &[u8]) -> u64 {
-        self.commands += 1;
-        self.check = self.check.rotate_left(5) ^ u64::from(command.first().copied().unwrap_or(0));
-        self.commands
-    }
-
-    pub(super) fn to_image(self) -> Vec<u8> {
-        [self.commands.to_le_bytes(), self.check.to_le_bytes()].concat()
-    }
-
-    pub(super) fn from_image(mut image: impl std::io::Read) -> std::io::Result<Counter> {
-        let mut fields = [[0; 8]; 2];
-        image.read_exact(fields.as_flattened_mut())?;
-        let [commands, check] = fields.map(u64::from_le_bytes);
-        Ok(Counter { commands, check })
-    }
-}
-
 pub(super) fn check_counters(counters: &[Counter], commands: u64) -> Result<()> {
     ensure!(
         counters.iter().all(|counter| counter.commands == commands && *counter == counters[0]),

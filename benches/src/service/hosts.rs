@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep};
 
 use super::contestant::eventually;
 use super::load::{Load, Tally, payload};
-use super::machine::Machine;
 use super::process::Servers;
+use crate::machine::Machine;
 
 pub(super) const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The machine of this group hangs in its first command.

@@ -14,9 +14,9 @@ use raft_rsm::{Consistency, Options, Raft, Transport};
 
 use super::contestant::{Cluster, SMALL_BYTES, Settings, eventually};
 use super::load::Load;
-use super::machine::Machine;
 use super::network::{Network, id_of, node_of};
 use crate::Counter;
+use crate::machine::Machine;
 
 pub(super) struct Replicas {
     pub(super) nodes: Vec<Raft<Machine>>,

@@ -7,9 +7,9 @@ use anyhow::{Context, Result};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
+use crate::machine::Machine;
 use crate::service::hosts::{Hosts, IDS, Kind, STUCK};
 use crate::service::load::{Load, PAYLOAD_BYTES, payload};
-use crate::service::machine::Machine;
 
 const MIB: f64 = 1024.0 * 1024.0;
 

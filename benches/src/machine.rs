@@ -8,8 +8,28 @@ use raft_rsm::{Context, SnapshotView, StateMachine};
 
 use crate::Counter;
 
+impl Counter {
+    /// Applies a command, and returns the response for the client.
+    pub(crate) fn count(&mut self, command: &[u8]) -> u64 {
+        self.commands += 1;
+        self.check = self.check.rotate_left(5) ^ u64::from(command.first().copied().unwrap_or(0));
+        self.commands
+    }
+
+    pub(crate) fn to_image(self) -> Vec<u8> {
+        [self.commands.to_le_bytes(), self.check.to_le_bytes()].concat()
+    }
+
+    pub(crate) fn from_image(mut image: impl Read) -> io::Result<Counter> {
+        let mut fields = [[0; 8]; 2];
+        image.read_exact(fields.as_flattened_mut())?;
+        let [commands, check] = fields.map(u64::from_le_bytes);
+        Ok(Counter { commands, check })
+    }
+}
+
 #[derive(Copy, Clone, Default)]
-pub(super) struct Machine {
+pub(crate) struct Machine {
     counter: Counter,
     hangs: bool,
     never_blocks: bool,
@@ -17,7 +37,7 @@ pub(super) struct Machine {
 
 impl Machine {
     /// A machine that `hangs` never returns from its first command.
-    pub(super) fn new(never_blocks: bool, hangs: bool) -> Machine {
+    pub(crate) fn new(never_blocks: bool, hangs: bool) -> Machine {
         Machine { counter: Counter::default(), hangs, never_blocks }
     }
 }
