@@ -5,7 +5,7 @@ mod deserialize;
 use std::collections::HashMap;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasherDefault, Hasher};
 use std::str::FromStr;
 
 pub use raft_core::Incarnation;
@@ -27,7 +27,31 @@ pub struct ClusterId(pub u64);
 pub struct GroupId(pub u64);
 
 /// Its hash has no random key, so that a simulated run can be repeated.
-pub(crate) type GroupMap<V> = HashMap<GroupId, V, BuildHasherDefault<DefaultHasher>>;
+pub(crate) type GroupMap<V> = HashMap<GroupId, V, BuildHasherDefault<GroupHasher>>;
+
+/// Hashes an id by one multiplication, because each write looks up its group about twenty times.
+#[derive(Default)]
+pub(crate) struct GroupHasher(u64);
+
+impl Hasher for GroupHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
+    }
+
+    #[inline]
+    #[expect(clippy::cast_possible_truncation, reason = "the casts take the two halves")]
+    fn write_u64(&mut self, id: u64) {
+        const GOLDEN_RATIO: u128 = 0x9e37_79b9_7f4a_7c15;
+        let product = u128::from(self.0 ^ id) * GOLDEN_RATIO;
+        // With both halves, each bit of the id affects the low bits, which choose the bucket.
+        self.0 = (product >> 64) as u64 ^ product as u64;
+    }
+
+    #[inline]
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
 
 /// The group from which a backup was taken: see [`crate::storage::Inspection::group`].
 #[derive(Clone, Debug, PartialEq, Eq)]

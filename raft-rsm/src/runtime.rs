@@ -62,6 +62,12 @@ pub trait Runtime: Send + Sync + 'static {
         SystemTime::now()
     }
 
+    /// Returns whether a replica must check each round that skips its duties. Only the simulator does this.
+    #[doc(hidden)]
+    fn audits_steps(&self) -> bool {
+        false
+    }
+
     /// Returns a random number. All of its bits are equally random.
     fn random(&self) -> u64;
 }

@@ -33,6 +33,12 @@ const MOMENT: Duration = Duration::from_millis(100);
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProcessId(usize);
 
+impl ProcessId {
+    pub(crate) fn is_odd(self) -> bool {
+        self.0 % 2 == 1
+    }
+}
+
 /// The process of the clients, the network and the faults. It is never killed.
 pub const WORLD: ProcessId = ProcessId(0);
 

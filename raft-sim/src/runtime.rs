@@ -104,6 +104,11 @@ impl Runtime for ProcessRuntime {
         true
     }
 
+    /// An audit lets the duties see more rounds. So the other half of the processes runs without it.
+    fn audits_steps(&self) -> bool {
+        self.process.is_odd()
+    }
+
     fn random(&self) -> u64 {
         self.random.lock().unwrap_or_else(PoisonError::into_inner).next()
     }

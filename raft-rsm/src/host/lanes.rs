@@ -114,6 +114,10 @@ impl Runtime for Lane {
         self.runtime.wall_time()
     }
 
+    fn audits_steps(&self) -> bool {
+        self.runtime.audits_steps()
+    }
+
     fn random(&self) -> u64 {
         self.runtime.random()
     }

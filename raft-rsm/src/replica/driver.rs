@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | 1 | `inputs.rs` | gives the core the time, the results of I/O and of the applier, and the packets |
 //! | 2 | `requests.rs` | gives the core the proposals, queries and operations of callers, and ends late ones |
-//! | 3 | `duties.rs` | runs everything that the node does by itself; add a periodic duty there |
+//! | 3 | `review.rs` | runs the duties if they may have work |
 //! | 4 | `effects.rs` | starts the writes, messages and applies that the core and the duties request |
 //!
 //! After a round, `Driver::answer_callers` sends the applier's answers to their callers.
@@ -22,7 +22,7 @@
 //! | `callers.rs` | the callers of all requests that the core has got, with their deadlines |
 //! | `apply_schedule.rs` | when the applier starts, and on which thread |
 //! | `commit_schedule.rs` | when the machine's database commits |
-//! | `duty_schedule.rs` | lets a busy node skip the duties in most rounds |
+//! | `duties.rs` | everything that the node does by itself; add a periodic duty there |
 //! | `commit_notices.rs` | delays messages that carry only the commit index |
 //! | `fetches.rs` | limits the reads of old log entries |
 //! | `peer_message.rs` | the messages between drivers that are not part of Raft |
@@ -38,7 +38,6 @@ mod commit_notices;
 mod commit_schedule;
 mod date_clock;
 mod duties;
-mod duty_schedule;
 mod effects;
 mod fetches;
 #[cfg(test)]
@@ -52,6 +51,7 @@ mod on_host;
 mod peer_message;
 mod proposals;
 mod requests;
+mod review;
 mod state;
 
 use std::convert::Infallible;
@@ -68,13 +68,13 @@ use self::callers::Callers;
 use self::commit_notices::CommitNotices;
 use self::duties::Duties;
 pub(crate) use self::duties::{is_wait_of_driver, was_member};
-use self::duty_schedule::DutySchedule;
 use self::fetches::Fetches;
 pub(crate) use self::io::{Io, Parts};
 use self::meter::Meter;
 use self::on_host::OnHost;
 pub(crate) use self::on_host::await_turn;
 use self::proposals::Proposals;
+use self::review::Reviewed;
 use self::state::State;
 use crate::error::{ProposeError, StopReason};
 use crate::identity::node_span;
@@ -133,7 +133,10 @@ pub(crate) struct Driver {
     notices: CommitNotices,
     fetches: Fetches,
     duties: Duties,
-    duty_schedule: DutySchedule,
+    /// `None` before the first review.
+    reviewed: Option<Reviewed>,
+    /// The result of [`crate::Runtime::audits_steps`].
+    audits_steps: bool,
     meter: Meter,
     on_host: Option<Box<OnHost>>,
     /// The role and the term that the handles see.
@@ -187,6 +190,7 @@ impl Driver {
         Box::new(Driver {
             meter: Meter::new(Arc::clone(&io.handle().metrics)),
             on_host: io.parts.transport.host_link().map(|link| OnHost::new(link, &mut state)),
+            audits_steps: io.parts.runtime.audits_steps(),
             state,
             io,
             proposals: Proposals::default(),
@@ -195,7 +199,7 @@ impl Driver {
             notices: CommitNotices::default(),
             fetches: Fetches::default(),
             duties,
-            duty_schedule: DutySchedule::default(),
+            reviewed: None,
             published_role: None,
             published_leadership: None,
             batch: Batch::default(),
@@ -238,9 +242,11 @@ impl Driver {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Infallible, StopReason>> {
         for _ in 0..ROUNDS_IN_A_ROW_MAX {
             // Each round checks all deadlines, so a driver that has inputs needs no timer.
-            let is_due = self.poll_inputs(cx).is_ready()
-                || self.duties.are_due_at_once()
-                || self.poll_timer(cx).is_ready();
+            let has_inputs = self.poll_inputs(cx).is_ready();
+            if !has_inputs && !self.duties.are_due_at_once() && self.poll_timer(cx).is_ready() {
+                self.duties.request_review();
+            }
+            let is_due = has_inputs || self.duties.are_due_at_once();
             if is_due {
                 self.round(cx)?;
             }
@@ -269,17 +275,19 @@ impl Driver {
     fn round(&mut self, cx: &mut Context<'_>) -> Result<(), StopReason> {
         self.take_inputs()?;
         self.take_requests();
-        let is_urgent =
-            self.duties.are_due_at_once() || self.duties.next_deadline() <= self.state.now;
-        if self.duty_schedule.is_due(&self.state, is_urgent) {
-            let (completed, chunks) = (self.applying.queue.applied(), self.io.chunks());
-            let commit_waits = self.applying.waits_for_disk(&self.state);
-            self.duties.run(&mut self.state, &mut self.callers, completed, chunks, commit_waits);
+        let is_review = self.needs_review();
+        if is_review {
+            self.review();
         }
         self.start_effects(cx)?;
+        self.duties.watch_machine(&mut self.state, self.applying.queue.applied());
         if let Some(on_host) = &mut self.on_host {
             let Pending { queries, others } = self.callers.pending();
-            on_host.end_round(&mut self.state, &self.duties, queries.count + others > 0);
+            let has_callers = queries.count + others > 0;
+            if is_review || has_callers || !on_host.keeps_following(&self.state) {
+                on_host.end_round(&mut self.state, &self.duties, has_callers);
+            }
+            on_host.limit_tail(&mut self.state);
         }
         if self.state.now >= self.shrink_at
             && self.on_host.as_ref().is_none_or(|it| it.may_shrink(&self.state))
@@ -317,10 +325,14 @@ impl Driver {
     fn poll_inputs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Pending { queries, others } = self.callers.pending();
         let pending = Pending { queries, others: others + self.proposals.len() };
+        let from_host = self.on_host.as_mut().map_or(Poll::Pending, |on_host| on_host.poll(cx));
+        if from_host.is_ready() {
+            self.duties.request_review();
+        }
         // The applier is polled last. If the machine panics, the intake only reports a lost task.
         // With this order, the driver also has the applier's report, which names the cause.
         let polls = [
-            self.on_host.as_mut().map_or(Poll::Pending, |on_host| on_host.poll(cx)),
+            from_host,
             self.io.handle().intake.poll_take(cx, &mut self.batch, pending),
             self.io.poll(cx, &mut self.batch.completions),
             self.applying.queue.poll_reports(cx, &mut self.reports),
@@ -331,15 +343,11 @@ impl Driver {
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let at = self.next_deadline();
         // On a host, a round without work costs more than a new timer, because the replica has left the
-        // processor's cache by then. The schedule of the duties relies on a timer that fires soon.
-        if self.on_host.is_some()
-            && self.io.drop_timer(self.state.after(TIMER_SLACK)..at.saturating_sub(TIMER_SLACK))
-        {
-            self.duty_schedule.timer_polled(at, Poll::Ready(()));
+        // processor's cache by then.
+        if self.on_host.is_some() {
+            self.io.drop_timer(self.state.after(TIMER_SLACK)..at.saturating_sub(TIMER_SLACK));
         }
-        let poll = self.io.poll_timer(cx, at);
-        self.duty_schedule.timer_polled(at, poll);
-        poll
+        self.io.poll_timer(cx, at)
     }
 
     /// Returns when the next round must begin, even without an input.

@@ -257,6 +257,17 @@ impl Queue {
         Poll::Ready(())
     }
 
+    /// Moves the queued reports to `reports` if each is a [`Report::Applied`]. Returns whether it has moved any.
+    pub(crate) fn take_only_applied(&self, reports: &mut Vec<Report>) -> bool {
+        let queued = &mut lock(&self.inner).reports;
+        let is_applied = |report: &Report| matches!(report, Report::Applied { .. });
+        let takes = reports.is_empty() && !queued.is_empty() && queued.iter().all(is_applied);
+        if takes {
+            mem::swap(queued, reports);
+        }
+        takes
+    }
+
     pub(crate) fn free_empty_lists(&self) {
         let Inner { work, reports, answers, .. } = &mut *lock(&self.inner);
         if work.is_empty() && reports.is_empty() && answers.is_empty() {

@@ -205,6 +205,10 @@ impl Callers {
         self.operations.extract_if(.., |(it, _)| is_wanted(it)).map(|(it, _)| it).collect()
     }
 
+    pub(super) fn wait_for_operation(&self) -> bool {
+        self.operations.iter().any(|(it, _)| !matches!(it, Operation::Confirm(..)))
+    }
+
     pub(super) fn wait_for_entries(&self) -> bool {
         self.proposed.len() + self.committed.len() > 0
     }
@@ -246,7 +250,8 @@ impl Callers {
 
     pub(super) fn next_deadline(&self) -> Duration {
         let gives_up_at = self.leaderless_until.filter(|_| self.proposed.len() > 0);
-        self.sweep_at.into_iter().chain(gives_up_at).min().unwrap_or(Duration::MAX)
+        let sweep_at = self.sweep_at.filter(|_| self.pending() != Pending::default());
+        sweep_at.into_iter().chain(gives_up_at).min().unwrap_or(Duration::MAX)
     }
 
     pub(super) fn shrink(&mut self) {

@@ -1,14 +1,13 @@
-//! Phase 3 of a round: everything that a node does by itself, apart from Raft.
+//! Everything that a node does by itself, apart from Raft.
 //!
-//! A duty owns its state, and may log, but performs no other I/O. [`Duties::run`] calls it in every
-//! round, or once in a millisecond if the node is busy (`duty_schedule.rs`). A duty reads the [`State`],
-//! may call the core, requests actions (`State::actions`), and returns the time at which it must run again
-//! at the latest.
+//! A duty owns its state, and may log, but performs no other I/O. [`Duties::run`] calls it in each review
+//! (`review.rs`). A duty reads the [`State`], may call the core, requests actions (`State::actions`), and
+//! returns the time at which it must run again at the latest.
 //! `warnings.rs` is a short example, and `storage_check.rs` one with I/O.
 //!
 //! To add a duty, write its file in `duties/`. In this file, add its module, its row in the table, its
-//! field in [`Duties`] and `Duties::new`, and its call in [`Duties::run`]. Only a new kind of I/O needs
-//! more: an `Action` (`state.rs`), and a `Completion` for the result (`intake.rs`).
+//! field in [`Duties`] and `Duties::new`, and its call in [`Duties::run`]. If entries or reads can give it
+//! work, add it to [`Duties::have_work`] too. A new kind of I/O also needs an `Action` (`state.rs`), and a `Completion` for the result (`intake.rs`).
 //!
 //! | file | duty |
 //! |---|---|
@@ -18,7 +17,7 @@
 //! | `disk_space.rs` | refuses commands, and gives up the leadership, before the disk is full |
 //! | `membership.rs` | checks and begins changes of the members |
 //! | `tick_entries.rs` | advances the log time while no commands arrive |
-//! | `apply_stall.rs` | gives up the leadership if the state machine hangs |
+//! | `apply_stall.rs` | gives up the leadership if the state machine hangs; runs at the end of each round |
 //! | `leadership.rs` | transfers the leadership for a caller or a shutdown; ends a transfer after the round |
 //! | `priorities.rs` | moves the leadership to a healthy voter with a higher priority |
 //! | `warnings.rs` | logs that the node was removed, or that a member has forgotten entries |
@@ -144,14 +143,47 @@ impl Duties {
         }
     }
 
-    /// Runs all duties. `completed` is the last entry that the applier has applied, even if it has
-    /// not reported this yet. `chunks` knows the snapshot that this node receives. `commit_waits`
-    /// tells whether a commit of the machine's database waits for the disk.
+    /// Returns whether [`Duties::run`] may do anything, if only routine inputs have arrived since its last call.
+    pub(super) fn have_work(&mut self, state: &State, callers: &Callers) -> bool {
+        self.deadline.is_none_or(|deadline| deadline <= state.now)
+            || callers.wait_for_operation()
+            || self.peers.as_ref().is_some_and(|peers| peers.are_checking())
+            || self.versions.is_raising()
+            || self.disk_space.has_work(state)
+            || self.membership.is_changing(state)
+            || self.tick_entries.has_work(state)
+            || self.priorities.has_trial()
+            || self.transfers.has_work()
+            || self.snapshots.has_work(state, &self.disk_space)
+            || self.catch_ups.has_work(state)
+            || self.followers.has_work(state)
+    }
+
+    /// Returns the results of the duties that the status or the core depends on.
+    pub(super) fn findings(&self) -> ([bool; 4], Vec<NodeId>) {
+        let Duties { disk_space, snapshots, followers, .. } = self;
+        let flags = [
+            self.is_removed(),
+            disk_space.is_full(),
+            snapshots.has_plans,
+            snapshots.waits_for_disk(),
+        ];
+        (flags, followers.silent.clone())
+    }
+
+    /// `completed` is the last entry that the applier has applied, even if it has not reported this yet.
+    pub(super) fn watch_machine(&mut self, state: &mut State, completed: LogIndex) {
+        if self.apply_stall.run(state, completed, &self.snapshots) {
+            self.request_review();
+        }
+    }
+
+    /// Runs the duties. `chunks` knows the snapshot that this node receives. `commit_waits` tells whether a
+    /// commit of the machine's database waits for the disk.
     pub(super) fn run(
         &mut self,
         state: &mut State,
         callers: &mut Callers,
-        completed: LogIndex,
         chunks: Option<&Chunks>,
         commit_waits: bool,
     ) {
@@ -163,7 +195,6 @@ impl Duties {
             self.disk_space.run(state),
             self.membership.run(state, callers, &self.versions),
             self.tick_entries.run(state),
-            self.apply_stall.run(state, completed, &self.snapshots),
             self.leadership.next_deadline(),
             self.priorities.run(state, self.disk_space.is_full(), &self.membership),
             self.warnings.run(state),
@@ -180,10 +211,11 @@ impl Duties {
             callers.queries.send_elsewhere();
         }
         let firm_at = deadlines.into_iter().fold(NEVER, Duration::min);
-        self.deadline = Some(firm_at.min(check_at).min(peers_at).min(self.versions_at));
         // These duties set no timer, and rely on that of the storage check.
         let needs_rounds =
-            state.applied < state.queued || self.snapshots.has_plans || self.disk_space.is_full();
+            self.snapshots.is_restoring() || self.snapshots.has_plans || self.disk_space.is_full();
+        let check_at = if needs_rounds || state.has_files { check_at } else { NEVER };
+        self.deadline = Some(firm_at.min(check_at).min(peers_at).min(self.versions_at));
         self.deadline_asleep = firm_at
             .min(if needs_rounds { check_at } else { NEVER })
             .min(self.peers.as_ref().map_or(NEVER, |peers| peers.next_deadline_asleep()));
@@ -221,8 +253,8 @@ impl Duties {
         self.deadline_asleep = self.deadline_asleep.min(next);
     }
 
-    /// Requests another round, because the effects have changed something that the duties read.
-    pub(super) fn run_again_at_once(&mut self) {
+    /// Lets the duties run in this round. After phase 3, this requests another round.
+    pub(super) fn request_review(&mut self) {
         self.deadline = None;
     }
 
@@ -231,7 +263,7 @@ impl Duties {
     }
 
     pub(super) fn next_deadline(&self) -> Duration {
-        self.deadline.unwrap_or(NEVER)
+        self.deadline.unwrap_or(NEVER).min(self.apply_stall.next_deadline())
     }
 
     /// Like [`Duties::next_deadline`], for a replica that sleeps. `reaches` tells whether the host of a
@@ -242,7 +274,8 @@ impl Duties {
         reaches: impl Fn(NodeId) -> bool,
     ) -> Duration {
         let asks = self.versions_at != NEVER && !self.versions.is_blocked(state, reaches);
-        self.deadline_asleep.min(if asks { self.versions_at } else { NEVER })
+        let versions_at = if asks { self.versions_at } else { NEVER };
+        self.deadline_asleep.min(versions_at).min(self.apply_stall.next_deadline())
     }
 
     /// Records that a peer that needed to send no message was alive at the time `at`.

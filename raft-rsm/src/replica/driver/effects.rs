@@ -18,6 +18,7 @@ impl Driver {
         self.drain_core(cx);
         if self.io.has_written() {
             // The storage has finished the write at once, so its result needs no round of its own.
+            self.state.now = self.io.now();
             self.take_time_and_write_result()?;
             self.drain_core(cx);
         } else if queued_before < self.state.queued && self.state.is_behind() {
@@ -28,6 +29,26 @@ impl Driver {
         self.applying.follow_disk(&self.state);
         if let Some((applier, until)) = self.applying.take_due(&self.state) {
             self.io.run_applier(applier, until);
+            if until.is_some() {
+                self.take_applied_at_once()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The applier has run in this task. If it has only applied entries, its reports need no round of their own.
+    fn take_applied_at_once(&mut self) -> Result<(), StopReason> {
+        // Such entries and proposals wait for the applier, and only a further round would pass them on.
+        let is_awaited = self.state.queued < self.state.node.commit() || self.proposals.len() > 0;
+        if is_awaited || !self.applying.queue.take_only_applied(&mut self.reports) {
+            return Ok(());
+        }
+        self.take_reports()?;
+        self.state.update_clock();
+        self.applying.queue.set_log_time(self.state.log_time());
+        self.publish();
+        if self.needs_review() {
+            self.duties.request_review();
         }
         Ok(())
     }
@@ -111,7 +132,7 @@ impl Driver {
         }
         self.fetches.start(fetches, state, |fetch| self.io.fetch(fetch));
         if !snapshots.is_empty() || had_role != state.node.role() {
-            duties.run_again_at_once();
+            duties.request_review();
             snapshots.drain(..).for_each(|SendSnapshot { to }| duties.transfers.queue(to));
         }
         if !state.leads() {

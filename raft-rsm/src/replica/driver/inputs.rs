@@ -5,8 +5,8 @@ use std::mem;
 
 use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
 
-use super::Driver;
 use super::peer_message::{PeerMessage, Program};
+use super::{Driver, review};
 use crate::error::StopReason;
 use crate::replica::applier::{Report, Summary, Work};
 use crate::replica::intake::Completion;
@@ -14,15 +14,16 @@ use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
 impl Driver {
     pub(super) fn take_inputs(&mut self) -> Result<(), StopReason> {
+        // The clock is read after the inputs were taken, and the core gets the new time before it
+        // gets any input. If the process was paused, the core therefore does not rely on a lease
+        // that has expired during the pause.
+        self.state.now = self.io.now();
         if let Some(on_host) = &mut self.on_host {
-            self.state.now = self.io.now();
             on_host.begin_round(&mut self.state, &mut self.duties, &mut self.batch);
         }
         self.take_time_and_write_result()?;
         self.state.update_clock();
-        let mut reports = mem::take(&mut self.reports);
-        reports.drain(..).try_for_each(|report| self.take_report(report))?;
-        self.reports = reports;
+        self.take_reports()?;
 
         let mut completions = mem::take(&mut self.batch.completions);
         completions.drain(..).try_for_each(|completion| self.take_completion(completion))?;
@@ -36,6 +37,7 @@ impl Driver {
         packets.drain(..).try_for_each(|packet| self.take_packet(packet))?;
         self.batch.packets = packets;
         for peer in self.batch.disconnected.drain(..) {
+            self.duties.request_review();
             self.duties.transfers.disconnected(peer);
             self.duties.tick_entries.disconnected(peer);
             self.duties.priorities.disconnected(peer);
@@ -49,13 +51,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Tells the core the time, and that a write is durable. If the write has failed, the node
+    /// Tells the core `State::now`, and that a write is durable. If the write has failed, the node
     /// stops: it does not repeat the write, and acknowledges nothing after it.
     pub(super) fn take_time_and_write_result(&mut self) -> Result<(), StopReason> {
-        // The clock is read after the inputs were taken, and the core gets the new time before it
-        // gets any input. If the process was paused, the core therefore does not rely on a lease
-        // that has expired during the pause.
-        self.state.now = self.io.now();
         self.state.date.follow(self.state.now, || self.io.parts.runtime.wall_time());
         let written = self.io.take_written();
         let since = self.state.writing_since.take_if(|_| written.is_some());
@@ -92,8 +90,18 @@ impl Driver {
         }
     }
 
+    pub(super) fn take_reports(&mut self) -> Result<(), StopReason> {
+        let mut reports = mem::take(&mut self.reports);
+        reports.drain(..).try_for_each(|report| self.take_report(report))?;
+        self.reports = reports;
+        Ok(())
+    }
+
     fn take_report(&mut self, report: Report) -> Result<(), StopReason> {
         let (state, duties) = (&mut self.state, &mut self.duties);
+        if !matches!(report, Report::Applied { .. }) {
+            duties.request_review();
+        }
         match report {
             Report::Applied { last, summary, entries } => {
                 drop(entries);
@@ -151,6 +159,7 @@ impl Driver {
 
     fn take_completion(&mut self, completion: Completion) -> Result<(), StopReason> {
         let (state, duties) = (&mut self.state, &mut self.duties);
+        duties.request_review();
         match completion {
             Completion::SnapshotReceived { meta, image_bytes } => {
                 duties.snapshots.stored(meta.last, image_bytes);
@@ -204,7 +213,14 @@ impl Driver {
         let (state, from) = (&mut self.state, packet.from());
         if packet.to() != state.node.id() || from == state.node.id() {
             state.refused.packets_senseless += 1;
-        } else if self.duties.peers.as_mut().is_none_or(|peers| peers.admits(&packet, state)) {
+            return Ok(());
+        }
+        let is_admitted = self.duties.peers.as_mut().is_none_or(|it| it.admits(&packet, state));
+        let is_routine = matches!(&packet, Packet::Raft(it) if review::is_routine(&it.message));
+        if !is_admitted || !is_routine {
+            self.duties.request_review();
+        }
+        if is_admitted {
             match packet {
                 Packet::Raft(envelope) => self.take_message(envelope),
                 Packet::SnapshotChunk(chunk) => self.take_chunk(chunk),

@@ -25,7 +25,7 @@ use crate::replica::snapshot_transfer::receiving::{Chunks, Receiving};
 use crate::replica::snapshot_transfer::sending::{Answers, Sending, TransferResult};
 use crate::replica::tasks::Tasks;
 use crate::status::Status;
-use crate::storage::StorageError;
+use crate::storage::{GroupStorage, StorageError};
 use crate::sync::Pace;
 use crate::transport::host_link::HostParts;
 use crate::transport::request::status_of;
@@ -64,6 +64,7 @@ pub(crate) struct Io {
     chunks: Option<Arc<Chunks>>,
     pace: Arc<Pace>,
     host: Option<Arc<HostParts>>,
+    storage_on_host: Option<GroupStorage>,
     /// This field is the last one, so the storage is released before the node publishes that it has
     /// stopped. A caller that sees the reason may open the storage again.
     stop: StopGuard,
@@ -75,6 +76,7 @@ impl Io {
         let host = parts.transport.host_link().map(|link| Arc::clone(&link.host));
         Io {
             tasks: Tasks::new(Arc::clone(&stop.handle.intake), Arc::clone(&parts.runtime)),
+            storage_on_host: parts.storage.on_host(),
             parts,
             write: MaybeDone::Gone,
             check: None,
@@ -134,9 +136,9 @@ impl Io {
         Poll::Ready(())
     }
 
-    /// Drops the timer if it fires within `times`, and returns whether it has done so.
-    pub(super) fn drop_timer(&mut self, times: Range<Duration>) -> bool {
-        self.timer.take_if(|(fires_at, _)| times.contains(fires_at)).is_some()
+    /// Drops the timer if it fires within `times`.
+    pub(super) fn drop_timer(&mut self, times: Range<Duration>) {
+        self.timer.take_if(|(fires_at, _)| times.contains(fires_at));
     }
 
     /// Prepares a write. [`Io::poll_write`] starts it. The storage syncs before the write ends.
@@ -168,6 +170,11 @@ impl Io {
             let result = read.map(|entries| entries.map_or(Fetched::Compacted, Fetched::Entries));
             Completion::Fetched { id, result }
         });
+    }
+
+    /// Returns whether the storage has files to check. A host checks the files that its replicas share.
+    pub(super) fn has_files(&self) -> bool {
+        self.storage_on_host.as_ref().is_none_or(GroupStorage::has_files)
     }
 
     pub(super) fn check_storage(&mut self) {

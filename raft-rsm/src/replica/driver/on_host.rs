@@ -127,6 +127,7 @@ impl OnHost {
         let (link, now, term) = (&*self.link, state.now, state.node.term());
         if mem::replace(&mut self.changes, link.host.contacts.changes()) != self.changes {
             duties.versions.ask_again(now);
+            duties.request_review();
         }
         let replicas = link.host.replicas.load(Ordering::Relaxed).max(1) as u64;
         state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
@@ -260,7 +261,20 @@ impl OnHost {
         }
         self.report_awaited_election(state);
         self.pace_heartbeats(state);
-        // Durable entries leave a quarter of the budget free, so that only a slow disk can exhaust it.
+    }
+
+    /// Returns whether this follower still sleeps, so that a step can leave out [`OnHost::end_round`].
+    pub(super) fn keeps_following(&self, state: &State) -> bool {
+        self.published.is_asleep
+            && state.node.leader().is_some_and(|leader| self.sleeper.has_promise_of(leader))
+            && !self.has_new_request
+            && matches!(self.offering, Offering::No)
+            && self.turn.ends_at() == Duration::MAX
+    }
+
+    /// Keeps the entries in memory within the budget of the host. Durable entries leave a quarter of it free, so
+    /// that only a slow disk can exhaust it.
+    pub(super) fn limit_tail(&mut self, state: &mut State) {
         let (bytes, quarter) =
             (self.count_tail(state.node.tail_bytes()), self.link.host.tail_bytes_max / 4);
         if bytes > 3 * quarter || (bytes > 2 * quarter && has_queued_all(state)) {

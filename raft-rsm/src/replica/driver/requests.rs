@@ -34,7 +34,7 @@ impl Driver {
                 Request::Propose { .. } | Request::Query { .. } | Request::Confirm { .. }
             ) {
                 self.propose_all();
-                self.duties.run_again_at_once();
+                self.duties.request_review();
             }
             let (state, duties, callers) = (&mut self.state, &mut self.duties, &mut self.callers);
             match request {

@@ -59,6 +59,8 @@ pub(super) struct State {
     /// Whether the cluster can be told from another one with the same id: see `duties/peers.rs`.
     pub(super) is_founded: bool,
     pub(super) is_on_host: bool,
+    /// Whether [`crate::Storage::check`] has any files to check.
+    pub(super) has_files: bool,
     /// Whether the node may offer to take over the leadership. A host allows only some replicas at a time.
     pub(super) may_offer: bool,
     /// Whether commit notices wait for the next entries or heartbeat, because the host is busy.
@@ -126,6 +128,7 @@ impl State {
             library_version: 0,
             is_founded: true,
             is_on_host: false,
+            has_files: true,
             may_offer: true,
             holds_notices: false,
             is_throttled: false,

@@ -183,7 +183,7 @@ fn applier_wakes_the_driver_for_answers_and_reports() {
     assert!(harness.world.is_woken.load(SeqCst), "an answer");
     harness.pass(Duration::ZERO);
     harness.driver.state.propose(command(0)).unwrap();
-    harness.driver.duties.run_again_at_once();
+    harness.driver.duties.request_review();
     harness.pass(Duration::ZERO);
     harness.run_blocking_work();
     assert!(harness.world.is_woken.load(SeqCst), "a report without an answer");

@@ -48,6 +48,10 @@ impl GroupStorage {
         self.log.identity.node
     }
 
+    pub(crate) fn has_files(&self) -> bool {
+        self.lease.flags.has_files.load(Ordering::Relaxed)
+    }
+
     /// Returns a new claim on the room that all replicas of the host share.
     pub(crate) fn claim(&self) -> Claim {
         self.log.room.claim()
@@ -190,7 +194,7 @@ impl Storage for GroupStorage {
 
     /// The host checks the shared files.
     async fn check(&self) -> Result<(), StorageError> {
-        if !self.lease.flags.has_files.load(Ordering::Relaxed) {
+        if !self.has_files() {
             return Ok(());
         }
         let own = self.clone();

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Weak;
 
-use raft_core::{EntryId, LogIndex, SnapshotMeta};
+use raft_core::{EntryId, HardState, LogIndex, SnapshotMeta};
 
 use super::super::log_state::{LogState, StoredState};
 use super::Lease;
@@ -273,6 +273,28 @@ pub(super) fn base(label: &[u8], log: Option<&Log>) -> Change {
 }
 
 impl Written {
+    /// Returns whether the write only adds entries of the last term, or moves the commit index within the log.
+    /// [`Written::apply_to`] then succeeds, and leaves the term and the vote alone.
+    pub(super) fn only_extends(&self, state: &LogState) -> bool {
+        let last = state.terms.last();
+        let added = match self.terms[..] {
+            [] => 0,
+            [(term, count)]
+                if EntryId::new(term, self.first) == EntryId::new(last.term, last.index.next()) =>
+            {
+                count
+            }
+            _ => return false,
+        };
+        let old = state.hard_state;
+        let keeps_vote = |new: HardState| (new.term, new.vote) == (old.term, old.vote);
+        let end = last.index.0.saturating_add(added.into());
+        self.reset.is_none()
+            && self.compact.is_none()
+            && last.index > LogIndex::ZERO
+            && self.hard_state.is_none_or(|new| keeps_vote(new) && new.commit.0 <= end)
+    }
+
     /// Like [`LogState::apply`].
     pub(super) fn apply_to(&self, state: &mut LogState) -> Result<(), String> {
         self.reset.iter().for_each(|snapshot| state.reset(snapshot));

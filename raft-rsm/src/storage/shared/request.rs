@@ -46,6 +46,9 @@ impl Request {
         };
         let log = index.groups.get(group).and_then(|group| group.log());
         let before = &log.ok_or("the replica is deleted")?.state;
+        if written.only_extends(before) {
+            return Ok(false);
+        }
         let mut after = before.clone();
         written.apply_to(&mut after)?;
         let [before, after] = [before, &after].map(|it| (it.hard_state.term, it.hard_state.vote));

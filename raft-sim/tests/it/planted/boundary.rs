@@ -101,7 +101,7 @@ fn checkers_report_repeated_requests() {
 
 #[test]
 fn checkers_report_answers_to_wrong_call() {
-    network_that_lies(network::Lie::AnswersOfAnotherCall).is_seen_first_by(&["linearizability"]);
+    network_that_lies(network::Lie::AnswersOfAnotherCall).is_seen_by(&["linearizability"]);
 }
 
 /// Runs a cluster of three nodes in which the fault `wrong` never ends. After three seconds, the

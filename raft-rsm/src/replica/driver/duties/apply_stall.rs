@@ -25,6 +25,8 @@ pub(super) struct ApplyStall {
     timeout: Duration,
     /// `None` while no entry waits for the state machine.
     current: Option<Current>,
+    /// Whether this node has led in the latest round.
+    leads: bool,
 }
 
 /// The entry that the state machine is applying.
@@ -51,7 +53,7 @@ struct Stalled {
 
 impl ApplyStall {
     pub(super) fn new(timeout: Duration) -> ApplyStall {
-        ApplyStall { timeout, current: None }
+        ApplyStall { timeout, current: None, leads: false }
     }
 
     /// Returns whether the current entry has taken longer than the timeout.
@@ -68,6 +70,7 @@ impl ApplyStall {
         leads: Option<Term>,
         now: Duration,
     ) -> Stalled {
+        self.leads = leads.is_some();
         if self.current.as_ref().map(|current| current.after) != completed {
             if self.current.take().is_some_and(|done| done.is_late) {
                 self.timeout = self.timeout.saturating_mul(2);
@@ -100,13 +103,23 @@ impl ApplyStall {
         Stalled { is_news: current.is_late && !was_late, transfers_leadership }
     }
 
-    /// `completed` is the last entry that the applier has applied.
+    /// Returns when the current entry becomes late, or when this leader gives up waiting for it.
+    pub(super) fn next_deadline(&self) -> Duration {
+        let Some(current) = &self.current else { return NEVER };
+        let late_at =
+            if current.is_late { NEVER } else { current.since.saturating_add(self.timeout) };
+        current.lead.filter(|_| self.leads).map_or(late_at, |(_, at)| at.min(late_at))
+    }
+
+    /// `completed` is the last entry that the applier has applied. Returns whether the status or the core may
+    /// have changed.
     pub(super) fn run(
         &mut self,
         state: &mut State,
         completed: LogIndex,
         snapshots: &Snapshots,
-    ) -> Duration {
+    ) -> bool {
+        let was_late = self.is_late();
         let completed = state.applied.max(completed);
         let is_applying = state.applied < state.queued && !snapshots.is_restoring();
         let leads = state.leads().then(|| state.node.term());
@@ -121,8 +134,7 @@ impl ApplyStall {
         } else if is_news {
             tracing::warn!(%node, %index, "the state machine takes too long for this entry");
         }
-        // This duty needs no timer: heartbeats and storage checks wake the driver often enough.
-        NEVER
+        transfers_leadership || was_late != self.is_late()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Shows the progress of followers that catch up, and warns of a follower that gains nothing.
 //!
 //! A leader watches its followers (`catch_up/follower.rs`), and a follower watches itself. The duty
-//! takes a few samples a second. It needs no timer, because heartbeats wake the driver.
+//! takes a few samples a second, when heartbeats wake the driver.
 
 mod follower;
 mod rounds;
@@ -39,6 +39,8 @@ pub(crate) struct CatchUps {
     /// This node's own way to `leader_commit`.
     own: Rounds,
     sample_at: Duration,
+    /// Whether a heartbeat or its response has arrived since the last sample.
+    has_heartbeat: bool,
     /// The value of [`Status::catching_up`].
     shown: Vec<CatchUp>,
 }
@@ -60,6 +62,10 @@ impl CatchUps {
     /// Records the response of a follower to a heartbeat, or the commit index of the leader.
     pub(crate) fn take_message(&mut self, envelope: &Envelope, state: &State) {
         let Envelope { from, incarnation, term, message, .. } = envelope;
+        self.has_heartbeat |= matches!(
+            message,
+            Message::Heartbeat { round: Some(_), .. } | Message::HeartbeatResponse { .. }
+        );
         if let Message::AppendEntries { commit, .. } = message {
             if *term >= state.node.term() {
                 self.leader_commit = *commit;
@@ -102,6 +108,12 @@ impl CatchUps {
         self.followers.iter_mut().find(|watched| watched.id == id)
     }
 
+    /// Returns whether a node catches up, or a sample is due. A leader sends heartbeats as long as a follower is
+    /// behind.
+    pub(super) fn has_work(&self, state: &State) -> bool {
+        !self.shown.is_empty() || (self.has_heartbeat && state.now >= self.sample_at)
+    }
+
     /// `chunks` is `None` if this node has never received a snapshot.
     pub(super) fn run(
         &mut self,
@@ -116,10 +128,14 @@ impl CatchUps {
         }
         if state.now >= self.sample_at {
             self.sample_at = state.after(SAMPLE_EACH);
+            self.has_heartbeat = false;
             self.shown = match leads_in {
                 Some(_) => self.sample_followers(state, transfers, snapshots),
                 None => Vec::from_iter(self.sample_own(state, chunks.and_then(Chunks::reception))),
             };
+        } else if !self.shown.is_empty() {
+            // The follower may have caught up since the sample, and the group may sleep after this round.
+            return self.sample_at;
         }
         NEVER
     }

@@ -143,6 +143,21 @@ impl DiskSpace {
         };
     }
 
+    /// Returns whether a disk is full, or a measurement is due.
+    pub(super) fn has_work(&mut self, state: &State) -> bool {
+        self.follow_shared_room();
+        self.is_full
+            || !self.full_peers.is_empty()
+            || self.free_bytes() <= self.wanted_bytes
+            || (self.claim.is_none() && self.must_measure(state.now))
+    }
+
+    fn must_measure(&self, now: Duration) -> bool {
+        let is_due =
+            |bytes| now >= self.measure_at || self.written_bytes > bytes / MEASURE_EACH_PART;
+        self.measuring.is_none() && self.measured_bytes.is_some_and(is_due)
+    }
+
     /// Measures the free space if that is due, and acts on a full disk. An idle node writes nothing,
     /// so the measurement sets no timer.
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
@@ -154,8 +169,7 @@ impl DiskSpace {
         self.full_peers.retain(|_, until| *until > now);
         self.follow_shared_room();
         let Some(measured_bytes) = self.measured_bytes else { return NEVER };
-        let is_due = self.measuring.is_none()
-            && (now >= self.measure_at || self.written_bytes > measured_bytes / MEASURE_EACH_PART);
+        let is_due = self.must_measure(now);
         if is_due {
             self.measure_at = state.after(MEASURE_EACH);
             if self.claim.is_none() {

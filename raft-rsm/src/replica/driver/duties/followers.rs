@@ -16,8 +16,8 @@ pub(crate) struct Followers {
     leads_in: Option<Term>,
     /// The other members, sorted by id.
     watched: Vec<Watched>,
-    /// The list is compared with the clock and the configuration at this time at the earliest.
-    check_at: Duration,
+    /// Whether a follower has returned or has lost its connection since the last run.
+    has_news: bool,
     /// When the first follower that is not in contact becomes silent.
     deadline: Duration,
     /// The value of [`crate::Status::silent`].
@@ -53,7 +53,7 @@ impl Followers {
             return;
         }
         if !watched.is_in_contact || self.silent.contains(&from) {
-            self.check_at = Duration::ZERO;
+            self.has_news = true;
         }
         *watched = Watched { id: from, heard_at: at, has_answered: true, is_in_contact: true };
     }
@@ -62,7 +62,16 @@ impl Followers {
         if let Some(watched) = self.watched.iter_mut().find(|it| it.id == peer) {
             watched.is_in_contact = false;
         }
-        self.check_at = Duration::ZERO;
+        self.has_news = true;
+    }
+
+    /// Returns whether a follower has returned, or has become silent.
+    pub(super) fn has_work(&self, state: &State) -> bool {
+        let is_new_silence = |it: &Watched| {
+            state.now.saturating_sub(it.heard_at) >= silence_max(state)
+                && !self.silent.contains(&it.id)
+        };
+        self.leads_in.is_some() && (self.has_news || self.watched.iter().any(is_new_silence))
     }
 
     pub(super) fn run(&mut self, state: &State) -> Duration {
@@ -73,14 +82,12 @@ impl Followers {
         if leads_in.is_none() {
             return NEVER;
         }
-        if state.now >= self.check_at.min(self.deadline) || state.node.configuration().is_joint() {
-            self.check(state);
-        }
+        self.check(state);
         self.deadline
     }
 
     fn check(&mut self, state: &State) {
-        self.check_at = state.after(state.options.core.heartbeat_interval);
+        self.has_news = false;
         self.follow_members(state);
         self.silent.clear();
         self.deadline = NEVER;
@@ -110,7 +117,6 @@ impl Followers {
 
     /// Returns the result of [`crate::Raft::followers`].
     pub(crate) fn report(&mut self, state: &State) -> Vec<FollowerStatus> {
-        self.check_at = Duration::ZERO;
         self.run(state);
         let status_of = |peer: PeerStatus| {
             let watched = self.watched.iter().find(|watched| watched.id == peer.id)?;

@@ -147,6 +147,11 @@ impl Peers {
         self.check.next_deadline().min(self.calls.next_deadline())
     }
 
+    /// Whether the check of the start may still ask other nodes.
+    pub(super) fn are_checking(&self) -> bool {
+        !self.check.is_done()
+    }
+
     /// Whether the node still waits for the other nodes, or for its leader to send the entries that they
     /// have reported as committed.
     pub(crate) fn may_be_behind(&self, state: &State) -> bool {

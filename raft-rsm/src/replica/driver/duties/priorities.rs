@@ -98,6 +98,10 @@ impl Priorities {
         self.offers.silent_until
     }
 
+    pub(super) fn has_trial(&self) -> bool {
+        self.trial.is_some()
+    }
+
     pub(super) fn run(
         &mut self,
         state: &mut State,

@@ -115,6 +115,29 @@ impl Snapshots {
         NEVER
     }
 
+    /// Returns whether a snapshot or a save may be due, or a restore is in progress.
+    pub(super) fn has_work(&mut self, state: &State, disk: &DiskSpace) -> bool {
+        let log = self.measure_log(state, disk);
+        self.has_plans
+            || self.waits_for_disk
+            || self.is_restoring()
+            || self.compaction.is_due(&log)
+            || self.database.as_ref().is_some_and(Database::wants_save)
+    }
+
+    /// Also updates the limit of the log, because a host divides its budget among its replicas.
+    fn measure_log(&mut self, state: &State, disk: &DiskSpace) -> LogExtent {
+        let growth_bytes_max = state.options.snapshot_log_bytes.min(state.log_share_bytes);
+        self.compaction.set_growth_bytes_max(growth_bytes_max);
+        LogExtent {
+            bytes: state.log_bytes,
+            free_bytes: disk.known_free_bytes(),
+            snapshot: self.last().index,
+            applied: state.applied,
+            last: state.node.last().index,
+        }
+    }
+
     /// Returns the work for the snapshot or the stub that begins now, if one does.
     fn begin(
         &mut self,
@@ -126,16 +149,8 @@ impl Snapshots {
         if self.compaction.is_building() {
             return None;
         }
-        self.compaction
-            .set_growth_bytes_max(state.options.snapshot_log_bytes.min(state.log_share_bytes));
         let now = state.now;
-        let log = LogExtent {
-            bytes: state.log_bytes,
-            free_bytes: disk.known_free_bytes(),
-            snapshot: self.last().index,
-            applied: state.applied,
-            last: state.node.last().index,
-        };
+        let log = self.measure_log(state, disk);
         let is_applied = self.newest.is_some() && log.applied >= log.snapshot;
         let node = Situation {
             now,

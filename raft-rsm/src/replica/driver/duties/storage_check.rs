@@ -17,8 +17,9 @@ pub(crate) struct StorageCheck {
 impl StorageCheck {
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         if !self.is_running && state.now >= self.next_at {
-            (self.is_running, self.next_at) = (true, state.after(CHECK_EACH));
-            state.actions.push(Action::CheckStorage);
+            self.next_at = state.after(CHECK_EACH);
+            self.is_running = state.has_files;
+            state.actions.extend(state.has_files.then_some(Action::CheckStorage));
         }
         if self.is_running { NEVER } else { self.next_at }
     }

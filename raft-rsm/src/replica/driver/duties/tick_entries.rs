@@ -19,6 +19,8 @@ pub(crate) struct TickEntries {
     has_returned: bool,
     /// The latest term in which the clock of this node has run.
     term: Term,
+    /// When the next tick entry was due at the end of the last run.
+    tick_at: Option<Duration>,
 }
 
 impl TickEntries {
@@ -42,9 +44,19 @@ impl TickEntries {
         self.heard_at.remove(peer);
     }
 
+    /// Returns whether a tick entry may be due earlier than the last run has planned.
+    pub(super) fn has_work(&self, state: &State) -> bool {
+        let term = state.node.term();
+        let is_earlier = |at| self.tick_at.is_none_or(|planned| at < planned);
+        keeps_time(state)
+            && (self.term != term
+                || self.has_returned
+                || state.clock.tick_at(term).is_some_and(is_earlier))
+    }
+
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
         let (term, now) = (state.node.term(), state.now);
-        if !state.leads() || state.is_founding() || !state.clock.runs_in(term) {
+        if !keeps_time(state) {
             return NEVER;
         }
         let is_new_leader = mem::replace(&mut self.term, term) != term;
@@ -62,8 +74,14 @@ impl TickEntries {
             // If the core refuses the entry, another one is proposed after a short delay.
             let _ = state.propose(Draft::tick());
         }
-        state.clock.tick_at(term).unwrap_or(NEVER)
+        self.tick_at = state.clock.tick_at(term);
+        self.tick_at.unwrap_or(NEVER)
     }
+}
+
+/// Returns whether this node leads, and may stamp entries with the log time.
+fn keeps_time(state: &State) -> bool {
+    state.leads() && !state.is_founding() && state.clock.runs_in(state.node.term())
 }
 
 #[cfg(test)]

@@ -210,6 +210,12 @@ impl Transfers {
             || self.running.get(&to).is_some_and(Running::is_counting)
     }
 
+    pub(super) fn has_work(&self) -> bool {
+        self.are_running()
+            || !self.waiting.is_empty()
+            || self.streamed.image_bytes().next().is_some()
+    }
+
     pub(super) fn are_running(&self) -> bool {
         !self.running.is_empty()
     }

@@ -37,6 +37,8 @@ pub(crate) struct Versions {
     young_until: Duration,
     /// The entry that activates the next version, until it is applied or lost.
     proposed: Option<EntryId>,
+    /// Whether the latest run has found later versions that all members have.
+    is_raising: bool,
 }
 
 impl Versions {
@@ -62,15 +64,22 @@ impl Versions {
             || !is_ahead(known.fold(state.program(), lower), state)
     }
 
+    pub(super) fn is_raising(&self) -> bool {
+        self.is_raising
+    }
+
     /// Proposes the next versions if all members have them. Asks them again each second until then.
     pub(super) fn run(&mut self, state: &mut State) -> Duration {
+        self.is_raising = false;
         if !is_ahead(state.program(), state) || !state.leads_up_to_date() || state.is_founding() {
             return NEVER;
         }
         self.enter_term(state.node.term(), state.now);
         self.proposed.take_if(|entry| entry.index <= state.applied);
         let lowest = self.lowest(state.program(), &state.other_members());
-        if let (Some(common), None) = (lowest.filter(|it| is_ahead(*it, state)), self.proposed) {
+        let next = lowest.filter(|it| is_ahead(*it, state));
+        self.is_raising = next.is_some() || self.proposed.is_some();
+        if let (Some(common), None) = (next, self.proposed) {
             let draft = match common.offered_library() > state.library_version {
                 true => Draft::activate_versions(common.machine, common.library),
                 false => Draft::activate_version(common.machine),

@@ -135,6 +135,10 @@ impl StartCheck {
         self.phase == Phase::Waiting
     }
 
+    pub(super) fn is_done(&self) -> bool {
+        self.phase == Phase::Done
+    }
+
     pub(super) fn unanswered(&self) -> &[NodeId] {
         &self.unanswered
     }

@@ -1,0 +1,120 @@
+//! Phase 3 of a round: decides whether the duties run. A round with the duties is a *review*, and a round
+//! without them is a *step*. Most writes and reads need only steps.
+//!
+//! A round may be a step only if the duties would do nothing. Suppose that an entry lets the log grow beyond its
+//! limit, and the group then sleeps. No later round would come, so the snapshot would never begin.
+//!
+//! A round is therefore a review in each of these cases:
+//!
+//! - The timer has fired, or a deadline of the duties has passed.
+//! - An input is not one of the routine ones: entries, reads, heartbeats and their results.
+//! - One of the [`Facts`] has changed since the last review.
+//! - A duty has work because of the entries or the time (`Duties::have_work`).
+//!
+//! The simulator runs the duties in the steps of half of its processes, and asserts that they do nothing.
+
+use raft_core::{AppendOutcome, Configuration, Message, NodeId, Role, Term};
+
+use super::Driver;
+use super::state::State;
+
+/// The values that routine inputs can change, and that the duties must see in each state.
+#[derive(Debug, PartialEq)]
+pub(super) struct Facts {
+    role: Role,
+    term: Term,
+    leader: Option<NodeId>,
+    transferring: Option<NodeId>,
+    configuration_is_committed: bool,
+    has_forgetful: bool,
+    up_to_date_in: Option<Term>,
+    active_version: u32,
+    library_version: u32,
+    is_founded: bool,
+    has_files: bool,
+    commit_waits: bool,
+}
+
+/// The state of the node at the last review.
+pub(super) struct Reviewed {
+    facts: Facts,
+    configuration: Configuration,
+}
+
+impl Facts {
+    fn of(state: &State, commit_waits: bool) -> Facts {
+        let node = &state.node;
+        Facts {
+            role: node.role(),
+            term: node.term(),
+            leader: node.leader(),
+            transferring: node.transferring(),
+            configuration_is_committed: node.configuration_is_committed(),
+            has_forgetful: node.forgetful().next().is_some(),
+            up_to_date_in: state.up_to_date_in,
+            active_version: state.active_version,
+            library_version: state.library_version,
+            is_founded: state.is_founded,
+            has_files: state.has_files,
+            commit_waits,
+        }
+    }
+}
+
+/// Returns whether a group sends this message while its leader and its members stay the same.
+pub(super) fn is_routine(message: &Message) -> bool {
+    matches!(
+        message,
+        Message::AppendEntries { .. }
+            | Message::AppendResponse(AppendOutcome::Accepted { .. })
+            | Message::Heartbeat { .. }
+            | Message::HeartbeatResponse { .. }
+            | Message::ReadIndex { .. }
+            | Message::ReadIndexResponse { .. }
+    )
+}
+
+impl Driver {
+    /// Returns whether the duties must run. Otherwise a simulation checks that they have nothing to do.
+    pub(super) fn needs_review(&mut self) -> bool {
+        self.state.has_files = self.io.has_files();
+        let facts = self.facts();
+        let configuration = self.state.node.configuration();
+        let is_same = |it: &Reviewed| it.facts == facts && it.configuration == *configuration;
+        let is_needed = !self.reviewed.as_ref().is_some_and(is_same)
+            || facts.has_forgetful
+            || self.duties.have_work(&self.state, &self.callers);
+        if !is_needed && self.audits_steps {
+            self.audit_step();
+        }
+        is_needed
+    }
+
+    pub(super) fn review(&mut self) {
+        let facts = self.facts();
+        self.duties.run(&mut self.state, &mut self.callers, self.io.chunks(), facts.commit_waits);
+        let configuration = self.state.node.configuration().clone();
+        self.reviewed = Some(Reviewed { facts, configuration });
+    }
+
+    fn facts(&self) -> Facts {
+        Facts::of(&self.state, self.applying.waits_for_disk(&self.state))
+    }
+
+    /// Runs the duties, and panics if they have any effect.
+    #[cold]
+    fn audit_step(&mut self) {
+        let effects = |driver: &Driver| {
+            let State { node, actions, .. } = &driver.state;
+            let callers = driver.callers.pending();
+            (driver.facts(), node.last(), actions.len(), callers, driver.duties.findings())
+        };
+        let before = effects(self);
+        let deadline = self.duties.next_deadline();
+        self.review();
+        self.duties.follow_configuration(&mut self.state);
+        let actions = &self.state.actions;
+        assert_eq!(before, effects(self), "a step has skipped the work of a duty: {actions:?}");
+        assert!(self.duties.next_deadline() >= deadline, "a step has missed a deadline of a duty");
+    }
+}
