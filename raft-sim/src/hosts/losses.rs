@@ -27,6 +27,9 @@ pub(super) const LOSSES: [Loss; 5] = [
 /// A host has opened its log within this time after its start, unless its disk is slow or full.
 const OPENS_WITHIN: Duration = Duration::from_millis(20);
 
+/// The operator looks at a host that verifies its start after this time.
+const VERIFIES_WITHIN: Duration = Duration::from_secs(15);
+
 /// Returns whether a host must start although this file is damaged in one place.
 fn may_be_damaged(path: &Path) -> bool {
     path != Path::new("/shared/identity")
@@ -162,6 +165,16 @@ impl World {
         lock(&self.verifying).extend(verifies.then_some(id));
         lock(&self.verified).remove(&id);
         self.start(id);
+    }
+
+    /// Acts as the operator while a story waits for groups after the faults. Never ends.
+    pub async fn end_needless_verifications(&self) {
+        loop {
+            self.sleep(VERIFIES_WITHIN).await;
+            let hosts = self.ids.iter().filter_map(|id| self.host(*id));
+            let groups = Vec::from_iter(hosts.flat_map(|host| host.groups()).map(|it| it.id));
+            groups.into_iter().for_each(|group| self.end_needless_verification(group));
+        }
     }
 
     /// A host that has kept `verify_start` waits for a voter that another host has lost, because it cannot

@@ -4,11 +4,12 @@
 mod released;
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::future::{join_all, join3};
+use futures::future::{join_all, join3, select};
 use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
 use raft_sim::hosts::{Counts, Setup, World, run_seeds};
@@ -152,6 +153,10 @@ async fn story(world: Arc<World>) {
     let users = join_all((0..4).map(|number| use_keys(world, number, &seen)));
     join3(users, join_all((4..6).map(|number| operate(world, number))), world.faults()).await;
     world.sleep(Duration::from_secs(1)).await;
+    select(pin!(check_store(world, &seen)), pin!(world.end_needless_verifications())).await;
+}
+
+async fn check_store(world: &World, seen: &Mutex<Vec<Seen>>) {
     let store = Store::new(world.patient_client());
     store.join(GroupId(100), &hosts_of(world, 100)).await.unwrap();
     let (counts, is_moving) = store.distribution().await.unwrap();
