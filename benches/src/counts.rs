@@ -49,11 +49,12 @@ struct Case {
     waves: usize,
 }
 
-const CASES: [Case; 5] = [
+const CASES: [Case; 6] = [
     Case { name: "nodes-lone", groups: None, wave: 1, period_millis: 1, waves: 1000 },
     Case { name: "nodes-busy", groups: None, wave: 64, period_millis: 1, waves: 100 },
     Case { name: "one-group", groups: Some(1), wave: 1, period_millis: 1, waves: 1000 },
-    // Each group gets a write in each second, or in each fifth second.
+    // Each group gets eight writes in a second, one in a second, or one in five seconds.
+    Case { name: "loaded", groups: Some(1024), wave: 64, period_millis: 8, waves: 64 },
     Case { name: "spread", groups: Some(1024), wave: 16, period_millis: 16, waves: 128 },
     Case { name: "sparse", groups: Some(1024), wave: 16, period_millis: 80, waves: 128 },
 ];

@@ -9,8 +9,13 @@
 //! | replica | needs no timer if |
 //! |---|---|
 //! | follower | it has the promise of its leader |
-//! | leader | it has no work, a quorum has promised and knows that the whole log is committed, and all other members are out of contact |
+//! | leader | it has no work, a quorum has promised and has the whole log, and all other members are out of contact |
 //! | without a leader | no quorum is in contact |
+//!
+//! A leader sleeps after the last acknowledgement, although the message with the commit index may still be lost.
+//! A follower that waits too long for this index sends a *reminder*: it repeats its promise. After each promise,
+//! a leader stays awake until the follower has answered a heartbeat with the last commit index. For a host that
+//! sends no reminders, it does so after each entry.
 //!
 //! Sleep only moves timers. It extends no lease and confirms no read, so it cannot affect safety.
 
@@ -30,6 +35,12 @@ use crate::{LogIndex, Member, Node, NodeId, Term};
 /// For this many election timeouts, beats replace the responses to a leader that is awake. So an
 /// overloaded host causes no elections, but a leader still notices a replica that never responds.
 const GRACE_TIMEOUTS: u32 = 8;
+
+/// A leader delays a heartbeat or a commit index by at most this many election timeouts.
+const DELAY_TIMEOUTS: u32 = GRACE_TIMEOUTS / 2;
+
+/// A follower sends a reminder after this many election timeouts.
+const REMINDER_TIMEOUTS: u32 = DELAY_TIMEOUTS + 1;
 
 /// A message between two replicas about their sleep.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Hash)]
@@ -72,6 +83,10 @@ pub struct Sleeper {
     /// The last entry of a leader, and its latest heartbeat round when it first saw that this entry was
     /// committed and stored by all. The response to a later round shows that a follower knows this.
     settled: Option<(LogIndex, u64)>,
+    /// The last index in the previous round.
+    last: Option<LogIndex>,
+    /// When a follower sends a reminder, unless it learns before that its log is committed.
+    remind_at: Option<Duration>,
     is_asleep: bool,
     is_throttled: bool,
 }
@@ -85,6 +100,8 @@ struct Peer {
     has_promised: bool,
     /// Whether the peer may have this replica's promise.
     expects_notice: bool,
+    /// Whether the peer has known the last commit index at some time after its latest promise.
+    was_up_to_date: bool,
     /// When the peer last sent a message, or needed to send none.
     answered_at: Duration,
 }
@@ -129,7 +146,7 @@ impl Sleeper {
     #[must_use]
     pub fn next_tick(&self, node: &Node) -> Duration {
         if self.is_asleep || self.is_throttled {
-            node.reads.next_deadline()
+            node.reads.next_deadline().min(self.remind_at.unwrap_or(Duration::MAX))
         } else {
             node.next_tick()
         }
@@ -245,6 +262,7 @@ impl Sleeper {
             && (peer.session.number, peer.session.is_open) == (session, true);
         // The peer may have restarted, and forgotten the commit index.
         self.settled = None;
+        peer.was_up_to_date = false;
         if peer.has_promised && !leads {
             peer.send(signal, &mut emit);
         }
@@ -266,12 +284,40 @@ impl Sleeper {
             (_, Some(leader)) => self.has_promise_of(leader),
             (_, None) => !self.is_quorum(node, |peer| peer.session.is_open),
         };
+        self.await_commit(node, emit);
+    }
+
+    /// Lets a follower remind its leader of entries that are not committed. [`Sleeper::end_round`] calls this. A
+    /// follower that still has its leader's promise, and has got no signal, needs only this call.
+    pub fn await_commit(&mut self, node: &Node, mut emit: impl FnMut(Event)) {
+        let last = node.log.last().index;
+        let has_new_entries = self.last.replace(last).is_some_and(|before| before != last);
+        let is_leader = |peer: &&mut Peer| node.leader == Some(peer.id) && peer.has_promised;
+        let Some(leader) = self.peers.iter_mut().find(is_leader).filter(|_| node.commit < last)
+        else {
+            self.remind_at = None;
+            return;
+        };
+        let is_due = self.remind_at.is_some_and(|at| at <= node.now());
+        if is_due && !has_new_entries {
+            leader.send(Signal::Promise(node.term), &mut emit);
+        }
+        if is_due || has_new_entries {
+            let wait = node.options.election_timeout.saturating_mul(REMINDER_TIMEOUTS);
+            self.remind_at = Some(node.now().saturating_add(wait));
+        }
+    }
+
+    /// Returns the longest time for which a leader may delay a heartbeat or a commit index.
+    #[must_use]
+    pub fn delay_max(node: &Node) -> Duration {
+        node.options.election_timeout.saturating_mul(DELAY_TIMEOUTS)
     }
 
     /// Lets a leader send its next heartbeat `wait` after the latest responses of its followers, as long as
     /// it only replicates entries to followers that have promised. Follows [`Sleeper::end_round`].
     pub fn delay_heartbeat(&self, node: &mut Node, wait: Duration) {
-        let wait = wait.min(node.options.election_timeout.saturating_mul(GRACE_TIMEOUTS / 2));
+        let wait = wait.min(Sleeper::delay_max(node));
         let usual = node.now().saturating_add(node.options.heartbeat_interval);
         let may_wait = wait > node.options.heartbeat_interval
             && !node.changes_members()
@@ -327,6 +373,7 @@ impl Sleeper {
                     session,
                     has_promised: false,
                     expects_notice: false,
+                    was_up_to_date: false,
                     answered_at,
                 });
             }
@@ -352,8 +399,8 @@ impl Sleeper {
             || leader.transfer.is_some()
             || !leader.reads.is_empty();
         let is_in_contact = |it: &&Progress| self.is_in_contact(it);
-        // A peer may stay `Restarted` until the next entry. Its response to a later round, which is
-        // required below, counts only if the peer still has the whole log.
+        // A peer may stay `Restarted` until the next entry. Its response to a round after its promise, which
+        // is required below, counts only if the peer still has the whole log.
         let has_all = |it: &Progress| {
             let is_trusted = matches!(it.trust, Trust::Intact | Trust::Restarted);
             self.has_promise_of(it.id) && it.matched == last && is_trusted
@@ -368,9 +415,14 @@ impl Sleeper {
         }
         let round =
             self.settled.filter(|(index, _)| *index == last).map_or(leader.round, |it| it.1);
-        let is_known =
-            leader.peers.iter().filter(is_in_contact).all(|it| it.answered > Some(round));
         self.settled = Some((last, round));
+        let mut is_known = true;
+        for peer in self.peers.iter_mut().filter(|peer| peer.session.is_open) {
+            let Some(progress) = leader.progress(peer.id) else { continue };
+            let has_answered = progress.answered > Some(round);
+            peer.was_up_to_date |= has_answered;
+            is_known &= has_answered || (peer.was_up_to_date && peer.session.reminds);
+        }
         is_known
     }
 

@@ -42,7 +42,7 @@ struct Arguments {
     new_group: bool,
 
     /// Inject a fault, to test the checker: vote, entries, configuration, old-terms or snapshot.
-    /// With --sleep: notices, end, opening or renewal
+    /// With --sleep: notices, end, opening, renewal or reminders
     #[arg(long, value_name = "ERROR")]
     plant: Option<String>,
 
@@ -173,7 +173,10 @@ fn sleep_fault(name: &str) -> Result<sleep::Fault, String> {
         "end" => Ok(sleep::Fault::IgnoresEnd),
         "opening" => Ok(sleep::Fault::IgnoresOpening),
         "renewal" => Ok(sleep::Fault::IgnoresRenewal),
-        other => Err(format!("unknown fault {other:?}: expected notices, end, opening or renewal")),
+        "reminders" => Ok(sleep::Fault::NeverReminds),
+        other => Err(format!(
+            "unknown fault {other:?}: expected notices, end, opening, renewal or reminders"
+        )),
     }
 }
 

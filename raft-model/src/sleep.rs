@@ -36,7 +36,7 @@ use crate::properties::{Broken, Claim};
 const TIMEOUT: u8 = 3;
 /// The heartbeat intervals within which a group must have a leader, catch up and sleep again.
 pub const DEADLINE: u8 = 6 * TIMEOUT;
-/// A run ends after this many intervals in which only beats were sent. All timers are shorter.
+/// A run ends after this many intervals in which only beats were sent, unless a reminder is due later.
 const IDLE_MAX: u8 = 2 * TIMEOUT + 1;
 
 const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -53,6 +53,8 @@ pub struct Hosts {
     pub window: u8,
     /// Whether the runs start before the first election. By default they start with a sleeping group.
     pub is_new: bool,
+    /// A host of an earlier release, which sends no reminders.
+    pub old_host: Option<NodeId>,
     /// The injected fault, if any.
     pub fault: Option<Fault>,
 }
@@ -69,6 +71,8 @@ pub enum Fault {
     IgnoresOpening,
     /// A host does not wake its replica when one beat ends a session and opens the next.
     IgnoresRenewal,
+    /// A host announces reminders, but does not wake its replica for them.
+    NeverReminds,
 }
 
 /// A step of a run. All but the first three are disturbances.
@@ -119,7 +123,7 @@ impl Hosts {
     /// Returns the model with at most `disturbances` in a run.
     #[must_use]
     pub fn new(disturbances: u8) -> Hosts {
-        Hosts { disturbances, window: DEADLINE, is_new: false, fault: None }
+        Hosts { disturbances, window: DEADLINE, is_new: false, old_host: None, fault: None }
     }
 
     fn may_disturb(&self, state: &State) -> bool {
@@ -169,7 +173,7 @@ impl Model for Hosts {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let mut state = State::first();
+        let mut state = State::first(self.old_host);
         if !self.is_new {
             while !state.is_at_end() {
                 state.proceed();

@@ -232,7 +232,9 @@ fn sleeping_group_recovers_from_random_disturbances() {
     let runs =
         std::env::var("SLEEP_RUNS").map_or(short_or_long(100_u32, 1000), |it| it.parse().unwrap());
     for run in 0..runs {
-        let (hosts, mut draws) = (sleep::Hosts::new(2 + (run % 7) as u8), 0_u64);
+        let mut hosts = sleep::Hosts::new(2 + (run % 7) as u8);
+        hosts.old_host = [None, Some(NodeId(1))][run as usize % 2];
+        let mut draws = 0_u64;
         let mut below = |limit: usize| {
             draws += 1;
             usize::try_from(hasher.hash_one((run, draws)) % limit as u64).unwrap()
@@ -272,6 +274,28 @@ fn checker_finds_missing_wake_between_two_open_sessions() {
         let mut story =
             [sleep::Action::Stop(leader), sleep::Action::Disconnect(leader)].into_iter();
         let found = walk(&hosts, |actions| story.next().or_else(|| undisturbed(actions)));
+        assert_eq!(found.map(|(claim, _)| claim), violated);
+    }
+}
+
+/// The leader sleeps after a write, and its messages with the commit index are lost.
+#[test]
+fn checker_finds_missing_reminder() {
+    let never_reminds = Some(sleep::Fault::NeverReminds);
+    for (fault, old_host, violated) in [
+        (None, None, None),
+        (None, Some(NodeId(1)), None),
+        (never_reminds, None, Some("the replicas catch up")),
+    ] {
+        let mut hosts = sleep::Hosts::new(3);
+        hosts.fault = fault;
+        hosts.old_host = old_host;
+        let mut write = Some(sleep::Action::Propose(NodeId(3)));
+        let loses_commit = |action: &&sleep::Action| matches!(action, sleep::Action::Lose(event) if format!("{event:?}").contains("round: None"));
+        let found = walk(&hosts, |actions| {
+            let loss = || actions.iter().find(loses_commit).cloned();
+            write.take().or_else(loss).or_else(|| undisturbed(actions))
+        });
         assert_eq!(found.map(|(claim, _)| claim), violated);
     }
 }

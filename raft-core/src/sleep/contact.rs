@@ -37,6 +37,8 @@ pub struct Session {
     pub is_open: bool,
     /// When its latest beat has arrived.
     pub heard_at: Duration,
+    /// Whether the followers on the other host send reminders.
+    pub reminds: bool,
 }
 
 /// One host's view of its contact with another one.
@@ -108,10 +110,17 @@ impl Contact {
         }
         if is_heard {
             let number = self.session.number + u64::from(!self.session.is_open);
-            self.session = Session { number, run: self.peer.run, is_open: true, heard_at: now };
+            let reminds = self.session.reminds && self.session.run == self.peer.run;
+            self.session =
+                Session { number, run: self.peer.run, is_open: true, heard_at: now, reminds };
         } else {
             self.close();
         }
+    }
+
+    /// Follows [`Contact::receive_beat`] if the beat tells that its sender sends reminders.
+    pub fn expect_reminders(&mut self, stamp: Stamp) {
+        self.session.reminds |= stamp.from.run == self.session.run;
     }
 
     /// Returns whether a promise holds. It does not if it arrives after a later notice.

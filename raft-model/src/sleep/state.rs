@@ -41,6 +41,7 @@ pub struct State {
     /// The intervals since the last disturbance, healing or round of a replica.
     pub(super) idle: u8,
     pub(super) fault: Option<Fault>,
+    old_host: Option<NodeId>,
 }
 
 #[derive(Clone, Debug, Default, Hash)]
@@ -115,7 +116,7 @@ fn start_server(id: NodeId, disk: Disk, now: Duration) -> Arc<Server> {
 }
 
 impl State {
-    pub(super) fn first() -> State {
+    pub(super) fn first(old_host: Option<NodeId>) -> State {
         let now = Duration::ZERO;
         let servers = IDS.map(|id| start_server(id, Disk::empty(), now));
         let mut state = State {
@@ -129,6 +130,7 @@ impl State {
             calm: 0,
             idle: 0,
             fault: None,
+            old_host,
         };
         state.heal();
         state
@@ -264,10 +266,22 @@ impl State {
                 self.wake_if_changed(id, other, before);
             }
             let sleeper = self.hosts[place(id)].sleeper.as_ref();
-            if sleeper.is_some_and(|it| it.next_tick(self.node(id)) <= now) {
+            let next_tick = sleeper.map_or(Duration::MAX, |it| it.next_tick(self.node(id)));
+            let sends_reminders =
+                self.old_host != Some(id) && self.fault != Some(Fault::NeverReminds);
+            if self.is_asleep(id) && next_tick < Duration::MAX && sends_reminders {
+                // A reminder has a longer timer than `IDLE_MAX`.
+                self.idle = 0;
+            }
+            if next_tick <= now && (sends_reminders || !self.is_asleep(id) || self.awaits_read(id))
+            {
                 self.wake(id);
             }
         }
+    }
+
+    fn awaits_read(&self, id: NodeId) -> bool {
+        self.raft.past.reads.iter().any(|(reader, ..)| *reader == id)
     }
 
     fn contact(&mut self, id: NodeId, other: NodeId) -> &mut Contact {
@@ -316,12 +330,16 @@ impl State {
         if !self.is_up(to) || self.cut[link_place(from, to)] {
             return;
         }
+        let old_host = self.old_host;
         let (now, contact) = (self.now, self.contact(to, from));
         let before = contact.clone();
         let signal = match packet {
             Packet::Raft(envelope) => return self.receive_message(Arc::unwrap_or_clone(envelope)),
             Packet::Beat { stamp, hears } => {
                 contact.receive_beat(stamp, hears, now);
+                if old_host != Some(from) {
+                    contact.expect_reminders(stamp);
+                }
                 None
             }
             Packet::Signal(stamp, it @ Signal::Promise(_)) => {
@@ -417,8 +435,19 @@ fn server(raft: &mut crate::State, id: NodeId) -> &mut Server {
 
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        let State { raft, hosts, now, pending, delayed, cut, disturbances, calm, idle, fault: _ } =
-            self;
+        let State {
+            raft,
+            hosts,
+            now,
+            pending,
+            delayed,
+            cut,
+            disturbances,
+            calm,
+            idle,
+            fault: _,
+            old_host: _,
+        } = self;
         for (server, host) in raft.servers.iter().zip(hosts) {
             // Only the disk of a stopped replica has an effect.
             (host.sleeper.is_some().then_some(&server.node), &server.disk, host).hash(hasher);

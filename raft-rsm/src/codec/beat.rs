@@ -17,8 +17,8 @@ const TOMBSTONE: u64 = 4;
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HostMessage {
     /// `hears` tells whether the sender works, and gets the receiver's beats. `is_full` tells whether its disk
-    /// has no room for commands.
-    Beat { hears: bool, is_full: bool },
+    /// has no room for commands, and `reminds` whether its followers send reminders.
+    Beat { hears: bool, is_full: bool, reminds: bool },
     /// `priority` is the [`crate::Options::priority`] of the sending replica.
     Signal { group: GroupId, signal: Signal, priority: u32 },
     /// The group was destroyed. The stamp has no meaning.
@@ -30,8 +30,8 @@ impl HostMessage {
         let mut held = Vec::with_capacity(7);
         held.extend([stamp.from.run, stamp.from.number, stamp.to.run, stamp.to.number]);
         let (transfer, reception) = match self {
-            HostMessage::Beat { hears, is_full } => {
-                held.extend(is_full.then_some(1));
+            HostMessage::Beat { hears, is_full, reminds } => {
+                held.extend([is_full, reminds].map(u64::from));
                 (BEAT, hears.into())
             }
             HostMessage::Signal { group, signal: Signal::Promise(term), priority } => {
@@ -58,7 +58,11 @@ impl HostMessage {
         let (signal, priority) = match (*transfer, rest) {
             (BEAT, _) => {
                 let is_full = rest.first() == Some(&1);
-                return Some((stamp, HostMessage::Beat { hears: *reception != 0, is_full }));
+                let reminds = rest.get(1) == Some(&1);
+                return Some((
+                    stamp,
+                    HostMessage::Beat { hears: *reception != 0, is_full, reminds },
+                ));
             }
             (PROMISE, [term, priority, ..]) => {
                 (Signal::Promise(Term(*term)), u32::try_from(*priority).ok()?)
@@ -78,8 +82,8 @@ fn host_messages_have_their_documented_form() {
     let stamp = Stamp { from: epoch(11, 12), to: epoch(13, 14), notices: 15 };
     let promise = HostMessage::Signal { group, signal: Signal::Promise(Term(3)), priority: 4 };
     for (message, transfer, reception, rest) in [
-        (HostMessage::Beat { hears: true, is_full: false }, 1, 1, &[][..]),
-        (HostMessage::Beat { hears: true, is_full: true }, 1, 1, &[1]),
+        (HostMessage::Beat { hears: true, is_full: false, reminds: true }, 1, 1, &[0, 1][..]),
+        (HostMessage::Beat { hears: true, is_full: true, reminds: false }, 1, 1, &[1, 0]),
         (promise, 2, 9, &[3, 4]),
         (HostMessage::Signal { group, signal: Signal::Notice, priority: 0 }, 3, 9, &[]),
         (HostMessage::Tombstone(group), 4, 9, &[]),
@@ -93,4 +97,12 @@ fn host_messages_have_their_documented_form() {
         assert_eq!(HostMessage::decode(&whole), Some((stamp, message)));
         assert_eq!(HostMessage::decode(&packet(vec![11, 12, 13])), None);
     }
+}
+
+#[test]
+fn beat_of_release_0_1_2_announces_no_reminders() {
+    let status = SnapshotStatus::Continue { reception: 1, offset: 0, held: vec![11, 12, 13, 14] };
+    let response = SnapshotResponse { from: NodeId(1), to: NodeId(2), transfer: 1, status };
+    let (_, beat) = HostMessage::decode(&Packet::SnapshotResponse(response)).unwrap();
+    assert_eq!(beat, HostMessage::Beat { hears: true, is_full: false, reminds: false });
 }

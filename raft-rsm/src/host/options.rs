@@ -226,8 +226,8 @@ impl HostOptions {
         HostOptions { turns_max: turns_max.max(1), ..self }
     }
 
-    /// Leaves lost and outdated replicas to the operator, as release 0.1.2 does. So a test can reach the cases that
-    /// the operations on groups must handle in a mixed cluster.
+    /// Leaves lost and outdated replicas to the operator, and announces no reminders, like release 0.1.2. So a test
+    /// can reach the cases of a mixed cluster.
     #[doc(hidden)]
     pub fn without_healing(self) -> HostOptions {
         HostOptions { heals: false, ..self }
@@ -286,7 +286,7 @@ impl HostOptions {
 
         let (identity, starting) = (log.identity, Permits::new(STARTING_MAX));
         let transport = ports.listen(identity).await?;
-        let contacts = Contacts::new(id, Arc::clone(&transport), Arc::clone(&runtime));
+        let contacts = Contacts::new(id, heals, Arc::clone(&transport), Arc::clone(&runtime));
         let shared = HostParts::new(contacts, tail_bytes_max, turns_max);
         let routes = Routes::new(transport, &sockets.cluster, shared);
         let (hosts, lanes) =

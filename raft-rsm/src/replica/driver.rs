@@ -286,6 +286,9 @@ impl Driver {
             let has_callers = queries.count + others > 0;
             if is_review || has_callers || !on_host.keeps_following(&self.state) {
                 on_host.end_round(&mut self.state, &self.duties, has_callers);
+                on_host.pace(&mut self.state, self.notices.are_waiting());
+            } else {
+                on_host.await_commit(&self.state);
             }
             on_host.limit_tail(&mut self.state);
         }
@@ -367,7 +370,7 @@ impl Driver {
             self.proposals.next_deadline(&self.state),
             self.callers.next_deadline(),
             self.applying.next_deadline(&self.state, &self.callers),
-            if self.state.holds_notices { Duration::MAX } else { self.notices.next_deadline() },
+            self.notices.next_deadline(&self.state),
         ];
         deadlines.into_iter().fold(Duration::MAX, Duration::min)
     }

@@ -22,6 +22,8 @@ const UNKNOWN_HOSTS_MAX: usize = 4096;
 pub(crate) struct Contacts {
     own: NodeId,
     run: u64,
+    /// Unset only if a test imitates an earlier release.
+    announces_reminders: bool,
     transport: Arc<dyn Transport>,
     runtime: Arc<dyn Runtime>,
     /// Messages are stamped and sent under this lock, so that they leave in the order of their stamps.
@@ -45,12 +47,14 @@ pub(crate) struct Contacts {
 impl Contacts {
     pub(crate) fn new(
         own: NodeId,
+        announces_reminders: bool,
         transport: Arc<dyn Transport>,
         runtime: Arc<dyn Runtime>,
     ) -> Contacts {
         Contacts {
             own,
             run: runtime.random(),
+            announces_reminders,
             transport,
             runtime,
             by_host: Mutex::default(),
@@ -160,9 +164,12 @@ impl Contacts {
         let contact = by_host.entry(from).or_insert_with(|| Contact::new(self.run));
         let before = (contact.stamp(), contact.hears());
         self.watch(from, contact, |contact| match message {
-            HostMessage::Beat { hears, is_full } => {
+            HostMessage::Beat { hears, is_full, reminds } => {
                 self.heard_of_disk(from, is_full);
                 contact.receive_beat(stamp, hears, now);
+                if reminds {
+                    contact.expect_reminders(stamp);
+                }
             }
             HostMessage::Tombstone(_) => {}
             HostMessage::Signal { group, signal, priority } => {
@@ -206,7 +213,7 @@ impl Contacts {
     fn beat(&self, to: NodeId, contact: &Contact) {
         let hears = contact.hears() && !self.is_stuck();
         let is_full = self.is_full.load(Ordering::Relaxed);
-        let beat = HostMessage::Beat { hears, is_full }.encode(contact.stamp(), self.own, to);
-        self.transport.send_in_group(GroupId::HOST, beat);
+        let beat = HostMessage::Beat { hears, is_full, reminds: self.announces_reminders };
+        self.transport.send_in_group(GroupId::HOST, beat.encode(contact.stamp(), self.own, to));
     }
 }

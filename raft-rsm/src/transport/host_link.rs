@@ -36,7 +36,7 @@ pub(crate) struct HostParts {
     pub(crate) pace: OnceLock<Arc<Pace>>,
     /// The number of replicas, with those that are being added.
     pub(crate) replicas: AtomicUsize,
-    /// The number of leaders that are awake for their callers.
+    /// The number of leaders that are awake for their callers, or delay a commit notice.
     pub(crate) busy_leaders: AtomicUsize,
     /// The size of the log entries that the replicas keep in memory.
     pub(crate) tail_bytes: AtomicUsize,

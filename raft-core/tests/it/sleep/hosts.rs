@@ -272,6 +272,7 @@ impl Hosts {
             Packet::Raft(envelope) => return self.receive_message(envelope),
             Packet::Beat(stamp, hears) => {
                 contact.receive_beat(stamp, hears, now);
+                contact.expect_reminders(stamp);
                 None
             }
             Packet::Signal(stamp, it @ Signal::Promise(_)) => {

@@ -163,7 +163,7 @@ fn leader_repeats_a_promise_once_in_a_heartbeat_interval() {
 fn follower_disconnects_from_a_leader_in_a_new_process() {
     let mut hosts = Hosts::asleep(3);
     let now = hosts.now;
-    let restarted = Session { number: 99, run: 99, is_open: true, heard_at: now };
+    let restarted = Session { number: 99, run: 99, is_open: true, heard_at: now, reminds: true };
     let Host { sleeper, replica, .. } = hosts.at(2);
     let mut events = Vec::new();
     sleeper.begin_round(&mut replica.node, now, |_| restarted, |event| events.push(event));

@@ -237,3 +237,30 @@ fn failover_after_closed_connections_takes_no_timeout() {
     hosts.run(0);
     assert_eq!(hosts.leaders().len(), 1);
 }
+
+#[test]
+fn leader_sleeps_after_the_last_acknowledgement() {
+    let mut hosts = Hosts::asleep(3);
+    let is_round = |message: &Message| matches!(message, Message::Heartbeat { round: Some(_), .. });
+    let rounds_before = hosts.count_sent(is_round);
+    hosts.propose(1);
+    while hosts.deliver_one() {}
+    hosts.assert_settled();
+    hosts.run(10 * TIMEOUT_MS);
+    assert_eq!(hosts.count_sent(is_round), rounds_before);
+}
+
+#[test]
+fn follower_reminds_its_leader_of_a_lost_commit_index() {
+    let mut hosts = Hosts::asleep(3);
+    hosts.loses = |_, to, packet| {
+        let Packet::Raft(envelope) = packet else { return false };
+        to == 3 && matches!(envelope.message, Message::Heartbeat { round: None, .. })
+    };
+    hosts.propose(1);
+    hosts.run(4 * TIMEOUT_MS);
+    assert!(hosts.awake().is_empty() && hosts.node(3).commit() < hosts.node(1).commit());
+    hosts.run(2 * TIMEOUT_MS);
+    assert_eq!(hosts.node(3).commit(), hosts.node(1).commit());
+    hosts.assert_settled();
+}

@@ -1,5 +1,6 @@
 //! Delays commit notices by up to `Options::batch_delay_max`. A commit notice is a heartbeat that
-//! carries only the commit index. Under load, the next entries carry this index too, and replace it.
+//! carries only the commit index. Under load, the next entries carry this index too, and replace it. A busy host delays
+//! them further: see `OnHost::pace`.
 
 use std::time::Duration;
 
@@ -11,6 +12,8 @@ use super::state::State;
 pub(super) struct CommitNotices {
     /// At most one notice for each peer.
     waiting: Vec<Envelope>,
+    /// When the latest of them was added.
+    added_at: Duration,
     send_at: Duration,
 }
 
@@ -27,6 +30,7 @@ impl CommitNotices {
             let earlier = at.map(|at| self.waiting.remove(at));
             if let Message::Heartbeat { round: None, .. } = envelope.message {
                 self.waiting.push(envelope);
+                self.added_at = state.now;
                 continue;
             }
             let has_commit = matches!(
@@ -36,7 +40,7 @@ impl CommitNotices {
             earlier.filter(|_| !has_commit).into_iter().for_each(&mut send);
             send(envelope);
         }
-        if !state.holds_notices && self.next_deadline() <= state.now {
+        if self.next_deadline(state) <= state.now {
             self.take_all().for_each(send);
             self.send_at = state.after(state.options.batch_delay_max);
         }
@@ -50,8 +54,15 @@ impl CommitNotices {
         self.waiting.drain(..)
     }
 
-    pub(super) fn next_deadline(&self) -> Duration {
-        if self.waiting.is_empty() { Duration::MAX } else { self.send_at }
+    pub(super) fn are_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    pub(super) fn next_deadline(&self, state: &State) -> Duration {
+        match self.are_waiting() {
+            true => self.send_at.max(self.added_at.saturating_add(state.notice_delay)),
+            false => Duration::MAX,
+        }
     }
 }
 

@@ -90,7 +90,7 @@ impl Driver {
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } =
             &mut **self.effects.get_or_insert_default();
 
-        if !messages.is_empty() || self.notices.next_deadline() <= state.now {
+        if !messages.is_empty() || self.notices.next_deadline(state) <= state.now {
             duties.catch_ups.sending(messages);
             self.notices.pass(messages, state, |envelope| self.io.send(Packet::Raft(envelope)));
         }

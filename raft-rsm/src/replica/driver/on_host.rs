@@ -229,14 +229,19 @@ impl OnHost {
 
     /// If writes are spread over many groups, their heartbeats and commit notices would cost more than the
     /// writes. So all busy leaders together begin about one round in each `Options::batch_delay_max`.
-    fn pace_heartbeats(&mut self, state: &mut State) {
+    /// Follows [`OnHost::end_round`].
+    pub(super) fn pace(&mut self, state: &mut State, has_notices: bool) {
         let Published { is_asleep, is_throttled, awaited_until, .. } = self.published;
-        let is_busy = state.leads() && !is_asleep && !is_throttled && state.now < awaited_until;
+        let is_awaited = !is_asleep && !is_throttled && state.now < awaited_until;
+        let is_busy = state.leads() && (is_awaited || has_notices);
         let all = count(&self.link.host.busy_leaders, &mut self.busy_leaders, is_busy.into());
-        let leaders = if is_busy { u32::try_from(all).unwrap_or(u32::MAX) } else { 0 };
+        let leaders = if is_busy && all > 1 { u32::try_from(all).unwrap_or(u32::MAX) } else { 0 };
         let wait = state.options.batch_delay_max.saturating_mul(leaders);
-        state.holds_notices = leaders > 1 && wait >= state.options.core.heartbeat_interval / 4;
-        self.sleeper.delay_heartbeat(&mut state.node, wait);
+        state.notice_delay = wait.min(Sleeper::delay_max(&state.node));
+        if !is_asleep {
+            let wait = if is_awaited { wait } else { Duration::ZERO };
+            self.sleeper.delay_heartbeat(&mut state.node, wait);
+        }
     }
 
     /// Follows the effects. Decides whether the replica sleeps.
@@ -260,7 +265,11 @@ impl OnHost {
             self.link.wake(None);
         }
         self.report_awaited_election(state);
-        self.pace_heartbeats(state);
+    }
+
+    /// Replaces [`OnHost::end_round`] in a step of a follower that [keeps following](OnHost::keeps_following).
+    pub(super) fn await_commit(&mut self, state: &State) {
+        self.sleeper.await_commit(&state.node, send(&self.link, self.published.priority));
     }
 
     /// Returns whether this follower still sleeps, so that a step can leave out [`OnHost::end_round`].
@@ -340,7 +349,7 @@ impl OnHost {
         let Published { is_asleep, is_throttled, .. } = self.published;
         let may_ask = |peer| !is_throttled && self.sleeper.reaches(peer);
         // The periodic checks of a busy leader can wait for its next heartbeat.
-        let duties_at = match is_asleep || is_throttled || state.holds_notices {
+        let duties_at = match is_asleep || is_throttled || self.busy_leaders > 0 {
             true => duties.next_deadline_asleep(state, may_ask),
             false => duties.next_deadline(),
         };

@@ -63,8 +63,8 @@ pub(super) struct State {
     pub(super) has_files: bool,
     /// Whether the node may offer to take over the leadership. A host allows only some replicas at a time.
     pub(super) may_offer: bool,
-    /// Whether commit notices wait for the next entries or heartbeat, because the host is busy.
-    pub(super) holds_notices: bool,
+    /// How long a commit notice waits for the next entries, because the host is busy.
+    pub(super) notice_delay: Duration,
     /// Whether this round repeats no message or call, because the replica waits for its turn on a host.
     pub(super) is_throttled: bool,
     pub(super) refused: Refused,
@@ -130,7 +130,7 @@ impl State {
             is_on_host: false,
             has_files: true,
             may_offer: true,
-            holds_notices: false,
+            notice_delay: Duration::ZERO,
             is_throttled: false,
             refused: Refused::default(),
             actions: Vec::new(),
