@@ -14,8 +14,8 @@
 //!
 //! A leader sleeps after the last acknowledgement, although the message with the commit index may still be lost.
 //! A follower that waits too long for this index sends a *reminder*: it repeats its promise. After each promise,
-//! a leader stays awake until the follower has answered a heartbeat with the last commit index. For a host that
-//! sends no reminders, it does so after each entry.
+//! a leader stays awake until the follower has answered a heartbeat with the last commit index. If the follower's
+//! host sends no reminders, the leader waits for such an answer after each entry.
 //!
 //! Sleep only moves timers. It extends no lease and confirms no read, so it cannot affect safety.
 
@@ -87,6 +87,7 @@ pub struct Sleeper {
     last: Option<LogIndex>,
     /// When a follower sends a reminder, unless it learns before that its log is committed.
     remind_at: Option<Duration>,
+    omits_reminders: bool,
     is_asleep: bool,
     is_throttled: bool,
 }
@@ -290,6 +291,9 @@ impl Sleeper {
     /// Lets a follower remind its leader of entries that are not committed. [`Sleeper::end_round`] calls this. A
     /// follower that still has its leader's promise, and has got no signal, needs only this call.
     pub fn await_commit(&mut self, node: &Node, mut emit: impl FnMut(Event)) {
+        if self.omits_reminders {
+            return;
+        }
         let last = node.log.last().index;
         let has_new_entries = self.last.replace(last).is_some_and(|before| before != last);
         let is_leader = |peer: &&mut Peer| node.leader == Some(peer.id) && peer.has_promised;
@@ -306,6 +310,11 @@ impl Sleeper {
             let wait = node.options.election_timeout.saturating_mul(REMINDER_TIMEOUTS);
             self.remind_at = Some(node.now().saturating_add(wait));
         }
+    }
+
+    /// Lets a test imitate a follower of an earlier release.
+    pub fn omit_reminders(&mut self) {
+        self.omits_reminders = true;
     }
 
     /// Returns the longest time for which a leader may delay a heartbeat or a commit index.

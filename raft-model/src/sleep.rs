@@ -71,7 +71,7 @@ pub enum Fault {
     IgnoresOpening,
     /// A host does not wake its replica when one beat ends a session and opens the next.
     IgnoresRenewal,
-    /// A host announces reminders, but does not wake its replica for them.
+    /// A host announces reminders, but its replica sends none.
     NeverReminds,
 }
 

@@ -87,6 +87,7 @@ pub struct Options {
     /// query needs them.
     ///
     /// The busy leaders of a [host](crate::guide::hosts#budgets) share one round of heartbeats in this time.
+    /// Each of them delays its commit index by this time multiplied by their number.
     pub batch_delay_max: Duration,
     /// Shorter commands may overtake commands of at least this length. Default: `None`, with which
     /// commands enter the log in the order of their arrival.

@@ -267,21 +267,14 @@ impl State {
             }
             let sleeper = self.hosts[place(id)].sleeper.as_ref();
             let next_tick = sleeper.map_or(Duration::MAX, |it| it.next_tick(self.node(id)));
-            let sends_reminders =
-                self.old_host != Some(id) && self.fault != Some(Fault::NeverReminds);
-            if self.is_asleep(id) && next_tick < Duration::MAX && sends_reminders {
+            if self.is_asleep(id) && next_tick < Duration::MAX {
                 // A reminder has a longer timer than `IDLE_MAX`.
                 self.idle = 0;
             }
-            if next_tick <= now && (sends_reminders || !self.is_asleep(id) || self.awaits_read(id))
-            {
+            if next_tick <= now {
                 self.wake(id);
             }
         }
-    }
-
-    fn awaits_read(&self, id: NodeId) -> bool {
-        self.raft.past.reads.iter().any(|(reader, ..)| *reader == id)
     }
 
     fn contact(&mut self, id: NodeId, other: NodeId) -> &mut Contact {
@@ -381,6 +374,9 @@ impl State {
         else {
             return;
         };
+        if self.old_host == Some(id) || self.fault == Some(Fault::NeverReminds) {
+            sleeper.omit_reminders();
+        }
         let (raft, mut events) = (&mut self.raft, Vec::new());
         let before = Arc::clone(&raft.servers[place(id)]);
         let session_of = |other| contacts[place(other)].session();

@@ -62,6 +62,7 @@ pub struct HostOptions {
     turns_max: usize,
     listener: Option<Listener>,
     heals: bool,
+    reminds: bool,
     probe: Option<Arc<dyn Probe>>,
 }
 
@@ -98,6 +99,7 @@ impl HostOptions {
             turns_max: TURNS_MAX,
             listener: None,
             heals: true,
+            reminds: true,
             probe: None,
         }
     }
@@ -226,11 +228,11 @@ impl HostOptions {
         HostOptions { turns_max: turns_max.max(1), ..self }
     }
 
-    /// Leaves lost and outdated replicas to the operator, and announces no reminders, like release 0.1.2. So a test
+    /// Leaves lost and outdated replicas to the operator, and sends no reminders, like release 0.1.2. So a test
     /// can reach the cases of a mixed cluster.
     #[doc(hidden)]
     pub fn without_healing(self) -> HostOptions {
-        HostOptions { heals: false, ..self }
+        HostOptions { heals: false, reminds: false, ..self }
     }
 
     /// Lets a simulator watch the replicas.
@@ -259,6 +261,7 @@ impl HostOptions {
             turns_max,
             listener,
             heals,
+            reminds,
             probe,
         } = self;
         let Some(address) = sockets.cluster.address(id).map(str::to_owned) else {
@@ -286,7 +289,7 @@ impl HostOptions {
 
         let (identity, starting) = (log.identity, Permits::new(STARTING_MAX));
         let transport = ports.listen(identity).await?;
-        let contacts = Contacts::new(id, heals, Arc::clone(&transport), Arc::clone(&runtime));
+        let contacts = Contacts::new(id, reminds, Arc::clone(&transport), Arc::clone(&runtime));
         let shared = HostParts::new(contacts, tail_bytes_max, turns_max);
         let routes = Routes::new(transport, &sockets.cluster, shared);
         let (hosts, lanes) =

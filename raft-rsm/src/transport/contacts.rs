@@ -22,8 +22,8 @@ const UNKNOWN_HOSTS_MAX: usize = 4096;
 pub(crate) struct Contacts {
     own: NodeId,
     run: u64,
-    /// Unset only if a test imitates an earlier release.
-    announces_reminders: bool,
+    /// Whether the followers on this host send reminders. Only a test unsets this, to imitate an earlier release.
+    pub(crate) reminds: bool,
     transport: Arc<dyn Transport>,
     runtime: Arc<dyn Runtime>,
     /// Messages are stamped and sent under this lock, so that they leave in the order of their stamps.
@@ -47,14 +47,14 @@ pub(crate) struct Contacts {
 impl Contacts {
     pub(crate) fn new(
         own: NodeId,
-        announces_reminders: bool,
+        reminds: bool,
         transport: Arc<dyn Transport>,
         runtime: Arc<dyn Runtime>,
     ) -> Contacts {
         Contacts {
             own,
             run: runtime.random(),
-            announces_reminders,
+            reminds,
             transport,
             runtime,
             by_host: Mutex::default(),
@@ -213,7 +213,7 @@ impl Contacts {
     fn beat(&self, to: NodeId, contact: &Contact) {
         let hears = contact.hears() && !self.is_stuck();
         let is_full = self.is_full.load(Ordering::Relaxed);
-        let beat = HostMessage::Beat { hears, is_full, reminds: self.announces_reminders };
+        let beat = HostMessage::Beat { hears, is_full, reminds: self.reminds };
         self.transport.send_in_group(GroupId::HOST, beat.encode(contact.stamp(), self.own, to));
     }
 }

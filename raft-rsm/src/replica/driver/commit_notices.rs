@@ -12,7 +12,7 @@ use super::state::State;
 pub(super) struct CommitNotices {
     /// At most one notice for each peer.
     waiting: Vec<Envelope>,
-    /// When the latest of them was added.
+    /// When the first of them was added.
     added_at: Duration,
     send_at: Duration,
 }
@@ -29,8 +29,10 @@ impl CommitNotices {
             let at = self.waiting.iter().position(|notice| notice.to == envelope.to);
             let earlier = at.map(|at| self.waiting.remove(at));
             if let Message::Heartbeat { round: None, .. } = envelope.message {
+                if self.waiting.is_empty() {
+                    self.added_at = state.now;
+                }
                 self.waiting.push(envelope);
-                self.added_at = state.now;
                 continue;
             }
             let has_commit = matches!(
@@ -60,7 +62,7 @@ impl CommitNotices {
 
     pub(super) fn next_deadline(&self, state: &State) -> Duration {
         match self.are_waiting() {
-            true => self.send_at.max(self.added_at.saturating_add(state.notice_delay)),
+            true => self.send_at.max(self.added_at.saturating_add(state.commit_notice_delay)),
             false => Duration::MAX,
         }
     }
@@ -72,6 +74,21 @@ mod tests {
 
     use super::*;
     use crate::replica::driver::fixtures::*;
+
+    #[test]
+    fn notice_of_a_slow_follower_does_not_delay_the_others() {
+        let (mut notices, mut state) = (CommitNotices::default(), follower());
+        state.commit_notice_delay = SECOND;
+        let deadline = state.after(SECOND);
+        for to in [NodeId(2), NodeId(3)] {
+            let (from, incarnation, term) = (NodeId(1), Incarnation(0), Term(1));
+            let message = Message::Heartbeat { commit: LogIndex(1), round: None };
+            let notice = Envelope { from, incarnation, is_meant: true, to, term, message };
+            notices.pass(&mut vec![notice], &state, |_| panic!("the notice must wait"));
+            assert_eq!(notices.next_deadline(&state), deadline);
+            state.now += SECOND / 2;
+        }
+    }
 
     #[test]
     fn later_message_replaces_a_notice_or_follows_it() {

@@ -7,7 +7,8 @@
 //!
 //! To add a duty, write its file in `duties/`. In this file, add its module, its row in the table, its
 //! field in [`Duties`] and `Duties::new`, and its call in [`Duties::run`]. If entries or reads can give it
-//! work, add it to [`Duties::have_work`] too. A new kind of I/O also needs an `Action` (`state.rs`), and a `Completion` for the result (`intake.rs`).
+//! work, add it to [`Duties::have_work`] too. A new kind of I/O also needs an `Action` (`state.rs`),
+//! and a `Completion` for the result (`intake.rs`).
 //!
 //! | file | duty |
 //! |---|---|
@@ -45,6 +46,7 @@ mod transfers;
 mod versions;
 mod warnings;
 
+use std::fmt::Debug;
 use std::time::Duration;
 
 use raft_core::{LogIndex, NodeId};
@@ -152,23 +154,22 @@ impl Duties {
             || self.disk_space.has_work(state)
             || self.membership.is_changing(state)
             || self.tick_entries.has_work(state)
-            || self.priorities.has_trial()
+            || self.priorities.has_work(state)
             || self.transfers.has_work()
             || self.snapshots.has_work(state, &self.disk_space)
             || self.catch_ups.has_work(state)
             || self.followers.has_work(state)
     }
 
-    /// Returns the results of the duties that the status or the core depends on.
-    pub(super) fn findings(&self) -> ([bool; 4], Vec<NodeId>) {
-        let Duties { disk_space, snapshots, followers, .. } = self;
-        let flags = [
-            self.is_removed(),
-            disk_space.is_full(),
-            snapshots.has_plans,
-            snapshots.waits_for_disk(),
-        ];
-        (flags, followers.silent.clone())
+    /// Describes the results of the duties that the status or the core depends on. Only the audit needs this.
+    pub(super) fn findings(&self) -> impl PartialEq + Debug + use<> {
+        (
+            ("is removed", self.is_removed()),
+            ("disk is full", self.disk_space.is_full()),
+            ("plans a snapshot", self.snapshots.has_plans),
+            ("waits for the disk", self.snapshots.waits_for_disk()),
+            ("silent followers", self.followers.silent.clone()),
+        )
     }
 
     /// `completed` is the last entry that the applier has applied, even if it has not reported this yet.

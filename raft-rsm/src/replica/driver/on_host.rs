@@ -71,9 +71,13 @@ impl OnHost {
         drop(timing);
         (state.is_on_host, state.may_offer) = (true, false);
         link.host.share(&mut state.options);
+        let mut sleeper = Sleeper::default();
+        if !link.host.contacts.reminds {
+            sleeper.omit_reminders();
+        }
         Box::new(OnHost {
             link,
-            sleeper: Sleeper::default(),
+            sleeper,
             inputs: HostInputs::default(),
             changes: 0,
             turn: Turn::default(),
@@ -230,14 +234,14 @@ impl OnHost {
     /// If writes are spread over many groups, their heartbeats and commit notices would cost more than the
     /// writes. So all busy leaders together begin about one round in each `Options::batch_delay_max`.
     /// Follows [`OnHost::end_round`].
-    pub(super) fn pace(&mut self, state: &mut State, has_notices: bool) {
+    pub(super) fn pace(&mut self, state: &mut State, has_commit_notices: bool) {
         let Published { is_asleep, is_throttled, awaited_until, .. } = self.published;
         let is_awaited = !is_asleep && !is_throttled && state.now < awaited_until;
-        let is_busy = state.leads() && (is_awaited || has_notices);
+        let is_busy = state.leads() && (is_awaited || has_commit_notices);
         let all = count(&self.link.host.busy_leaders, &mut self.busy_leaders, is_busy.into());
         let leaders = if is_busy && all > 1 { u32::try_from(all).unwrap_or(u32::MAX) } else { 0 };
         let wait = state.options.batch_delay_max.saturating_mul(leaders);
-        state.notice_delay = wait.min(Sleeper::delay_max(&state.node));
+        state.commit_notice_delay = wait.min(Sleeper::delay_max(&state.node));
         if !is_asleep {
             let wait = if is_awaited { wait } else { Duration::ZERO };
             self.sleeper.delay_heartbeat(&mut state.node, wait);

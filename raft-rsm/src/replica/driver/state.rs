@@ -64,7 +64,7 @@ pub(super) struct State {
     /// Whether the node may offer to take over the leadership. A host allows only some replicas at a time.
     pub(super) may_offer: bool,
     /// How long a commit notice waits for the next entries, because the host is busy.
-    pub(super) notice_delay: Duration,
+    pub(super) commit_notice_delay: Duration,
     /// Whether this round repeats no message or call, because the replica waits for its turn on a host.
     pub(super) is_throttled: bool,
     pub(super) refused: Refused,
@@ -130,7 +130,7 @@ impl State {
             is_on_host: false,
             has_files: true,
             may_offer: true,
-            notice_delay: Duration::ZERO,
+            commit_notice_delay: Duration::ZERO,
             is_throttled: false,
             refused: Refused::default(),
             actions: Vec::new(),

@@ -98,8 +98,9 @@ impl Priorities {
         self.offers.silent_until
     }
 
-    pub(super) fn has_trial(&self) -> bool {
-        self.trial.is_some()
+    /// Must be called in each round, because a lag shows only while it lasts.
+    pub(super) fn has_work(&mut self, state: &State) -> bool {
+        self.trial.is_some() || (state.priority > 0 && self.offers.machine_lags(state))
     }
 
     pub(super) fn run(

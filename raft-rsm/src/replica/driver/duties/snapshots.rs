@@ -43,6 +43,8 @@ pub(crate) struct Snapshots {
     /// The size of the newest snapshot's image, which is the serialized state, in bytes. 0 if the
     /// size is not known yet.
     image_bytes: u64,
+    /// Whether the state has contained the newest snapshot when the node last considered another one.
+    is_applied: bool,
     building_since: Duration,
     /// Whether the snapshot in progress is a stub.
     builds_stub: bool,
@@ -76,6 +78,7 @@ impl Snapshots {
             home: stored.home,
             newest: stored.snapshot,
             image_bytes: 0,
+            is_applied: false,
             building_since: Duration::ZERO,
             builds_stub: false,
             paused_until: Duration::ZERO,
@@ -121,8 +124,13 @@ impl Snapshots {
         self.has_plans
             || self.waits_for_disk
             || self.is_restoring()
+            || self.is_applied != self.is_applied_in(&log)
             || self.compaction.is_due(&log)
             || self.database.as_ref().is_some_and(Database::wants_save)
+    }
+
+    fn is_applied_in(&self, log: &LogExtent) -> bool {
+        self.newest.is_some() && log.applied >= log.snapshot
     }
 
     /// Also updates the limit of the log, because a host divides its budget among its replicas.
@@ -151,11 +159,11 @@ impl Snapshots {
         }
         let now = state.now;
         let log = self.measure_log(state, disk);
-        let is_applied = self.newest.is_some() && log.applied >= log.snapshot;
+        self.is_applied = self.is_applied_in(&log);
         let node = Situation {
             now,
             active_version: state.active_version,
-            image_bytes: is_applied.then_some(self.image_bytes),
+            image_bytes: self.is_applied.then_some(self.image_bytes),
             has_grown: self.compaction.is_due(&log),
             is_awaited: self.home != Home::Folder && transfers.live_follower_waits(now),
             log_bytes: log.bytes,

@@ -19,7 +19,7 @@ use crate::transport::HostLink;
 /// The longest turn, in election timeouts.
 const TURN_TIMEOUTS: u32 = 4;
 
-/// After a request, this many timers expire without a turn. A leader usually sleeps after the first one.
+/// After a request, this many timers expire without a turn. A leader usually sleeps before them.
 const FREE_TIMERS: u8 = 2;
 
 /// Waits until the host lets a starting replica take part in Raft, or until a packet or a request needs it.

@@ -111,3 +111,24 @@ fn follower_does_not_list_a_snapshot_that_it_does_not_need() {
     let needed = duty.sample_own(&state, up_to(state.node.commit().next())).unwrap();
     assert_eq!((needed.entries_behind, needed.snapshot_received_bytes), (1, Some(3)));
 }
+
+#[test]
+fn follower_is_sampled_again_before_its_group_sleeps() {
+    let (mut catch_ups, mut state) = (CatchUps::default(), follower());
+    let snapshots = Snapshots::new(&Default::default(), 1, &state);
+    let run =
+        |it: &mut CatchUps, state: &State| it.run(state, &Transfers::default(), &snapshots, None);
+    assert_eq!(run(&mut catch_ups, &state), NEVER);
+    catch_ups.shown.push(CatchUp {
+        id: state.node.id(),
+        entries_behind: 1,
+        snapshot_received_bytes: None,
+        snapshot_bytes: None,
+        stalled: None,
+    });
+    assert!(catch_ups.has_work(&state));
+    state.now = run(&mut catch_ups, &state);
+    assert_eq!(state.now, catch_ups.sample_at);
+    assert_eq!(run(&mut catch_ups, &state), NEVER);
+    assert!(catch_ups.shown.is_empty());
+}

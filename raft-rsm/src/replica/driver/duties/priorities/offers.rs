@@ -25,12 +25,16 @@ impl Offers {
         Offers { next_at: silent_until, applied: Lag::default(), silent_until }
     }
 
+    pub(super) fn machine_lags(&mut self, state: &State) -> bool {
+        self.applied.is_too_long(state.applied, state.node.commit(), state)
+    }
+
     pub(super) fn run(&mut self, state: &mut State, is_disk_full: bool) -> Duration {
         let (node, priority) = (&state.node, state.priority);
         if priority == 0 {
             return NEVER;
         }
-        let is_healthy = !self.applied.is_too_long(state.applied, node.commit(), state)
+        let is_healthy = !self.machine_lags(state)
             && !is_disk_full
             && node.configuration().is_voter_as(node.id(), node.incarnation())
             && node.lost().is_none()

@@ -233,3 +233,14 @@ fn node_that_cannot_lead_well_sends_no_offer() {
     }
     assert_eq!(Stand::leader(5).offers(100), 0);
 }
+
+#[test]
+fn lag_of_the_machine_is_seen_between_reviews() {
+    let mut state = leader();
+    state.priority = 1;
+    state.applied = LogIndex::ZERO;
+    let mut priorities = Priorities::new(&state);
+    assert!(!priorities.has_work(&state));
+    state.now += state.election_timeout();
+    assert!(priorities.has_work(&state));
+}
