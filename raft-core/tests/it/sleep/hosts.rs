@@ -43,11 +43,16 @@ pub(super) struct Hosts {
     /// The packets that the replicas have sent. Beats are not among them.
     pub(super) sent: Vec<Packet>,
     starts: u64,
+    announces_reminders: bool,
 }
 
 impl Hosts {
     /// Host 1 has just won the first election. No heartbeat is sent yet.
     pub(super) fn elected(count: u64, change: impl Fn(&mut Options)) -> Hosts {
+        Hosts::new(count, change).elect()
+    }
+
+    fn new(count: u64, change: impl Fn(&mut Options)) -> Hosts {
         let host = |id| {
             let mut options = Options::new(NodeId(id));
             change(&mut options);
@@ -64,7 +69,7 @@ impl Hosts {
                 wakes_late: false,
             }
         };
-        let mut hosts = Hosts {
+        Hosts {
             hosts: (1..=count).map(|id| (id, host(id))).collect(),
             now: ms(1000),
             wire: VecDeque::new(),
@@ -72,11 +77,15 @@ impl Hosts {
             loses: |_, _, _| false,
             sent: Vec::new(),
             starts: count,
-        };
-        Sleeper::begin_first_election(&mut hosts.at(1).replica.node, ms(1000 + 2 * BEAT_MS));
-        hosts.run(2 * BEAT_MS);
-        assert_eq!(hosts.leaders(), [1]);
-        hosts
+            announces_reminders: true,
+        }
+    }
+
+    fn elect(mut self) -> Hosts {
+        Sleeper::begin_first_election(&mut self.at(1).replica.node, ms(1000 + 2 * BEAT_MS));
+        self.run(2 * BEAT_MS);
+        assert_eq!(self.leaders(), [1]);
+        self
     }
 
     /// Host 1 leads, and the group has slept for longer than any timer.
@@ -85,11 +94,19 @@ impl Hosts {
     }
 
     pub(super) fn asleep_with(count: u64, change: impl Fn(&mut Options)) -> Hosts {
-        let mut hosts = Hosts::elected(count, change);
-        hosts.run(20 * TIMEOUT_MS);
-        assert_eq!((hosts.leaders(), hosts.awake()), (vec![1], vec![]));
-        hosts.sent.clear();
-        hosts
+        Hosts::elected(count, change).fall_asleep()
+    }
+
+    /// Like [`Hosts::asleep`], on hosts of an earlier release.
+    pub(super) fn asleep_without_reminders(count: u64) -> Hosts {
+        Hosts { announces_reminders: false, ..Hosts::new(count, |_| {}) }.elect().fall_asleep()
+    }
+
+    fn fall_asleep(mut self) -> Hosts {
+        self.run(20 * TIMEOUT_MS);
+        assert_eq!((self.leaders(), self.awake()), (vec![1], vec![]));
+        self.sent.clear();
+        self
     }
 
     pub(super) fn at(&mut self, id: u64) -> &mut Host {
@@ -266,13 +283,16 @@ impl Hosts {
     }
 
     fn receive(&mut self, from: u64, to: u64, packet: Packet) {
+        let announces_reminders = self.announces_reminders;
         let (now, contact) = (self.now, self.contact(to, from));
         let before = contact.clone();
         let signal = match packet {
             Packet::Raft(envelope) => return self.receive_message(envelope),
             Packet::Beat(stamp, hears) => {
                 contact.receive_beat(stamp, hears, now);
-                contact.expect_reminders(stamp);
+                if announces_reminders {
+                    contact.expect_reminders(stamp);
+                }
                 None
             }
             Packet::Signal(stamp, it @ Signal::Promise(_)) => {

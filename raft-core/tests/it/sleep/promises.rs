@@ -27,8 +27,8 @@ fn round_after_a_long_sleep_changes_nothing() {
 }
 
 #[test]
-fn proposal_wakes_the_leader_for_one_heartbeat_round() {
-    let mut hosts = Hosts::asleep(3);
+fn proposal_needs_a_heartbeat_round_without_reminders() {
+    let mut hosts = Hosts::asleep_without_reminders(3);
     hosts.propose(1);
     hosts.run(BEAT_MS / 2);
     assert_eq!((hosts.awake(), hosts.count_sent(is_heartbeat_round)), (vec![1], 0));
@@ -57,8 +57,8 @@ fn lost_read_of_a_sleeping_follower_times_out() {
 }
 
 #[test]
-fn leader_stays_awake_until_followers_know_the_commit() {
-    let mut hosts = Hosts::asleep(3);
+fn leader_without_reminders_stays_awake_for_the_commit() {
+    let mut hosts = Hosts::asleep_without_reminders(3);
     hosts.loses = |_, to, packet| matches!(packet, Packet::Raft(it) if to == 3 && matches!(it.message, Message::Heartbeat { .. }));
     hosts.propose(1);
     hosts.run(4 * TIMEOUT_MS);
