@@ -83,7 +83,7 @@ pub struct Sleeper {
     /// The last entry of a leader, and its latest heartbeat round when it first saw that this entry was
     /// committed and stored by all. The response to a later round shows that a follower knows this.
     settled: Option<(LogIndex, u64)>,
-    /// The last index in the previous round.
+    /// The index of the node's last entry in the previous round.
     last: Option<LogIndex>,
     /// When a follower sends a reminder, unless it learns before that its log is committed.
     remind_at: Option<Duration>,

@@ -29,7 +29,7 @@ pub struct GroupId(pub u64);
 /// Its hash has no random key, so that a simulated run can be repeated.
 pub(crate) type GroupMap<V> = HashMap<GroupId, V, BuildHasherDefault<GroupHasher>>;
 
-/// Hashes an id by one multiplication, because each write looks up its group about twenty times.
+/// Hashes an id by one multiplication, because each write looks up its group many times.
 #[derive(Default)]
 pub(crate) struct GroupHasher(u64);
 

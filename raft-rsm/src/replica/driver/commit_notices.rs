@@ -77,13 +77,19 @@ mod tests {
 
     #[test]
     fn notice_of_a_slow_follower_does_not_delay_the_others() {
-        let (mut notices, mut state) = (CommitNotices::default(), follower());
+        let mut notices = CommitNotices::default();
+        let mut state = follower();
         state.commit_notice_delay = SECOND;
         let deadline = state.after(SECOND);
         for to in [NodeId(2), NodeId(3)] {
-            let (from, incarnation, term) = (NodeId(1), Incarnation(0), Term(1));
-            let message = Message::Heartbeat { commit: LogIndex(1), round: None };
-            let notice = Envelope { from, incarnation, is_meant: true, to, term, message };
+            let notice = Envelope {
+                from: NodeId(1),
+                incarnation: Incarnation(0),
+                is_meant: true,
+                to,
+                term: Term(1),
+                message: Message::Heartbeat { commit: LogIndex(1), round: None },
+            };
             notices.pass(&mut vec![notice], &state, |_| panic!("the notice must wait"));
             assert_eq!(notices.next_deadline(&state), deadline);
             state.now += SECOND / 2;

@@ -38,7 +38,7 @@ impl Driver {
 
     /// The applier has run in this task. If it has only applied entries, its reports need no round of their own.
     fn take_applied_at_once(&mut self) -> Result<(), StopReason> {
-        // Such entries and proposals wait for the applier, and only a further round would pass them on.
+        // Committed entries or delayed proposals may wait for this report. Only a further round passes them on.
         let is_awaited = self.state.queued < self.state.node.commit() || self.proposals.len() > 0;
         if is_awaited || !self.applying.queue.take_only_applied(&mut self.reports) {
             return Ok(());

@@ -43,7 +43,7 @@ pub(crate) struct Snapshots {
     /// The size of the newest snapshot's image, which is the serialized state, in bytes. 0 if the
     /// size is not known yet.
     image_bytes: u64,
-    /// Whether the state has contained the newest snapshot when the node last considered another one.
+    /// Whether the machine had applied all entries of the newest snapshot at the last review.
     is_applied: bool,
     building_since: Duration,
     /// Whether the snapshot in progress is a stub.

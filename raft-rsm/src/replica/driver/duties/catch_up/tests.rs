@@ -114,8 +114,9 @@ fn follower_does_not_list_a_snapshot_that_it_does_not_need() {
 
 #[test]
 fn follower_is_sampled_again_before_its_group_sleeps() {
-    let (mut catch_ups, mut state) = (CatchUps::default(), follower());
-    let snapshots = Snapshots::new(&Default::default(), 1, &state);
+    let mut catch_ups = CatchUps::default();
+    let mut state = follower();
+    let snapshots = Snapshots::new(&Stored::default(), 1, &state);
     let run =
         |it: &mut CatchUps, state: &State| it.run(state, &Transfers::default(), &snapshots, None);
     assert_eq!(run(&mut catch_ups, &state), NEVER);
