@@ -90,6 +90,8 @@ pub struct World {
     verified: Mutex<BTreeSet<NodeId>>,
     /// The hosts that may lack replicas until an operator places the groups again, because they do not heal.
     lost_replicas: Mutex<BTreeSet<NodeId>>,
+    /// The hosts that have lost data at some time.
+    victims: Mutex<BTreeSet<NodeId>>,
     /// The host that may lose data now.
     unreliable: Mutex<Option<NodeId>>,
     /// The sizes of the disks that stay small when the faults end.
@@ -167,6 +169,7 @@ impl World {
             verifying: Mutex::default(),
             verified: Mutex::default(),
             lost_replicas: Mutex::default(),
+            victims: Mutex::default(),
             capacities: Mutex::default(),
             drawn_faults: AtomicUsize::new(0),
             copy: Mutex::default(),

@@ -1,6 +1,7 @@
 //! The faults that destroy data. No loss is ever undone: the hosts and the operator of the manual must cope.
 //!
 //! One host at a time may lose data. The turn passes to another host only when `hosts --check` would succeed.
+//! That check cannot see a founder that has not started yet, so a new group can still lose its majority.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
+use raft_rsm::raft_core::Member;
 
 use super::{World, lock};
 use crate::Random;
@@ -47,6 +49,7 @@ impl World {
         let (kind, lose) = LOSSES[*random.choose(&[0, 1, 2, 2, 3, 3, 4, 4])];
         let copies = random.chance(0.3);
         if (kind != "old copy" || lock(&self.copy).is_some()) && self.happens(kind, id) {
+            lock(&self.victims).insert(id);
             lose(self, id, random).await;
         }
         if copies || lock(&self.copy).is_none() {
@@ -65,6 +68,24 @@ impl World {
             victim = other;
         }
         self.watch.tolerates_loss_of(victim).then_some(victim)
+    }
+
+    /// Returns whether a group lacks its majority because of the losses and of a founder that has never started.
+    pub(super) fn has_lost_its_founders(&self, id: GroupId) -> bool {
+        let statuses = self.watch.statuses(id);
+        let Some(newest) = statuses.values().max_by_key(|status| status.last) else { return false };
+        let voters = newest.configuration.voters();
+        let missing = self.watch.missing_founders(id);
+        let can_vote = |voter: &Member| {
+            let own = statuses.get(&voter.id).filter(|it| voter.is(it.id, it.incarnation));
+            own.is_some_and(|it| it.waits_for.is_none() && it.lost.is_none())
+        };
+        let is_lost = |voter: &&Member| {
+            let is_victim = lock(&self.victims).contains(&voter.id);
+            missing.contains(&voter.id) || (is_victim && !can_vote(voter))
+        };
+        let lost = Vec::from_iter(voters.iter().filter(is_lost));
+        lost.len() * 2 >= voters.len() && lost.iter().any(|it| !self.watch.has_started(id, it))
     }
 
     /// Returns a host that never loses data while the clients work.

@@ -16,7 +16,7 @@ use raft_rsm::{Consistency, NodeId};
 
 use super::ballast::Ballast;
 use super::chain::{Chain, Checks};
-use super::{Counts, Setup, World};
+use super::{Counts, Setup, World, lock};
 use crate::Random;
 use crate::observed::{Features, Folder, ObservedMachine};
 
@@ -32,6 +32,9 @@ const FIRST_OF_CROWD: u64 = 1000;
 /// A host has deleted a replica that it does not need within this time.
 const DELETES_WITHIN: Duration = Duration::from_secs(25);
 
+/// A replica that can recover from a loss has done so within this time.
+const RECOVERS_WITHIN: Duration = Duration::from_secs(25);
+
 /// Runs the story of a seed. A test of the checkers can `plant` an error before it begins.
 pub fn run_groups(setup: Setup, plant: fn(&World)) -> Result<Counts, String> {
     let checks = Arc::<Checks>::default();
@@ -40,7 +43,8 @@ pub fn run_groups(setup: Setup, plant: fn(&World)) -> Result<Counts, String> {
         move |options, world: &World, host| add_machine(options, world, host, Arc::clone(&shared));
     World::run(setup, Box::new(add), |world| async move {
         plant(&world);
-        Story { world: &world, checks: &checks, client: world.patient_client() }.run().await;
+        let client = world.patient_client();
+        Story { world: &world, checks: &checks, client, given_up: Mutex::default() }.run().await;
     })
 }
 
@@ -81,6 +85,8 @@ struct Story<'a> {
     world: &'a World,
     checks: &'a Checks,
     client: HostClient,
+    /// The groups that have lost their majority before their creation had ended.
+    given_up: Mutex<Vec<GroupId>>,
 }
 
 impl Story<'_> {
@@ -94,7 +100,7 @@ impl Story<'_> {
             join5(users, operators, others, world.faults(), self.restore()).await;
 
         let is_kept = |id: &GroupId| *id != DESTROYED && (*id != RESTORED || is_restored);
-        let (groups, destroyed): (Vec<_>, Vec<_>) =
+        let (mut groups, destroyed): (Vec<_>, Vec<_>) =
             GROUPS.into_iter().chain([RESTORED]).partition(is_kept);
         for id in destroyed {
             client.destroy(id).await.unwrap();
@@ -106,6 +112,8 @@ impl Story<'_> {
         for id in groups.iter().filter(|id| **id != RESTORED) {
             self.create(client, *id).await.unwrap();
         }
+        self.give_up_lost_creations(&groups).await;
+        groups.retain(|id| !lock(&self.given_up).contains(id));
         world.settle(&groups, &[]).await;
         self.place_all(&groups).await;
         world.await_no_messages(&groups).await;
@@ -126,7 +134,30 @@ impl Story<'_> {
     }
 
     fn crowd(&self) -> Vec<GroupId> {
-        (FIRST_OF_CROWD..).take(self.world.setup.crowd.try_into().unwrap()).map(GroupId).collect()
+        let all = (FIRST_OF_CROWD..FIRST_OF_CROWD + self.world.setup.crowd).map(GroupId);
+        all.filter(|id| !lock(&self.given_up).contains(id)).collect()
+    }
+
+    /// The check must report a group whose founders are lost. The operator then destroys it, as the hosts advise.
+    async fn give_up_lost_creations(&self, groups: &[GroupId]) {
+        let world = self.world;
+        for id in [groups, &self.crowd()].concat() {
+            let ends_at = world.now() + RECOVERS_WITHIN;
+            while world.has_lost_its_founders(id) && world.now() < ends_at {
+                world.sleep(Duration::from_secs(1)).await;
+                world.end_needless_verification(id);
+            }
+            if world.has_lost_its_founders(id) {
+                assert!(
+                    world.check().is_err(),
+                    "the check misses group {id}{}",
+                    world.describe(id)
+                );
+                self.client.destroy(id).await.unwrap();
+                lock(&self.given_up).push(id);
+                world.count("groups that lose their majority during their creation");
+            }
+        }
     }
 
     /// The faults can interrupt these creations too.

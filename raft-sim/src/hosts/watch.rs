@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raft_rsm::host::{GroupId, Probe};
-use raft_rsm::raft_core::{Configuration, Role};
+use raft_rsm::raft_core::{Configuration, Member, Role};
 use raft_rsm::storage::fs::FileSystem;
 use raft_rsm::transport::Packet;
 use raft_rsm::{Incarnation, NodeId, Status, StopReason, Storage};
@@ -253,6 +253,10 @@ impl Watch {
 
     pub(super) fn missing_founders(&self, id: GroupId) -> Vec<NodeId> {
         self.with(id, |group| group.missing_founders())
+    }
+
+    pub(super) fn has_started(&self, id: GroupId, member: &Member) -> bool {
+        self.with(id, |group| member.incarnation.is_none_or(|it| group.started.contains(&it)))
     }
 
     /// Returns whether no group lacks a voter on another host.

@@ -33,6 +33,9 @@ impl Story<'_> {
         random.shuffle(&mut groups);
         let id = groups.into_iter().find(|id| self.hosts_of(*id, "last").len() > 2);
         let Some(id) = id else { return };
+        // The leader may be giving way to a voter with a higher priority.
+        let has_leader = || world.leader(id).map(drop).ok_or(format!("group {id} has no leader"));
+        world.until(Duration::from_secs(10), has_leader).await;
         let leader = world.leader(id).unwrap().id;
         let mut others = self.hosts_of(id, "last");
         others.retain(|host| *host != leader);
