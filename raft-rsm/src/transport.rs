@@ -14,6 +14,7 @@
 //! | `tls` | mutual TLS: reads certificates, and checks the certificate of the other side |
 //! | [`memory`] | a network in memory, for tests |
 //! | `contacts`, `host_link` | the beats between hosts, and the link between a host and one of its replicas |
+//! | `tail_budget` | limits the log entries that the replicas of a host keep in memory |
 //! | `request` | sends one request to a node of any release |
 
 pub(crate) mod budget;
@@ -24,6 +25,7 @@ pub mod memory;
 pub(crate) mod net;
 mod options;
 pub(crate) mod request;
+mod tail_budget;
 mod tcp;
 #[cfg(feature = "tls")]
 mod tls;

@@ -122,6 +122,7 @@ pub enum SnapshotStatus {
 /// | `u64::MAX - 2` | 1 if the sender's disk is full, 0 if it has free space again | none |
 /// | `u64::MAX - 3` | the sender's priority, as an offer to take over the leadership | none |
 /// | `u64::MAX - 4` | 0; an operator has chosen the receiver as the next leader | none |
+/// | `u64::MAX - 5` | 0; the sender has dropped entries, and now has room for them | the entries |
 ///
 /// The receiver of a state's checksum compares it with its own at that index, to notice if the two
 /// replicas differ. An answer is another packet of this type. So a transport must carry these packets

@@ -9,6 +9,7 @@ use raft_core::NodeId;
 use raft_core::sleep::Signal;
 
 use super::contacts::Contacts;
+use super::tail_budget::TailBudget;
 use crate::Options;
 use crate::identity::{GroupId, GroupMap};
 use crate::sync::{Pace, Permit, Permits, lock};
@@ -38,9 +39,7 @@ pub(crate) struct HostParts {
     pub(crate) replicas: AtomicUsize,
     /// The number of leaders that are awake for their callers, or delay a commit notice.
     pub(crate) busy_leaders: AtomicUsize,
-    /// The size of the log entries that the replicas keep in memory.
-    pub(crate) tail_bytes: AtomicUsize,
-    pub(crate) tail_bytes_max: usize,
+    pub(crate) tail: TailBudget,
     /// When a replica without a leader has last got a request, although it reaches a quorum.
     pub(crate) awaited_election_at: Mutex<Duration>,
     /// A copy of the values in the links. The host reads this table much faster than all links.
@@ -57,7 +56,6 @@ impl HostParts {
         tail_bytes_max: usize,
         turns_max: usize,
     ) -> Arc<HostParts> {
-        let (pace, replicas, busy_leaders, tail_bytes, timing) = Default::default();
         Arc::new(HostParts {
             contacts,
             turns_max,
@@ -65,15 +63,14 @@ impl HostParts {
             offering: Permits::new(turns_max.div_ceil(2)),
             joining: Permits::new(turns_max.saturating_mul(2)),
             sending: Permits::new(SNAPSHOTS_SENDING_MAX),
-            pace,
-            replicas,
-            busy_leaders,
-            tail_bytes,
-            tail_bytes_max,
+            pace: OnceLock::new(),
+            replicas: AtomicUsize::new(0),
+            busy_leaders: AtomicUsize::new(0),
+            tail: TailBudget::new(tail_bytes_max),
             awaited_election_at: Mutex::default(),
             published: Mutex::default(),
             options: Mutex::default(),
-            timing,
+            timing: Mutex::default(),
         })
     }
 

@@ -299,6 +299,9 @@ impl Driver {
             }
             PeerMessage::Chosen if is_member => duties.priorities.take_choice(state),
             PeerMessage::Chosen => {}
+            // The leader repeats the unacknowledged entries, as it does after the loss of a connection.
+            PeerMessage::Resend if state.leads() => state.node.step(Input::Disconnected(from)),
+            PeerMessage::Resend => {}
         }
         Ok(())
     }

@@ -17,6 +17,7 @@ use raft_core::{Envelope, Message, NodeId};
 use self::turn::Turn;
 pub(crate) use self::turn::await_turn;
 use super::duties::Duties;
+use super::peer_message::PeerMessage;
 use super::state::State;
 use crate::replica::intake::{Batch, Completion};
 use crate::replica::request::{Refusal, Request};
@@ -43,6 +44,8 @@ pub(super) struct OnHost {
     /// This replica's shares of the two totals in `HostParts`.
     busy_leaders: usize,
     tail_bytes: usize,
+    /// The leader whose entries this replica has dropped, because the host had no room for them.
+    refused_leader: Option<NodeId>,
     /// Whether the replica has had packets or requests since it last freed its memory.
     has_worked: bool,
     /// Whether this round has a request.
@@ -86,6 +89,7 @@ impl OnHost {
             published: Published { priority: state.priority, ..Published::default() },
             busy_leaders: 0,
             tail_bytes: 0,
+            refused_leader: None,
             has_worked: true,
             has_new_request: false,
             awaited_since: None,
@@ -149,8 +153,13 @@ impl OnHost {
         if is_awaited && state.node.leader().is_none() {
             self.turn.exempt_until(self.published.awaited_until);
         }
-        if link.host.tail_bytes.load(Ordering::Relaxed) > link.host.tail_bytes_max {
-            refuse_entries(batch, state.leads());
+        if link.host.tail.is_exceeded() {
+            self.refused_leader = refuse_entries(batch, state.leads()).or(self.refused_leader);
+            if self.refused_leader.is_some() {
+                link.host.tail.await_room(&self.link);
+            }
+        } else if let Some(leader) = self.refused_leader.take() {
+            state.send(leader, PeerMessage::Resend);
         }
         if let Some(permit) = self.inputs.waking.take() {
             self.turn.begin(permit, state);
@@ -285,12 +294,11 @@ impl OnHost {
             && self.turn.ends_at() == Duration::MAX
     }
 
-    /// Keeps the entries in memory within the budget of the host. Durable entries leave a quarter of it free, so
-    /// that only a slow disk can exhaust it.
+    /// Keeps the entries in memory within the budget of the host.
     pub(super) fn limit_tail(&mut self, state: &mut State) {
-        let (bytes, quarter) =
-            (self.count_tail(state.node.tail_bytes()), self.link.host.tail_bytes_max / 4);
-        if bytes > 3 * quarter || (bytes > 2 * quarter && has_queued_all(state)) {
+        self.count_tail(state.node.tail_bytes());
+        let budget = &self.link.host.tail;
+        if budget.is_nearly_full() || (budget.is_half_full() && has_queued_all(state)) {
             self.evict(state);
         }
     }
@@ -323,9 +331,8 @@ impl OnHost {
         }
     }
 
-    /// Returns the size of the entries of all replicas.
-    fn count_tail(&mut self, bytes: usize) -> usize {
-        count(&self.link.host.tail_bytes, &mut self.tail_bytes, bytes)
+    fn count_tail(&mut self, bytes: usize) {
+        self.link.host.tail.set_share(&mut self.tail_bytes, bytes);
     }
 
     fn evict(&mut self, state: &mut State) {
@@ -384,8 +391,11 @@ fn has_queued_all(state: &State) -> bool {
     state.queued >= state.node.durable()
 }
 
-/// Refuses the proposals and drops the entries in `batch`. Clients and leaders send them again.
-fn refuse_entries(Batch { requests, packets, refused, .. }: &mut Batch, leads: bool) {
+/// Refuses the proposals and drops the entries in `batch`. Returns the sender of the last dropped entries.
+fn refuse_entries(
+    Batch { requests, packets, refused, .. }: &mut Batch,
+    leads: bool,
+) -> Option<NodeId> {
     // A client stays with a busy node, so a follower must still refer it to the leader.
     for proposal in requests.extract_if(.., |it| leads && matches!(it, Request::Propose { .. })) {
         refused.requests += 1;
@@ -394,7 +404,12 @@ fn refuse_entries(Batch { requests, packets, refused, .. }: &mut Batch, leads: b
     let is_append = |packet: &mut Packet| {
         matches!(packet, Packet::Raft(Envelope { message: Message::AppendEntries { .. }, .. }))
     };
-    refused.packets += packets.extract_if(.., is_append).count() as u64;
+    let mut leader = None;
+    for dropped in packets.extract_if(.., is_append) {
+        refused.packets += 1;
+        leader = Some(dropped.from());
+    }
+    leader
 }
 
 /// Replaces a replica's `share` of `total` by `new`, and returns the total.

@@ -12,6 +12,7 @@ const VERSION_ANSWER: LogIndex = LogIndex(u64::MAX - 1);
 const DISK_STATE: LogIndex = LogIndex(u64::MAX - 2);
 const OFFER: LogIndex = LogIndex(u64::MAX - 3);
 const CHOSEN: LogIndex = LogIndex(u64::MAX - 4);
+const RESEND: LogIndex = LogIndex(u64::MAX - 5);
 /// This index and the next 2^33 - 1 ones mean a [`Program`]. The rest of the index is twice its version of the
 /// library, plus 1 if it holds that version back.
 const PROGRAM: u64 = u64::MAX - (1 << 34);
@@ -60,6 +61,8 @@ pub(super) enum PeerMessage {
     },
     /// An operator has chosen the receiver as the next leader.
     Chosen,
+    /// The sender has dropped entries of the receiver, and now has room for them.
+    Resend,
 }
 
 impl PeerMessage {
@@ -77,6 +80,7 @@ impl PeerMessage {
             DISK_STATE => PeerMessage::DiskFull(checksum != 0),
             OFFER => PeerMessage::Offer { priority: checksum },
             CHOSEN => PeerMessage::Chosen,
+            RESEND => PeerMessage::Resend,
             _ => PeerMessage::Checksum(ChecksumPoint { index, checksum }),
         }
     }
@@ -97,6 +101,7 @@ impl PeerMessage {
             PeerMessage::DiskFull(is_full) => (DISK_STATE, is_full.into()),
             PeerMessage::Offer { priority } => (OFFER, priority),
             PeerMessage::Chosen => (CHOSEN, 0),
+            PeerMessage::Resend => (RESEND, 0),
         };
         Packet::Checksum(Checksum { from, to, index, checksum })
     }
@@ -120,6 +125,7 @@ mod tests {
             (PeerMessage::DiskFull(false), u64::MAX - 2, 0),
             (PeerMessage::Offer { priority: 5 }, u64::MAX - 3, 5),
             (PeerMessage::Chosen, u64::MAX - 4, 0),
+            (PeerMessage::Resend, u64::MAX - 5, 0),
         ] {
             let (from, to) = (NodeId(1), NodeId(2));
             let packet = Checksum { from, to, index: LogIndex(index), checksum };

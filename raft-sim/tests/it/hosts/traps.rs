@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 use raft_rsm::host::{GroupError, GroupId};
-use raft_rsm::raft_core::Term;
+use raft_rsm::raft_core::{Message, Term};
 use raft_rsm::transport::Packet;
 use raft_rsm::{Context, NodeId, SnapshotView, StateMachine};
 use raft_sim::disk::Speed;
@@ -403,6 +403,32 @@ fn host_with_a_stuck_disk_keeps_its_budget_for_entries() {
             };
             futures::future::join(write(world, groups, 4), check).await;
             world.settle(groups, &[]).await;
+        })
+    });
+}
+
+/// The test loses all rounds of heartbeats, so only a request of the follower can repeat the entries.
+#[test]
+fn follower_asks_for_dropped_entries_when_it_has_room() {
+    let mut setup = Setup::plain(3);
+    setup.tail_bytes_max = 2000;
+    with_groups_in(setup, 24, |world, groups| {
+        Box::pin(async move {
+            let led_by_others =
+                Vec::from_iter(groups.iter().copied().filter(|id| !leads(world, &[*id], ONE)));
+            world.filter_packets(|_, packet| {
+                let Packet::Raft(envelope) = packet else { return true };
+                !matches!(envelope.message, Message::Heartbeat { round: Some(_), .. })
+            });
+            world.disks[&ONE].set_stuck_until(Some(world.now() + SECOND / 5));
+            write(world, &led_by_others, 1).await;
+            let host = world.host(ONE).unwrap();
+            let status = |id: &GroupId| host.group::<Count>(*id).unwrap().status();
+            assert!(led_by_others.iter().any(|id| status(id).refused.packets > 0));
+            world.sleep(SECOND / 2).await;
+            for id in &led_by_others {
+                assert_eq!(status(id).last, world.leader(*id).unwrap().last, "group {id}");
+            }
         })
     });
 }
