@@ -3,8 +3,9 @@
 //! | file | job |
 //! |---|---|
 //! | `raft.rs`, `server.rs` | create a `Request` (`request.rs`), for a local caller or for a remote client |
-//! | `intake.rs` | queues requests and packets for the driver |
-//! | `driver.rs` | the event loop: runs the protocol core, starts its effects, and keeps the callers |
+//! | `intake.rs` | keeps requests and packets within their limits, and puts them into the worker's `mailbox.rs` |
+//! | `worker.rs` | the task that runs the drivers of one or many replicas, and keeps their deadlines |
+//! | `driver.rs` | runs the protocol core, starts its effects, and keeps the callers |
 //! | `applier.rs` | runs the state machine (`machine.rs`), and applies a repeated command only once (`sessions.rs`) |
 //! | `responder.rs` | sends the result to the caller |
 //!
@@ -31,6 +32,7 @@ pub(crate) mod handle;
 mod intake;
 pub(crate) mod leadership;
 mod machine;
+mod mailbox;
 pub(crate) mod metrics;
 pub(crate) mod raft;
 pub(crate) mod read_scope;
@@ -40,3 +42,4 @@ mod server;
 pub(crate) mod sessions;
 mod snapshot_transfer;
 mod tasks;
+pub(crate) mod worker;

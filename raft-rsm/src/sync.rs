@@ -1,5 +1,7 @@
 //! Small tools by which tasks and threads share data.
 
+#[cfg(test)]
+pub(crate) mod interleavings;
 mod pace;
 mod permits;
 mod watch;
@@ -13,6 +15,8 @@ pub(crate) use self::watch::{Watch, Watcher};
 /// Locks a mutex, even if a thread has panicked while it held the lock. Each user must keep its
 /// data valid after a panic.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    #[cfg(test)]
+    interleavings::await_turn_at(mutex);
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -56,7 +56,7 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
         if Arc::strong_count(&probe) == 1 && now.saturating_sub(probed_at) >= timeout {
             probed_at = now;
             for (lane, probe) in parts.lanes.iter().zip(std::iter::repeat(Arc::clone(&probe))) {
-                lane.spawn("probe", async { drop(probe) }.boxed());
+                lane.runtime.spawn("probe", async { drop(probe) }.boxed());
             }
         }
         let is_stuck = now.saturating_sub(probed_at) >= timeout.saturating_mul(STUCK_TIMEOUTS);

@@ -1,6 +1,7 @@
 //! The runtime of the replicas on a host.
 //!
-//! A *lane* is one task of the host's runtime that polls the tasks of many replicas. Blocking work runs
+//! A *lane* is one task of the host's runtime. It runs a worker with the drivers of many replicas, and polls the
+//! other tasks of these replicas, such as their starts and their transfers of snapshots. Blocking work runs
 //! in a pool for each kind of work. So slow queries and snapshots take no thread from commands, and slow
 //! commands take none from the log.
 
@@ -12,11 +13,12 @@ use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
 use futures::channel::mpsc;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join};
 use futures::{FutureExt, StreamExt};
 
 use super::pool::{Pool, Work};
 use crate::Runtime;
+use crate::replica::worker::{Worker, WorkerHandle};
 
 pub(super) const LANES: usize = 4;
 
@@ -26,8 +28,13 @@ const POLLS_MAX: usize = 32;
 /// Each pool runs at most this many pieces of work at the same time.
 const RUNNING_MAX: usize = 32;
 
-/// A lane ends when its tasks have ended and this value is dropped.
+/// A lane ends when its replicas and tasks have ended, and this value is dropped.
 pub(super) struct Lane {
+    pub(super) runtime: Arc<dyn Runtime>,
+    pub(super) worker: WorkerHandle,
+}
+
+struct LaneRuntime {
     runtime: Arc<dyn Runtime>,
     /// Each replica has only a few tasks, so the number of groups limits this queue.
     tasks: mpsc::UnboundedSender<BoxFuture<'static, ()>>,
@@ -43,14 +50,16 @@ struct Pools {
 }
 
 impl Lane {
-    pub(super) fn start_all(runtime: &Arc<dyn Runtime>) -> [Arc<dyn Runtime>; LANES] {
+    pub(super) fn start_all(runtime: &Arc<dyn Runtime>) -> [Lane; LANES] {
         let pool = || Pool::new(runtime, RUNNING_MAX);
         let pools =
             Arc::new(Pools { commands: pool(), queries: pool(), bulk: pool(), disk: pool() });
         std::array::from_fn(|_| {
             let (tasks, queued) = mpsc::unbounded();
-            runtime.spawn("lane", run(queued).boxed());
-            Arc::new(Lane { runtime: Arc::clone(runtime), tasks, pools: Arc::clone(&pools) }) as _
+            let (running, worker) = Worker::new(Arc::clone(runtime));
+            runtime.spawn("lane", join(run(queued), running.run()).map(drop).boxed());
+            let (runtime, pools) = (Arc::clone(runtime), Arc::clone(&pools));
+            Lane { runtime: Arc::new(LaneRuntime { runtime, tasks, pools }), worker }
         })
     }
 }
@@ -74,7 +83,7 @@ async fn run(queued: mpsc::UnboundedReceiver<BoxFuture<'static, ()>>) {
     .await;
 }
 
-impl Runtime for Lane {
+impl Runtime for LaneRuntime {
     fn spawn(&self, _: &str, task: BoxFuture<'static, ()>) {
         let runtime = Arc::clone(&self.runtime);
         let task = AssertUnwindSafe(task).catch_unwind().map(move |ended| {
@@ -142,7 +151,7 @@ fn lane_yields_while_many_tasks_are_ready() {
 fn lane_continues_after_the_panic_of_a_task() {
     let [lane, ..] = Lane::start_all(&(Arc::new(crate::runtime::ThreadRuntime::new()) as _));
     let (sender, receiver) = futures::channel::oneshot::channel();
-    lane.spawn("", async { panic!("a planned panic") }.boxed());
-    lane.spawn("", async { sender.send(7).unwrap() }.boxed());
+    lane.runtime.spawn("", async { panic!("a planned panic") }.boxed());
+    lane.runtime.spawn("", async { sender.send(7).unwrap() }.boxed());
     assert_eq!(crate::block_on(receiver), Ok(7));
 }

@@ -13,13 +13,14 @@ use raft_core::{EntryId, LogIndex, Member, NodeId};
 use super::connector::Hosts;
 use super::events::{self, Listener, ReplicaEvent};
 use super::health::{self, Health, Warning};
-use super::lanes::LANES;
+use super::lanes::{LANES, Lane};
 use super::record::Stored;
 use super::routes::Routes;
 use super::{GroupError, GroupId, GroupStatus, Probe, hash};
 use crate::cluster::restart::{await_source, other_nodes};
 use crate::panics::{catch, describe};
 use crate::replica::backups::{Backups, Open};
+use crate::replica::raft::Starting;
 use crate::replica::raft::database::last_in;
 use crate::runtime::{blocking, within};
 use crate::storage::StorageError;
@@ -46,7 +47,7 @@ pub(super) struct Parts {
     /// Limits how many replicas start at the same time.
     pub(super) starting: Arc<Permits>,
     pub(super) fs: Arc<dyn FileSystem>,
-    pub(super) lanes: [Arc<dyn Runtime>; LANES],
+    pub(super) lanes: [Lane; LANES],
     pub(super) routes: Arc<Routes>,
     pub(super) hosts: Arc<Hosts>,
     pub(super) machines: BTreeMap<&'static str, Factory>,
@@ -63,6 +64,10 @@ pub(super) type Factory =
 
 impl Parts {
     pub(super) fn lane(&self, group: GroupId) -> &Arc<dyn Runtime> {
+        &self.lane_of(group).runtime
+    }
+
+    fn lane_of(&self, group: GroupId) -> &Lane {
         &self.lanes[usize::from(hash([group.0]).to_le_bytes()[0]) % LANES]
     }
 
@@ -459,8 +464,10 @@ async fn launch<M: StateMachine>(
             None => storage,
         };
         let transport = parts.routes.of_group(group);
-        Ok(Raft::start_with_connector(options, machine, storage, transport, runtime, connector)
-            .await?)
+        let worker = parts.lane_of(group).worker.clone();
+        let mut starting = Starting::on_worker(options, &machine, &runtime, worker)?;
+        starting.launch(machine, storage, transport, runtime, Some(connector)).await?;
+        Ok(starting.raft)
     };
     started.await.map_err(|error: ServeError| with_causes(&error))
 }

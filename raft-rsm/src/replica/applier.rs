@@ -29,7 +29,7 @@ use raft_core::{Configuration, EntryId, LogIndex};
 pub(crate) use self::database::Opened;
 use self::database::{Commits, Read};
 pub(crate) use self::query::PollResult;
-pub(crate) use self::queue::{Answer, Query, QueryId, Queue, Report, Summary, Work};
+pub(crate) use self::queue::{Answer, Progress, Query, QueryId, Queue, Report, Summary, Work};
 pub(crate) use self::snapshot::Frozen;
 use crate::error::StopReason;
 use crate::panics::{Panic, message_of};

@@ -1,4 +1,4 @@
-//! The event loop of a replica.
+//! The driver of a replica. Its worker (`worker.rs`) visits it whenever it has inputs, or its deadline has passed.
 //!
 //! The [`Driver`] works in rounds. A round never waits: the disk, the network and the state machine
 //! work in parallel, and their results are inputs of a later round. Each phase of a round has a file:
@@ -30,7 +30,7 @@
 //! | `meter.rs` | counts requests and measures latencies |
 //! | `node_map.rs` | a small map from nodes to values |
 //! | `on_host.rs` | sleep and budgets, if the replica runs on a host |
-//! | `io.rs` | storage, transport, tasks and the timer |
+//! | `io.rs` | storage, transport and tasks |
 
 mod apply_schedule;
 mod callers;
@@ -54,11 +54,9 @@ mod requests;
 mod review;
 mod state;
 
-use std::convert::Infallible;
-use std::future::poll_fn;
 use std::mem;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use raft_core::{Effects, EntryId, Node, Role, Term};
@@ -80,21 +78,16 @@ use crate::error::{ProposeError, StopReason};
 use crate::identity::node_span;
 use crate::options::Options;
 use crate::replica::applier::{Answer, Applier, Opened, Report, Shared, Work};
-use crate::replica::intake::{Batch, Pending};
+use crate::replica::intake::{Batch, Intake, Pending};
 use crate::replica::machine::Machine;
+use crate::replica::mailbox::Alert;
 use crate::transport::Packet;
-
-/// The driver lets other tasks run after this many rounds, even if it always has inputs.
-const ROUNDS_IN_A_ROW_MAX: u32 = 16;
 
 /// [`Options::apply_inline_max`] for a machine that never blocks, unless the option is set.
 const INLINE_MAX: Duration = Duration::from_millis(1);
 
 /// The time between two calls of [`Driver::shrink`].
 const SHRINK_EACH: Duration = Duration::from_secs(1);
-
-/// A replica on a host keeps a timer that fires within this time, or at most this much too early.
-const TIMER_SLACK: Duration = Duration::from_millis(10);
 
 /// Where the state of the machine survives a restart.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -122,8 +115,22 @@ pub(crate) struct Stored {
     pub(crate) was_member: bool,
 }
 
-/// The event loop of one replica. [`Driver::run`] is one small future, so one task can poll many
-/// drivers. It blocks only while it runs the machine itself (`StateMachine::never_blocks`).
+/// The lists of a round. They are empty between two visits, so all drivers of a worker share them.
+#[derive(Default)]
+pub(super) struct Lists {
+    pub(super) batch: Box<Batch>,
+    reports: Vec<Report>,
+    effects: Option<Box<Effects>>,
+}
+
+pub(super) struct Visited {
+    /// The number of the callers that have got their answers.
+    pub(super) answered: usize,
+    /// When the next round must begin, even without an input.
+    pub(super) deadline: Duration,
+}
+
+/// The driver of one replica. It blocks only while it runs the machine itself (`StateMachine::never_blocks`).
 pub(crate) struct Driver {
     state: State,
     io: Io,
@@ -143,10 +150,8 @@ pub(crate) struct Driver {
     published_role: Option<(Role, Term)>,
     /// The fencing number that the handles see. The copy saves a lock in each round.
     published_leadership: Option<u64>,
-    /// The inputs of the next round, and the core's effects. The lists are kept for their memory.
-    batch: Batch,
-    reports: Vec<Report>,
-    effects: Option<Box<Effects>>,
+    /// The argument of the last call of [`Intake::set_pending`].
+    reported_pending: Pending,
     shrink_at: Duration,
 }
 
@@ -202,22 +207,28 @@ impl Driver {
             reviewed: None,
             published_role: None,
             published_leadership: None,
-            batch: Batch::default(),
-            reports: Vec::new(),
-            effects: None,
+            reported_pending: Pending::default(),
             shrink_at: Duration::ZERO,
         })
     }
 
-    /// Runs until the node has stopped.
-    pub(crate) async fn run(mut self: Box<Self>) {
+    pub(super) fn intake(&self) -> &Arc<Intake> {
+        &self.io.handle().intake
+    }
+
+    /// Returns the span for the log lines of this replica.
+    pub(super) fn span(&self) -> tracing::Span {
         let node = self.state.node.id();
-        let span = self.on_host.as_ref().map_or_else(|| node_span(node), |it| it.span(node));
-        let Err(reason) = poll_fn(|cx| span.in_scope(|| self.poll(cx))).await;
+        self.on_host.as_ref().map_or_else(|| node_span(node), |it| it.span(node))
+    }
+
+    /// Answers all callers. The future waits for the work in progress, and then publishes `reason`.
+    pub(super) fn stop(mut self: Box<Self>, reason: StopReason) -> impl Future<Output = ()> {
+        let node = self.state.node.id();
         if reason == StopReason::Shutdown {
-            span.in_scope(|| tracing::info!(%node, "shut down"));
+            tracing::info!(%node, "shut down");
         } else {
-            span.in_scope(|| tracing::error!(%node, %reason, "stopped"));
+            tracing::error!(%node, %reason, "stopped");
         }
         // A node that has diverged must still tell its checksum.
         self.start_actions();
@@ -234,52 +245,57 @@ impl Driver {
         }
         self.abandon();
         let skips_write = self.duties.disk_space.blocks_write(&self.state);
-        // The box keeps the future of a running driver small.
-        Box::pin(self.io.end(reason, skips_write, self.state.options.shutdown_timeout)).await;
+        async move { self.io.end(reason, skips_write, self.state.options.shutdown_timeout).await }
     }
 
-    /// Runs rounds and answers callers, until the driver has to wait. Is ready when the node must stop.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Infallible, StopReason>> {
-        for _ in 0..ROUNDS_IN_A_ROW_MAX {
-            // Each round checks all deadlines, so a driver that has inputs needs no timer.
-            let has_inputs = self.poll_inputs(cx).is_ready();
-            if !has_inputs && !self.duties.are_due_at_once() && self.poll_timer(cx).is_ready() {
-                self.duties.request_review();
-            }
-            let is_due = has_inputs || self.duties.are_due_at_once();
-            if is_due {
-                self.round(cx)?;
-            }
-            // The callers are answered after the round, so the status usually shows their results.
-            let answered = self.answer_callers();
-            self.duties.leadership.settle(&self.state, &mut self.callers)?;
-            match answered {
-                0 if !is_due => {
-                    if self.on_host.as_ref().is_some_and(|it| it.has_many_replicas()) {
-                        self.free_lists();
-                    }
-                    return Poll::Pending;
-                }
-                0 | 1 => {}
-                // Yields, so that the answered callers run first. Their next commands form one batch.
-                2.. => break,
-            }
+    /// Runs a round if there is any work, and answers callers. `lists` has the inputs from the mailbox. An error
+    /// means that the node must stop.
+    pub(super) fn visit(
+        &mut self,
+        cx: &mut Context<'_>,
+        alert: Alert,
+        lists: &mut Lists,
+    ) -> Result<Visited, StopReason> {
+        let has_requests = !lists.batch.requests.is_empty();
+        if alert.is_due && self.review_deadline() <= self.step_deadline() {
+            self.duties.request_review();
         }
-        cx.waker().wake_by_ref();
-        Poll::Pending
+        // If the machine panics, a completion reports only a lost task. The applier's report names the cause, but
+        // its wake-up may come later.
+        let must_poll = alert.is_woken || !lists.batch.completions.is_empty();
+        let has_results = must_poll && self.poll_futures(cx, lists).is_ready();
+        let has_work =
+            has_results || alert.is_due || !lists.batch.is_empty() || self.duties.are_due_at_once();
+        if has_work {
+            self.round(cx, lists)?;
+        }
+        self.count_refused(&mut lists.batch);
+
+        // The callers are answered after the round, so the status usually shows their results.
+        let has_reports = self.applying.take_answers(cx);
+        let answered = self.answer_callers();
+        self.duties.leadership.settle(&self.state, &mut self.callers)?;
+        self.report_pending(has_requests || answered > 0);
+        if has_reports || self.duties.are_due_at_once() || (has_work && self.has_futures()) {
+            cx.waker().wake_by_ref();
+        } else if self.on_host.as_ref().is_some_and(|it| it.has_many_replicas()) {
+            self.free_lists();
+        }
+        Ok(Visited { answered, deadline: self.next_deadline() })
     }
 
     /// The order matters. The core gets the time before any other input. The duties follow the
     /// requests, so that they see a new operation at once. They precede the effects, so that the
     /// entries which they propose are written in the same round.
-    fn round(&mut self, cx: &mut Context<'_>) -> Result<(), StopReason> {
-        self.take_inputs()?;
-        self.take_requests();
+    fn round(&mut self, cx: &mut Context<'_>, lists: &mut Lists) -> Result<(), StopReason> {
+        self.take_inputs(lists)?;
+        self.count_refused(&mut lists.batch);
+        self.take_requests(&mut lists.batch.requests);
         let is_review = self.needs_review();
         if is_review {
             self.review();
         }
-        self.start_effects(cx)?;
+        self.start_effects(cx, lists)?;
         self.duties.watch_machine(&mut self.state, self.applying.queue.applied());
         if let Some(on_host) = &mut self.on_host {
             let Pending { queries, others } = self.callers.pending();
@@ -303,8 +319,6 @@ impl Driver {
     /// Frees the lists that are empty between two rounds. The next replica of the host then gets memory that
     /// is in the processor's cache.
     fn free_lists(&mut self) {
-        self.batch = Batch { refused: self.batch.refused, ..Batch::default() };
-        (self.reports, self.effects) = Default::default();
         self.state.actions.shrink_to_fit();
         self.applying.free_lists();
     }
@@ -325,48 +339,59 @@ impl Driver {
         }
     }
 
-    fn poll_inputs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn count_refused(&mut self, batch: &mut Batch) {
+        self.state.refused.packets += mem::take(&mut batch.refused_packets);
+        self.state.refused.requests += mem::take(&mut batch.refused_requests);
+    }
+
+    /// Tells the intake how many requests wait. It keeps an estimate, which new requests and answers change.
+    fn report_pending(&mut self, has_estimate: bool) {
         let Pending { queries, others } = self.callers.pending();
         let pending = Pending { queries, others: others + self.proposals.len() };
+        if mem::replace(&mut self.reported_pending, pending) != pending || has_estimate {
+            self.intake().set_pending(pending);
+        }
+    }
+
+    /// Takes the inputs that do not pass through the mailbox. Is ready if there are any.
+    fn poll_futures(&mut self, cx: &mut Context<'_>, lists: &mut Lists) -> Poll<()> {
         let from_host = self.on_host.as_mut().map_or(Poll::Pending, |on_host| on_host.poll(cx));
         if from_host.is_ready() {
             self.duties.request_review();
         }
-        // The applier is polled last. If the machine panics, the intake only reports a lost task.
-        // With this order, the driver also has the applier's report, which names the cause.
         let polls = [
             from_host,
-            self.io.handle().intake.poll_take(cx, &mut self.batch, pending),
-            self.io.poll(cx, &mut self.batch.completions),
-            self.applying.queue.poll_reports(cx, &mut self.reports),
+            self.io.poll(cx, &mut lists.batch.completions),
+            self.applying.queue.poll_reports(cx, &mut lists.reports),
         ];
         if polls.iter().any(Poll::is_ready) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let at = self.next_deadline();
-        // On a host, a round without work costs more than a new timer, because the replica has left the
-        // processor's cache by then.
-        if self.on_host.is_some() {
-            self.io.drop_timer(self.state.after(TIMER_SLACK)..at.saturating_sub(TIMER_SLACK));
-        }
-        self.io.poll_timer(cx, at)
+    /// Returns whether a call or a request for a permit is in progress. The round may have begun it, and it wakes
+    /// the driver only after its first poll.
+    fn has_futures(&self) -> bool {
+        self.io.has_calls()
+            || self.io.has_written()
+            || self.on_host.as_ref().is_some_and(|it| it.awaits_permit())
     }
 
-    /// Returns when the next round must begin, even without an input.
     fn next_deadline(&self) -> Duration {
+        self.review_deadline().min(self.step_deadline())
+    }
+
+    /// Returns the next deadline of the core, the duties and the host.
+    fn review_deadline(&self) -> Duration {
+        let Some(on_host) = &self.on_host else {
+            return self.state.node.next_tick().min(self.duties.next_deadline());
+        };
+        on_host.next_deadline(&self.state, &self.duties)
+    }
+
+    /// Returns the next deadline for which a step suffices.
+    fn step_deadline(&self) -> Duration {
+        let shrinks = self.on_host.as_ref().is_some_and(|it| it.may_shrink(&self.state));
         let deadlines = [
-            match &self.on_host {
-                None => self.state.node.next_tick().min(self.duties.next_deadline()),
-                Some(on_host) => {
-                    let shrink_at = if on_host.may_shrink(&self.state) {
-                        self.shrink_at
-                    } else {
-                        Duration::MAX
-                    };
-                    on_host.next_deadline(&self.state, &self.duties).min(shrink_at)
-                }
-            },
+            if shrinks { self.shrink_at } else { Duration::MAX },
             self.proposals.next_deadline(&self.state),
             self.callers.next_deadline(),
             self.applying.next_deadline(&self.state, &self.callers),
@@ -377,7 +402,7 @@ impl Driver {
 
     /// Sends the applier's answers to their callers, and returns their number.
     fn answer_callers(&mut self) -> usize {
-        let answers = self.applying.take_answers();
+        let answers = &mut self.applying.answers;
         if answers.is_empty() {
             return 0;
         }
@@ -397,8 +422,8 @@ impl Driver {
     /// Answers all callers, and refuses new requests. This does not wait for the tasks in progress.
     fn abandon(&mut self) {
         self.io.handle().close();
-        mem::take(&mut self.batch).refuse();
         self.applying.queue.close();
+        self.applying.take_answers(&mut Context::from_waker(Waker::noop()));
         self.answer_callers();
         self.callers.stop();
         self.proposals.stop();

@@ -43,9 +43,9 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    pub(crate) fn new(options: &Options, status: Status) -> Arc<Handle> {
+    pub(crate) fn new(options: &Options, status: Status, intake: Intake) -> Arc<Handle> {
         Arc::new(Handle {
-            intake: Arc::new(Intake::new(options)),
+            intake: Arc::new(intake),
             metrics: Arc::default(),
             published: Arc::new(Watch::new(status)),
             fencing_number: Arc::default(),

@@ -1,9 +1,9 @@
-//! The queues in which requests, packets from peers and results of I/O wait for the driver. The
-//! driver takes all queued inputs at once.
+//! The way of requests, packets from peers and results of I/O to the driver of one replica. The intake keeps them
+//! within the limits of the replica, and puts them into the mailbox of its worker.
 
 use std::mem;
-use std::sync::{Mutex, MutexGuard};
-use std::task::{Context, Poll, Waker};
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, ready};
 
 use bytes::BytesMut;
 use futures::channel::oneshot;
@@ -12,11 +12,11 @@ use raft_core::{Envelope, FetchId, Fetched, Message, NodeId, SnapshotMeta};
 use crate::error::StopReason;
 use crate::options::Options;
 use crate::replica::applier::Frozen;
+use crate::replica::mailbox::{LockedSlot, Mailbox, Slot};
 use crate::replica::request::{Refusal, Request};
 use crate::replica::snapshot_transfer::sending::TransferResult;
-use crate::status::{FollowerStatus, Refused, Status};
+use crate::status::{FollowerStatus, Status};
 use crate::storage::StorageError;
-use crate::sync::lock;
 use crate::transport::{Inbox, Packet};
 
 /// The result of I/O that the driver has started, or an order to stop. The driver limits its I/O, so
@@ -54,18 +54,20 @@ pub(crate) struct Batch {
     pub(crate) disconnected: Vec<NodeId>,
     pub(crate) packets: Vec<Packet>,
     pub(crate) requests: Vec<Request>,
-    pub(crate) refused: Refused,
+    pub(crate) refused_packets: u64,
+    pub(crate) refused_requests: u64,
 }
 
-/// The input queues of a driver.
+/// The entrance to the mailbox for one replica. It is also the waker of the replica's futures.
 pub(crate) struct Intake {
-    inner: Mutex<Inner>,
+    mailbox: Arc<Mailbox>,
+    slot: Slot,
     limits: Limits,
 }
 
+/// Counts the inputs of one replica that wait in the mailbox.
 #[derive(Default)]
-struct Inner {
-    batch: Batch,
+pub(super) struct Queued {
     /// The free part of the buffer that the next short proposals will share.
     payloads: BytesMut,
     packet_bytes: usize,
@@ -73,11 +75,21 @@ struct Inner {
     queries: Load,
     /// The number and the size of all other requests in the batch.
     others: Load,
-    /// The requests that the driver has taken and not answered yet, as of its last call of
-    /// [`Intake::poll_take`].
+    /// The requests that the driver has taken and not answered yet.
     pending: Pending,
-    closed: bool,
-    waker: Option<Waker>,
+    refused_packets: u64,
+    refused_requests: u64,
+}
+
+impl Queued {
+    /// Records that the driver takes `batch`. Its requests count as pending until [`Intake::set_pending`].
+    pub(super) fn hand_over(&mut self, batch: &mut Batch) {
+        batch.refused_packets += mem::take(&mut self.refused_packets);
+        batch.refused_requests += mem::take(&mut self.refused_requests);
+        self.packet_bytes = 0;
+        self.pending.queries = self.pending.queries + mem::take(&mut self.queries);
+        self.pending.others += mem::take(&mut self.others).count;
+    }
 }
 
 struct Limits {
@@ -131,8 +143,8 @@ impl Batch {
         self.requests.into_iter().for_each(|request| request.refuse(Refusal::Stopped));
     }
 
-    fn is_empty(&self) -> bool {
-        let Batch { completions, disconnected, packets, requests, refused: _ } = self;
+    pub(super) fn is_empty(&self) -> bool {
+        let Batch { completions, disconnected, packets, requests, .. } = self;
         completions.is_empty()
             && disconnected.is_empty()
             && packets.is_empty()
@@ -140,7 +152,7 @@ impl Batch {
     }
 
     /// Shrinks each list that has space for more than four times `items`.
-    fn shrink_to(&mut self, items: usize) {
+    pub(super) fn shrink_to(&mut self, items: usize) {
         fn shrink<T>(list: &mut Vec<T>, items: usize) {
             if list.capacity() > 4 * items {
                 list.shrink_to(items);
@@ -156,7 +168,13 @@ impl Batch {
 pub(crate) const KEPT_ITEMS: usize = 1024;
 
 impl Intake {
+    /// Returns an intake that has a mailbox of its own.
+    #[cfg(test)]
     pub(crate) fn new(options: &Options) -> Intake {
+        Intake::of(Arc::default(), options)
+    }
+
+    pub(super) fn of(mailbox: Arc<Mailbox>, options: &Options) -> Intake {
         let limits = Limits {
             packets_max: options.packets_pending_max,
             packet_bytes_max: options.packets_pending_bytes_max,
@@ -169,41 +187,49 @@ impl Intake {
                 bytes: options.requests_pending_bytes_max,
             },
         };
-        Intake { inner: Mutex::default(), limits }
+        Intake { slot: mailbox.add(), mailbox, limits }
+    }
+
+    pub(super) fn slot(&self) -> Slot {
+        self.slot
+    }
+
+    pub(super) fn lock(&self) -> LockedSlot<'_> {
+        self.mailbox.lock_slot(self.slot)
     }
 
     /// Queues a request, or refuses it if the queue is full or the node has stopped.
     pub(crate) fn request(&self, mut request: Request) {
         let len_bytes = request.len_bytes();
-        let mut inner = lock(&self.inner);
         let is_query = matches!(request, Request::Query { .. });
-        let busy = match is_query {
-            true => (inner.queries + inner.pending.queries).is_full(len_bytes, self.limits.queries),
-            false => {
-                let pending = Load { count: inner.pending.others, bytes: 0 };
-                (inner.others + pending).is_full(len_bytes, self.limits.others)
-            }
+        let mut slot = self.lock();
+        let is_closed = slot.is_closed();
+        let queued = slot.queued();
+        let is_busy = if is_query {
+            (queued.queries + queued.pending.queries).is_full(len_bytes, self.limits.queries)
+        } else {
+            let pending = Load { count: queued.pending.others, bytes: 0 };
+            (queued.others + pending).is_full(len_bytes, self.limits.others)
         };
-        if inner.closed || busy {
-            let why = if inner.closed { Refusal::Stopped } else { Refusal::Busy };
-            inner.batch.refused.requests += 1;
-            drop(inner);
-            request.refuse(why);
+        if is_closed || is_busy {
+            queued.refused_requests += 1;
+            drop(slot);
+            request.refuse(if is_closed { Refusal::Stopped } else { Refusal::Busy });
             return;
         }
         match is_query {
-            true => inner.queries.add(len_bytes),
-            false => inner.others.add(len_bytes),
+            true => queued.queries.add(len_bytes),
+            false => queued.others.add(len_bytes),
         }
+        let (batch, queued) = slot.batch();
         // The draft's former buffer is freed after the lock is released. The thread that has allocated
         // a buffer frees it fastest.
         let mut _emptied = None;
         if let Request::Propose { draft, .. } = &mut request {
-            let is_alone = inner.batch.requests.is_empty();
-            _emptied = draft.move_into(&mut inner.payloads, is_alone);
+            _emptied = draft.move_into(&mut queued.payloads, batch.requests.is_empty());
         }
-        inner.batch.requests.push(request);
-        wake(inner);
+        batch.requests.push(request);
+        slot.notify();
     }
 
     /// Returns the limits for proposals and operations.
@@ -213,111 +239,108 @@ impl Intake {
 
     /// Counts a request that was refused before it reached this queue.
     pub(crate) fn count_refused_request(&self) {
-        lock(&self.inner).batch.refused.requests += 1;
+        self.lock().queued().refused_requests += 1;
     }
 
     pub(crate) fn complete(&self, completion: Completion) {
-        let mut inner = lock(&self.inner);
-        if !inner.closed {
-            inner.batch.completions.push(completion);
-            wake(inner);
+        let mut slot = self.lock();
+        if !slot.is_closed() {
+            let (batch, _) = slot.batch();
+            batch.completions.push(completion);
+            slot.notify();
         }
     }
 
-    /// Swaps the queued inputs for `empty`, which must be an empty batch. Waits if no input is
-    /// queued. `pending` counts the requests that the driver has taken earlier and not answered
-    /// yet.
-    pub(crate) fn poll_take(
-        &self,
-        cx: &mut Context<'_>,
-        empty: &mut Batch,
-        pending: Pending,
-    ) -> Poll<()> {
-        let mut inner = lock(&self.inner);
-        inner.pending = pending;
-        let refused = mem::take(&mut inner.batch.refused);
-        empty.refused.packets += refused.packets;
-        empty.refused.requests += refused.requests;
-        empty.shrink_to(KEPT_ITEMS);
-        if inner.batch.is_empty() {
-            inner.waker = Some(cx.waker().clone());
-            return Poll::Pending;
-        }
-        inner.packet_bytes = 0;
-        // The driver gets these requests now, but its argument `pending` includes them only from
-        // the next call on. Until then they are counted here.
-        let (queries, others) = (mem::take(&mut inner.queries), mem::take(&mut inner.others));
-        inner.pending.queries = inner.pending.queries + queries;
-        inner.pending.others += others.count;
-        inner.batch.refused = mem::take(&mut empty.refused);
-        mem::swap(&mut inner.batch, empty);
+    /// Swaps the queued inputs for `empty`, while the replica has no driver yet. The caller must refuse the
+    /// requests among them.
+    pub(crate) fn poll_take(&self, cx: &mut Context<'_>, empty: &mut Box<Batch>) -> Poll<()> {
+        let mut slot = self.lock();
+        ready!(slot.poll_ready(cx));
+        slot.take(empty);
+        slot.queued().pending = Pending::default();
         Poll::Ready(())
     }
 
-    /// Is ready if an input is queued.
+    /// Is ready if an input is queued, while the replica has no driver yet.
     pub(crate) fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut inner = lock(&self.inner);
-        inner.waker = Some(cx.waker().clone());
-        if inner.batch.is_empty() { Poll::Pending } else { Poll::Ready(()) }
+        self.lock().poll_ready(cx)
     }
 
-    /// Frees the unused memory of the queues.
+    /// Frees the buffer of the proposals.
     pub(crate) fn shrink(&self) {
-        let mut inner = lock(&self.inner);
-        inner.batch.shrink_to(0);
-        inner.payloads = BytesMut::new();
+        self.lock().queued().payloads = BytesMut::new();
     }
 
-    /// Frees the places of requests that the driver answers before its next [`Intake::poll_take`].
+    /// Records the requests that the driver has taken and not answered yet.
+    pub(crate) fn set_pending(&self, pending: Pending) {
+        self.lock().queued().pending = pending;
+    }
+
+    /// Frees the places of requests that the driver answers before its next [`Intake::set_pending`].
     pub(crate) fn release(&self, queries: usize, others: usize) {
-        let pending = &mut lock(&self.inner).pending;
+        let mut slot = self.lock();
+        let pending = &mut slot.queued().pending;
         pending.queries.count = pending.queries.count.saturating_sub(queries);
         pending.others = pending.others.saturating_sub(others);
     }
 
     /// Closes the queues, and returns the inputs that were left in them.
     pub(crate) fn close(&self) -> Batch {
-        let mut inner = lock(&self.inner);
-        // The waker keeps the driver's runtime alive, with its descriptors.
-        (inner.closed, inner.waker) = (true, None);
-        mem::take(&mut inner.batch)
+        self.lock().close()
     }
 }
 
-/// Wakes the driver after the lock is released, because the driver needs the lock at once.
-fn wake(mut inner: MutexGuard<'_, Inner>) {
-    if let Some(waker) = inner.waker.take() {
-        drop(inner);
-        waker.wake();
+impl Drop for Intake {
+    fn drop(&mut self) {
+        self.mailbox.remove(self.slot);
+    }
+}
+
+impl Wake for Intake {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.lock().wake();
     }
 }
 
 impl Inbox for Intake {
     fn deliver(&self, packet: Packet) {
         let len_bytes = packet_bytes(&packet);
-        let mut inner = lock(&self.inner);
-        if inner.closed {
+        let mut slot = self.lock();
+        if slot.is_closed() {
             return;
         }
+        let (batch, queued) = slot.batch();
         // An empty queue accepts a packet of any size. Otherwise a packet that is larger than the
         // limit would never arrive, however often it is sent.
-        let full = inner.batch.packets.len() >= self.limits.packets_max
-            || inner.packet_bytes.saturating_add(len_bytes) > self.limits.packet_bytes_max;
-        if full && !inner.batch.packets.is_empty() {
-            inner.batch.refused.packets += 1;
+        let is_full = batch.packets.len() >= self.limits.packets_max
+            || queued.packet_bytes.saturating_add(len_bytes) > self.limits.packet_bytes_max;
+        if is_full && !batch.packets.is_empty() {
+            queued.refused_packets += 1;
             return;
         }
-        inner.packet_bytes += len_bytes;
-        inner.batch.packets.push(packet);
-        wake(inner);
+        queued.packet_bytes += len_bytes;
+        if batch.packets.is_empty() {
+            // An idle follower gets one heartbeat at a time, and a list would begin with space for four.
+            batch.packets.reserve_exact(1);
+        }
+        batch.packets.push(packet);
+        slot.notify();
     }
 
     fn disconnected(&self, peer: NodeId) {
-        let mut inner = lock(&self.inner);
+        let mut slot = self.lock();
+        if slot.is_closed() {
+            return;
+        }
+        let (batch, _) = slot.batch();
         // Each peer is listed once, so the list is no longer than the cluster.
-        if !inner.closed && !inner.batch.disconnected.contains(&peer) {
-            inner.batch.disconnected.push(peer);
-            wake(inner);
+        if !batch.disconnected.contains(&peer) {
+            batch.disconnected.push(peer);
+            slot.notify();
         }
     }
 }

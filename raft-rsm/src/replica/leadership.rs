@@ -107,7 +107,8 @@ mod tests {
         let options = Options::new(NodeId(1));
         let restored = Restored::first_start(Configuration::default());
         let node = Node::new(options.core.clone(), restored).unwrap();
-        Handle::new(&options, first_status(&node, None, 0, &options))
+        let intake = crate::replica::intake::Intake::new(&options);
+        Handle::new(&options, first_status(&node, None, 0, &options), intake)
     }
 
     /// Logs the end of the work.

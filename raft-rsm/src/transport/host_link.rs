@@ -188,11 +188,11 @@ impl HostLink {
 
     pub(crate) fn poll_take(&self, cx: &mut Context<'_>) -> Poll<HostInputs> {
         let mut state = lock(&self.state);
-        if std::mem::take(&mut state.has_inputs) {
-            return Poll::Ready(std::mem::take(&mut state.inputs));
-        }
         if state.waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
             state.waker = Some(cx.waker().clone());
+        }
+        if std::mem::take(&mut state.has_inputs) {
+            return Poll::Ready(std::mem::take(&mut state.inputs));
         }
         Poll::Pending
     }

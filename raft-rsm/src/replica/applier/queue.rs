@@ -165,6 +165,18 @@ struct Inner {
     committed: (u32, Duration),
 }
 
+impl Inner {
+    fn wake_later(&mut self, cx: &mut Context<'_>) {
+        self.driver.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
+    }
+}
+
+pub(crate) struct Progress {
+    /// Whether the applier and its readers are idle. No answer follows then until the next start.
+    pub(crate) is_idle: bool,
+    pub(crate) has_reports: bool,
+}
+
 /// The driver's side.
 impl Queue {
     pub(crate) fn push(&self, work: Work) {
@@ -221,7 +233,7 @@ impl Queue {
     pub(crate) fn take_idle(&self) -> Option<(Box<Applier>, Option<usize>)> {
         let Inner { work, idle, driver, is_paused, .. } = &mut *lock(&self.inner);
         let applier = idle.take_if(|_| !work.is_empty() && !*is_paused)?;
-        // The driver is awake, and polls again before it sleeps.
+        // The driver is awake, and takes the answers before it sleeps.
         *driver = None;
         let items = |work: &Work| match work {
             Work::Apply(applies, _) => Some(applies.entries.len()),
@@ -237,20 +249,24 @@ impl Queue {
         Some((applier, work.iter().map(items).sum()))
     }
 
-    /// Swaps the queued answers for the list `empty`, so that both lists keep their memory. Returns
-    /// whether the applier and its readers are idle. No answer follows then until the next start.
-    pub(crate) fn take_answers(&self, empty: &mut Vec<Answer>) -> bool {
+    /// Swaps the queued answers for the list `empty`, so that both lists keep their memory. The next report or
+    /// urgent answer wakes the driver.
+    pub(crate) fn take_answers(&self, cx: &mut Context<'_>, empty: &mut Vec<Answer>) -> Progress {
         let mut inner = lock(&self.inner);
         mem::swap(&mut inner.answers, empty);
-        inner.idle.is_some() && inner.readers == 0
+        inner.wake_later(cx);
+        Progress {
+            is_idle: inner.idle.is_some() && inner.readers == 0,
+            has_reports: !inner.reports.is_empty(),
+        }
     }
 
-    /// Moves the queued reports to `reports`. Is ready if there are any. Otherwise the next report or
-    /// urgent answer wakes the task. Earlier answers do not, so the driver must take them afterwards.
+    /// Moves the queued reports to `reports`. Is ready if there are any. The next report or urgent answer wakes
+    /// the driver. Earlier answers do not, so the driver must take them afterwards.
     pub(crate) fn poll_reports(&self, cx: &mut Context<'_>, reports: &mut Vec<Report>) -> Poll<()> {
         let mut inner = lock(&self.inner);
+        inner.wake_later(cx);
         if inner.reports.is_empty() {
-            inner.driver.get_or_insert_with(|| cx.waker().clone()).clone_from(cx.waker());
             return Poll::Pending;
         }
         reports.append(&mut inner.reports);
@@ -263,7 +279,7 @@ impl Queue {
         let is_applied = |report: &Report| matches!(report, Report::Applied { .. });
         let takes = reports.is_empty() && !queued.is_empty() && queued.iter().all(is_applied);
         if takes {
-            mem::swap(queued, reports);
+            reports.append(queued);
         }
         takes
     }

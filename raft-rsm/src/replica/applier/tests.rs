@@ -124,7 +124,10 @@ fn with_caller(work: Work, index: u64) -> Work {
 
 fn answers(applier: &Applier) -> Vec<Answer> {
     let mut answers = Vec::new();
-    applier.shared.queue.take_answers(&mut answers);
+    applier
+        .shared
+        .queue
+        .take_answers(&mut std::task::Context::from_waker(std::task::Waker::noop()), &mut answers);
     answers
 }
 

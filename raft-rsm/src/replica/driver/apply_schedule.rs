@@ -3,6 +3,7 @@
 
 use std::mem;
 use std::sync::Arc;
+use std::task::Context;
 use std::time::Duration;
 
 use raft_core::{LogIndex, Role};
@@ -10,7 +11,7 @@ use raft_core::{LogIndex, Role};
 use super::callers::Callers;
 use super::commit_schedule::CommitSchedule;
 use super::state::State;
-use crate::replica::applier::{Answer, Applier, Query, Queue, Work};
+use crate::replica::applier::{Answer, Applier, Progress, Query, Queue, Work};
 
 /// While the applier works, the driver takes its answers at least this often. So quick commands do
 /// not wait for a slow one in the same batch.
@@ -30,8 +31,10 @@ pub(super) struct ApplySchedule {
     start_at: Duration,
     /// Whether the applier may still work or have answers. The flag saves a lock in most rounds.
     is_started: bool,
-    /// An empty list, which is kept for its memory.
-    answers: Vec<Answer>,
+    /// The answers that the driver must send. It is empty between two visits.
+    pub(super) answers: Vec<Answer>,
+    /// Whether the applier has run since the last call of [`ApplySchedule::free_lists`].
+    has_lists: bool,
     /// The index that the log on disk must reach before a paused applier continues.
     pub(super) resume_at: Option<LogIndex>,
     /// Set if the machine has a [`crate::Database`].
@@ -99,17 +102,23 @@ impl ApplySchedule {
         }
     }
 
-    /// The caller must empty the list.
-    pub(super) fn take_answers(&mut self) -> &mut Vec<Answer> {
-        if self.is_started {
-            self.is_started = !self.queue.take_answers(&mut self.answers);
+    /// Moves the applier's answers to [`ApplySchedule::answers`], and lets its next report wake the driver. Returns
+    /// whether it has reports already.
+    pub(super) fn take_answers(&mut self, cx: &mut Context<'_>) -> bool {
+        if !self.is_started {
+            return false;
         }
-        &mut self.answers
+        let Progress { is_idle, has_reports } = self.queue.take_answers(cx, &mut self.answers);
+        self.is_started = !is_idle;
+        self.has_lists = true;
+        has_reports
     }
 
     pub(super) fn free_lists(&mut self) {
-        self.answers = Vec::new();
-        self.queue.free_empty_lists();
+        if mem::take(&mut self.has_lists) {
+            self.answers = Vec::new();
+            self.queue.free_empty_lists();
+        }
     }
 
     pub(super) fn next_deadline(&self, state: &State, callers: &Callers) -> Duration {

@@ -5,45 +5,50 @@ use std::task::Context;
 
 use raft_core::{Effects, SendSnapshot};
 
-use super::Driver;
 use super::state::Action;
+use super::{Driver, Lists};
 use crate::error::StopReason;
-use crate::replica::applier::Work;
+use crate::replica::applier::{Report, Work};
 use crate::transport::Packet;
 
 impl Driver {
-    pub(super) fn start_effects(&mut self, cx: &mut Context<'_>) -> Result<(), StopReason> {
+    pub(super) fn start_effects(
+        &mut self,
+        cx: &mut Context<'_>,
+        lists: &mut Lists,
+    ) -> Result<(), StopReason> {
         self.applying.queue.set_log_time(self.state.log_time());
         let queued_before = self.state.queued;
-        self.drain_core(cx);
+        let effects = lists.effects.get_or_insert_default();
+        self.drain_core(cx, effects);
         if self.io.has_written() {
             // The storage has finished the write at once, so its result needs no round of its own.
             self.state.now = self.io.now();
             self.take_time_and_write_result()?;
-            self.drain_core(cx);
+            self.drain_core(cx, effects);
         } else if queued_before < self.state.queued && self.state.is_behind() {
             // The core holds back committed entries. Another drain starts the read of the next ones.
-            self.drain_core(cx);
+            self.drain_core(cx, effects);
         }
         self.publish();
         self.applying.follow_disk(&self.state);
         if let Some((applier, until)) = self.applying.take_due(&self.state) {
             self.io.run_applier(applier, until);
             if until.is_some() {
-                self.take_applied_at_once()?;
+                self.take_applied_at_once(&mut lists.reports)?;
             }
         }
         Ok(())
     }
 
     /// The applier has run in this task. If it has only applied entries, its reports need no round of their own.
-    fn take_applied_at_once(&mut self) -> Result<(), StopReason> {
+    fn take_applied_at_once(&mut self, reports: &mut Vec<Report>) -> Result<(), StopReason> {
         // Committed entries or delayed proposals may wait for this report. Only a further round passes them on.
         let is_awaited = self.state.queued < self.state.node.commit() || self.proposals.len() > 0;
-        if is_awaited || !self.applying.queue.take_only_applied(&mut self.reports) {
+        if is_awaited || !self.applying.queue.take_only_applied(reports) {
             return Ok(());
         }
-        self.take_reports()?;
+        self.take_reports(reports)?;
         self.state.update_clock();
         self.applying.queue.set_log_time(self.state.log_time());
         self.publish();
@@ -77,18 +82,18 @@ impl Driver {
         }
     }
 
-    fn drain_core(&mut self, cx: &mut Context<'_>) {
+    fn drain_core(&mut self, cx: &mut Context<'_>, effects: &mut Effects) {
         let had_role = self.state.node.role();
         // The disk may have caught up, and the next entries may be ahead of it again.
         self.applying.follow_disk(&self.state);
-        self.state.node.drain(self.effects.get_or_insert_default());
+        self.state.node.drain(effects);
         self.duties.follow_configuration(&mut self.state);
         if !self.state.actions.is_empty() {
             self.start_actions();
         }
         let (state, duties, callers) = (&mut self.state, &mut self.duties, &mut self.callers);
         let Effects { write, messages, restore, applies, fetches, snapshots, reads, change } =
-            &mut **self.effects.get_or_insert_default();
+            effects;
 
         if !messages.is_empty() || self.notices.next_deadline(state) <= state.now {
             duties.catch_ups.sending(messages);

@@ -1,42 +1,36 @@
 //! Phase 1 of a round: passes the time, the results of I/O and of the applier, and the packets to the
 //! core and to the duties.
 
-use std::mem;
-
 use raft_core::{Envelope, Input, LogIndex, Message, NodeId};
 
 use super::peer_message::{PeerMessage, Program};
-use super::{Driver, review};
+use super::{Driver, Lists, review};
 use crate::error::StopReason;
 use crate::replica::applier::{Report, Summary, Work};
 use crate::replica::intake::Completion;
 use crate::transport::{Packet, SnapshotChunk, SnapshotResponse, SnapshotStatus};
 
 impl Driver {
-    pub(super) fn take_inputs(&mut self) -> Result<(), StopReason> {
+    pub(super) fn take_inputs(&mut self, lists: &mut Lists) -> Result<(), StopReason> {
+        let Lists { batch, reports, .. } = lists;
         // The clock is read after the inputs were taken, and the core gets the new time before it
         // gets any input. If the process was paused, the core therefore does not rely on a lease
         // that has expired during the pause.
         self.state.now = self.io.now();
         if let Some(on_host) = &mut self.on_host {
-            on_host.begin_round(&mut self.state, &mut self.duties, &mut self.batch);
+            on_host.begin_round(&mut self.state, &mut self.duties, batch);
         }
         self.take_time_and_write_result()?;
         self.state.update_clock();
-        self.take_reports()?;
+        self.take_reports(reports)?;
 
-        let mut completions = mem::take(&mut self.batch.completions);
-        completions.drain(..).try_for_each(|completion| self.take_completion(completion))?;
-        self.batch.completions = completions;
+        batch.completions.drain(..).try_for_each(|completion| self.take_completion(completion))?;
         if let Some(peers) = &mut self.duties.peers {
             peers.limit_votes(&mut self.state);
         }
 
-        self.state.refused.packets += mem::take(&mut self.batch.refused.packets);
-        let mut packets = mem::take(&mut self.batch.packets);
-        packets.drain(..).try_for_each(|packet| self.take_packet(packet))?;
-        self.batch.packets = packets;
-        for peer in self.batch.disconnected.drain(..) {
+        batch.packets.drain(..).try_for_each(|packet| self.take_packet(packet))?;
+        for peer in batch.disconnected.drain(..) {
             self.duties.request_review();
             self.duties.transfers.disconnected(peer);
             self.duties.tick_entries.disconnected(peer);
@@ -90,11 +84,8 @@ impl Driver {
         }
     }
 
-    pub(super) fn take_reports(&mut self) -> Result<(), StopReason> {
-        let mut reports = mem::take(&mut self.reports);
-        reports.drain(..).try_for_each(|report| self.take_report(report))?;
-        self.reports = reports;
-        Ok(())
+    pub(super) fn take_reports(&mut self, reports: &mut Vec<Report>) -> Result<(), StopReason> {
+        reports.drain(..).try_for_each(|report| self.take_report(report))
     }
 
     fn take_report(&mut self, report: Report) -> Result<(), StopReason> {

@@ -1,12 +1,11 @@
-//! Performs the I/O of the driver: calls of the storage and the transport, tasks, and the timer. This
+//! Performs the I/O of the driver: calls of the storage and the transport, and tasks. This
 //! file makes no decisions.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::channel::oneshot;
@@ -58,8 +57,6 @@ pub(crate) struct Io {
     check: Option<BoxFuture<'static, Completion>>,
     /// The other calls in progress. A shutdown drops them without waiting.
     calls: Option<FuturesUnordered<BoxFuture<'static, Completion>>>,
-    /// The timer, with the time at which it fires.
-    timer: Option<(Duration, BoxFuture<'static, ()>)>,
     /// The queue to the task that receives snapshots. The first chunk starts this task.
     chunks: Option<Arc<Chunks>>,
     pace: Arc<Pace>,
@@ -81,7 +78,6 @@ impl Io {
             write: MaybeDone::Gone,
             check: None,
             calls: None,
-            timer: None,
             chunks: None,
             pace: host
                 .as_ref()
@@ -123,22 +119,9 @@ impl Io {
         if self.has_written() || !completions.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Is ready at the time `at`, or earlier. A timer that fires before `at` is kept: a follower's
-    /// election deadline moves with each heartbeat, and a new timer for each heartbeat would cost
-    /// more than an occasional round without work.
-    pub(super) fn poll_timer(&mut self, cx: &mut Context<'_>, at: Duration) -> Poll<()> {
-        if at < self.timer.as_ref().map_or(Duration::MAX, |(fires_at, _)| *fires_at) {
-            self.timer = Some((at, self.parts.runtime.sleep(at.saturating_sub(self.now()))));
-        }
-        let Some((_, timer)) = &mut self.timer else { return Poll::Pending };
-        ready!(timer.poll_unpin(cx));
-        self.timer = None;
-        Poll::Ready(())
-    }
-
-    /// Drops the timer if it fires within `times`.
-    pub(super) fn drop_timer(&mut self, times: Range<Duration>) {
-        self.timer.take_if(|(fires_at, _)| times.contains(fires_at));
+    /// Returns whether a call is in progress, apart from a write.
+    pub(super) fn has_calls(&self) -> bool {
+        self.check.is_some() || self.calls.as_ref().is_some_and(|calls| !calls.is_empty())
     }
 
     /// Prepares a write. [`Io::poll_write`] starts it. The storage syncs before the write ends.

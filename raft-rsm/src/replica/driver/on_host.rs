@@ -45,7 +45,7 @@ pub(super) struct OnHost {
     busy_leaders: usize,
     tail_bytes: usize,
     /// The leader whose entries this replica has dropped, because the host had no room for them.
-    refused_leader: Option<NodeId>,
+    resend_from: Option<NodeId>,
     /// Whether the replica has had packets or requests since it last freed its memory.
     has_worked: bool,
     /// Whether this round has a request.
@@ -89,7 +89,7 @@ impl OnHost {
             published: Published { priority: state.priority, ..Published::default() },
             busy_leaders: 0,
             tail_bytes: 0,
-            refused_leader: None,
+            resend_from: None,
             has_worked: true,
             has_new_request: false,
             awaited_since: None,
@@ -125,6 +125,10 @@ impl OnHost {
         polled
     }
 
+    pub(super) fn awaits_permit(&self) -> bool {
+        self.turn.is_queued() || matches!(self.offering, Offering::Waits(_))
+    }
+
     /// Precedes the tick. Counts the beats as messages, and adds the lost peers to `batch`.
     pub(super) fn begin_round(
         &mut self,
@@ -154,11 +158,11 @@ impl OnHost {
             self.turn.exempt_until(self.published.awaited_until);
         }
         if link.host.tail.is_exceeded() {
-            self.refused_leader = refuse_entries(batch, state.leads()).or(self.refused_leader);
-            if self.refused_leader.is_some() {
+            self.resend_from = refuse_entries(batch, state.leads()).or(self.resend_from);
+            if self.resend_from.is_some() {
                 link.host.tail.await_room(&self.link);
             }
-        } else if let Some(leader) = self.refused_leader.take() {
+        } else if let Some(leader) = self.resend_from.take() {
             state.send(leader, PeerMessage::Resend);
         }
         if let Some(permit) = self.inputs.waking.take() {
@@ -392,13 +396,11 @@ fn has_queued_all(state: &State) -> bool {
 }
 
 /// Refuses the proposals and drops the entries in `batch`. Returns the sender of the last dropped entries.
-fn refuse_entries(
-    Batch { requests, packets, refused, .. }: &mut Batch,
-    leads: bool,
-) -> Option<NodeId> {
+fn refuse_entries(batch: &mut Batch, leads: bool) -> Option<NodeId> {
+    let Batch { requests, packets, refused_requests, refused_packets, .. } = batch;
     // A client stays with a busy node, so a follower must still refer it to the leader.
     for proposal in requests.extract_if(.., |it| leads && matches!(it, Request::Propose { .. })) {
-        refused.requests += 1;
+        *refused_requests += 1;
         proposal.refuse(Refusal::Busy);
     }
     let is_append = |packet: &mut Packet| {
@@ -406,7 +408,7 @@ fn refuse_entries(
     };
     let mut leader = None;
     for dropped in packets.extract_if(.., is_append) {
-        refused.packets += 1;
+        *refused_packets += 1;
         leader = Some(dropped.from());
     }
     leader

@@ -14,18 +14,16 @@ use crate::replica::request::{ConfirmCaller, Request};
 use crate::replica::responder::Form;
 
 impl Driver {
-    pub(super) fn take_requests(&mut self) {
-        self.state.refused.requests += mem::take(&mut self.batch.refused.requests);
-        if self.batch.requests.is_empty() {
+    pub(super) fn take_requests(&mut self, requests: &mut Vec<Request>) {
+        if requests.is_empty() {
             self.propose_due();
         } else {
-            self.take_new_requests();
+            self.take_new_requests(requests);
         }
         self.expire_callers();
     }
 
-    fn take_new_requests(&mut self) {
-        let mut requests = mem::take(&mut self.batch.requests);
+    fn take_new_requests(&mut self, requests: &mut Vec<Request>) {
         let (mut linearizable, mut by_lease, mut stale) = (Vec::new(), Vec::new(), Vec::new());
         let (mut proposals, mut confirmations) = (0, Vec::new());
         for request in requests.drain(..) {
@@ -70,7 +68,6 @@ impl Driver {
                 }
             }
         }
-        self.batch.requests = requests;
         self.meter.arrived(proposals, linearizable.len() + by_lease.len() + stale.len());
         self.propose_due();
         self.applying.push_queries(stale);

@@ -6,7 +6,7 @@
 //!
 //! A round is therefore a review in each of these cases:
 //!
-//! - The timer has fired, or a deadline of the duties has passed.
+//! - A deadline of the core, the duties or the host has passed.
 //! - An input is not one of the routine ones: entries, reads, heartbeats and their results.
 //! - One of the [`Facts`] has changed since the last review.
 //! - A duty has work because of the entries or the time (`Duties::have_work`).

@@ -1,9 +1,10 @@
-//! A whole driver of a sole voter. The test moves the clock, and decides when the applier runs.
+//! A whole driver of a sole voter, in its worker. The test moves the clock, and decides when the applier runs.
 
+use std::future::poll_fn;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
-use std::task::{Wake, Waker};
+use std::task::Wake;
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
@@ -18,6 +19,7 @@ use crate::replica::machine::Value;
 use crate::replica::raft::first_status;
 use crate::replica::request::Request;
 use crate::replica::responder::Proposer;
+use crate::replica::worker::Worker;
 use crate::storage::MemoryStorage;
 use crate::sync::lock;
 use crate::transport::{Inbox, Service};
@@ -73,7 +75,7 @@ impl Transport for World {
 
 struct Harness {
     world: Arc<World>,
-    driver: Box<Driver>,
+    worker: Worker,
 }
 
 impl Harness {
@@ -89,25 +91,35 @@ impl Harness {
             connector: None,
             runtime: Arc::clone(&world) as _,
         };
-        let handle = Handle::new(&options, first_status(&node, None, 0, &options));
+        let (worker, adding) = Worker::new(Arc::clone(&world) as _);
+        let status = first_status(&node, None, 0, &options);
+        let handle = Handle::new(&options, status, adding.new_intake(&options));
         let io = Io::new(parts, StopGuard { handle, reason: StopReason::Dropped }, &options);
-        let driver = Driver::new(node, options, Box::new(()), 1, Stored::default(), io);
-        let mut harness = Harness { world, driver };
+        adding.add(Driver::new(node, options, Box::new(()), 1, Stored::default(), io));
+        let mut harness = Harness { world, worker };
         for _ in 0..3 {
             harness.pass(SECOND);
             harness.run_applier();
         }
-        assert!(harness.driver.state.leads_up_to_date());
+        assert!(harness.driver().state.leads_up_to_date());
         harness
     }
 
-    /// Moves the clock, and polls the driver until it waits.
+    fn driver(&mut self) -> &mut Driver {
+        self.worker.sole_driver()
+    }
+
+    fn poll(&mut self) {
+        let waker = Waker::from(Arc::clone(&self.world));
+        assert!(self.worker.poll(&mut Context::from_waker(&waker)).is_pending());
+    }
+
+    /// Moves the clock, and polls the worker until it waits.
     fn pass(&mut self, time: Duration) {
         *lock(&self.world.now) += time;
-        let waker = Waker::from(Arc::clone(&self.world));
         loop {
             self.world.is_woken.store(false, SeqCst);
-            assert!(self.driver.poll(&mut Context::from_waker(&waker)).is_pending());
+            self.poll();
             if !self.world.is_woken.load(SeqCst) {
                 return;
             }
@@ -127,7 +139,7 @@ impl Harness {
     fn propose(&mut self) -> Receipt<Value, ProposeError> {
         let (caller, receipt) = caller();
         let request = Request::Propose { draft: command(0), respond: Proposer::Command(caller) };
-        self.driver.io.handle().intake.request(request);
+        self.driver().io.handle().intake.request(request);
         self.pass(Duration::ZERO);
         receipt
     }
@@ -137,7 +149,7 @@ impl Harness {
         let (consistency, wait) = (Consistency::Linearizable, Duration::ZERO);
         let request =
             Request::Query { query, consistency, wait, seen: None, len_bytes: 1, respond };
-        self.driver.io.handle().intake.request(request);
+        self.driver().io.handle().intake.request(request);
         self.pass(Duration::ZERO);
         receipt
     }
@@ -150,28 +162,30 @@ fn callers_get_the_results_of_the_applier() {
     assert!(proposal.result().is_none() && query.result().is_none());
     harness.run_applier();
     assert!(matches!((proposal.result(), query.result()), (Some(Ok(_)), Some(Ok(_)))));
-    assert_eq!(harness.driver.callers.pending(), Pending::default());
+    assert_eq!(harness.driver().callers.pending(), Pending::default());
 }
 
 #[test]
 fn callers_time_out_while_the_machine_hangs() {
     let mut harness = Harness::new();
     let (mut proposal, mut query) = (harness.propose(), harness.query());
-    harness.pass(harness.driver.state.options.request_timeout);
+    let timeout = harness.driver().state.options.request_timeout;
+    harness.pass(timeout);
     assert_eq!(proposal.error(), Some(ProposeError::Maybe(Uncertain::TimedOut)));
     assert_eq!(query.error(), Some(QueryError::TimedOut));
     harness.run_blocking_work();
-    assert_eq!(harness.driver.answer_callers(), 1, "the machine does not get the late query");
+    harness.driver().applying.take_answers(&mut Context::from_waker(Waker::noop()));
+    assert_eq!(harness.driver().answer_callers(), 1, "the machine does not get the late query");
 }
 
 #[test]
 fn driver_looks_for_answers_only_while_the_applier_works() {
     let mut harness = Harness::new();
     let _receipt = harness.propose();
-    let soon = harness.driver.state.after(5 * MS);
-    assert_eq!(harness.driver.next_deadline(), soon);
+    let soon = harness.driver().state.after(5 * MS);
+    assert_eq!(harness.driver().next_deadline(), soon);
     harness.run_applier();
-    assert!(harness.driver.next_deadline() > soon);
+    assert!(harness.driver().next_deadline() > soon);
 }
 
 /// The timer would hide a missing wake-up, so this test does not move the clock.
@@ -182,8 +196,9 @@ fn applier_wakes_the_driver_for_answers_and_reports() {
     harness.run_blocking_work();
     assert!(harness.world.is_woken.load(SeqCst), "an answer");
     harness.pass(Duration::ZERO);
-    harness.driver.state.propose(command(0)).unwrap();
-    harness.driver.duties.request_review();
+    harness.driver().state.propose(command(0)).unwrap();
+    harness.driver().duties.request_review();
+    harness.driver().intake().wake_by_ref();
     harness.pass(Duration::ZERO);
     harness.run_blocking_work();
     assert!(harness.world.is_woken.load(SeqCst), "a report without an answer");
@@ -194,9 +209,10 @@ fn status_shows_an_entry_before_its_caller_is_answered() {
     let mut harness = Harness::new();
     let mut receipts = [harness.propose(), harness.propose()];
     harness.run_blocking_work();
-    assert!(harness.driver.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    harness.poll();
     assert!(receipts.iter_mut().all(|receipt| receipt.result().is_some()));
-    assert_eq!(harness.driver.io.handle().status().applied, harness.driver.state.node.last().index);
+    let driver = harness.driver();
+    assert_eq!(driver.io.handle().status().applied, driver.state.node.last().index);
 }
 
 #[test]
@@ -206,7 +222,7 @@ fn answered_caller_is_not_refused_for_its_own_request() {
     assert_eq!(harness.propose().error(), Some(ProposeError::Busy));
     harness.run_blocking_work();
     // The driver answers both callers, and yields to them.
-    assert!(harness.driver.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    harness.poll();
     assert!(receipts.iter_mut().all(|receipt| receipt.result().is_some()));
     assert_eq!(harness.propose().error(), None);
 }
@@ -215,8 +231,8 @@ fn answered_caller_is_not_refused_for_its_own_request() {
 fn dropped_driver_answers_its_callers_and_reports_the_stop() {
     let mut harness = Harness::new();
     let (mut proposal, mut query) = (harness.propose(), harness.query());
-    let stopped = Arc::clone(&harness.driver.io.handle().stopped);
-    drop(harness.driver);
+    let stopped = Arc::clone(&harness.driver().io.handle().stopped);
+    drop(harness.worker);
     assert_eq!(proposal.error(), Some(ProposeError::Maybe(Uncertain::Stopped)));
     assert_eq!(query.error(), Some(QueryError::Stopped));
     assert_eq!(stopped.read(Clone::clone), Some(StopReason::Dropped));

@@ -1,4 +1,3 @@
-use std::task::Waker;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -55,9 +54,11 @@ fn propose(intake: &Intake, len_bytes: usize) -> bool {
     }
 }
 
-fn take(intake: &Intake, batch: &mut Batch, pending: Pending) -> bool {
-    let mut context = Context::from_waker(Waker::noop());
-    intake.poll_take(&mut context, batch, pending).is_ready()
+/// Does the work of a driver, which holds the requests `pending` when it takes the next batch.
+fn take(intake: &Intake, batch: &mut Box<Batch>, pending: Pending) -> bool {
+    intake.set_pending(pending);
+    intake.lock().take(batch);
+    !batch.is_empty()
 }
 
 fn pending(queries: (usize, usize), others: usize) -> Pending {
@@ -79,9 +80,9 @@ fn queries_and_proposals_have_separate_limits() {
     assert!(ask(&intake, 1) && ask(&intake, 1) && !ask(&intake, 1));
     assert!(propose(&intake, 1) && propose(&intake, 1) && propose(&intake, 1));
     assert!(!propose(&intake, 1));
-    let mut batch = Batch::default();
+    let mut batch = Box::<Batch>::default();
     assert!(take(&intake, &mut batch, Pending::default()));
-    assert_eq!((batch.requests.len(), batch.refused.requests), (5, 2));
+    assert_eq!((batch.requests.len(), batch.refused_requests), (5, 2));
 }
 
 #[test]
@@ -90,10 +91,10 @@ fn requests_held_by_the_driver_count_toward_the_limits() {
         options.queries_pending_max = 4;
         options.requests_pending_max = 4;
     });
-    assert!(!take(&intake, &mut Batch::default(), pending((3, 0), 2)));
+    assert!(!take(&intake, &mut Box::<Batch>::default(), pending((3, 0), 2)));
     assert!(ask(&intake, 1) && !ask(&intake, 1));
     assert!(propose(&intake, 1) && propose(&intake, 1) && !propose(&intake, 1));
-    assert!(take(&intake, &mut Batch::default(), pending((0, 0), 0)));
+    assert!(take(&intake, &mut Box::<Batch>::default(), pending((0, 0), 0)));
     assert!(ask(&intake, 1) && propose(&intake, 1), "there is room again");
 }
 
@@ -106,7 +107,7 @@ fn requests_just_taken_by_the_driver_still_count() {
         options.queries_pending_max = 4;
     });
     assert!((0..4).all(|_| propose(&intake, 1)) && (0..4).all(|_| ask(&intake, 1)));
-    let mut batch = Batch::default();
+    let mut batch = Box::<Batch>::default();
     assert!(take(&intake, &mut batch, Pending::default()));
     assert!(!propose(&intake, 1) && !ask(&intake, 1), "all are still there");
 }
@@ -120,8 +121,8 @@ fn byte_limit_accepts_one_request_of_any_size() {
     assert!(ask(&intake, 1000), "it would never be taken else");
     assert!(!ask(&intake, 1));
     assert!(propose(&intake, 60) && !propose(&intake, 60) && propose(&intake, 40));
-    assert!(take(&intake, &mut Batch::default(), pending((0, 0), 0)));
-    assert!(!take(&intake, &mut Batch::default(), pending((1, 90), 2)));
+    assert!(take(&intake, &mut Box::<Batch>::default(), pending((0, 0), 0)));
+    assert!(!take(&intake, &mut Box::<Batch>::default(), pending((1, 90), 2)));
     assert!(!ask(&intake, 20) && ask(&intake, 10));
 }
 
@@ -131,16 +132,16 @@ fn packets_beyond_the_limit_are_dropped_and_counted() {
     for _ in 0..5 {
         intake.deliver(packet());
     }
-    let mut batch = Batch::default();
+    let mut batch = Box::<Batch>::default();
     assert!(take(&intake, &mut batch, Pending::default()));
-    assert_eq!((batch.packets.len(), batch.refused.packets), (2, 3));
+    assert_eq!((batch.packets.len(), batch.refused_packets), (2, 3));
 }
 
 /// raft-rs #419 and tikv #19593: the memory of a burst (9 GiB and 20 GB) was never freed.
 #[test]
 fn intake_frees_memory_after_a_burst() {
     let intake = intake(|_| ());
-    let mut batch = Batch::default();
+    let mut batch = Box::<Batch>::default();
     for _ in 0..10_000 {
         assert!(ask(&intake, 1));
         intake.deliver(packet());
@@ -148,12 +149,16 @@ fn intake_frees_memory_after_a_burst() {
     }
     assert!(take(&intake, &mut batch, Pending::default()));
     assert_eq!((batch.requests.len(), batch.packets.len()), (10_000, 10_000));
-    // The driver has emptied the batch. When it next calls the intake, the memory is freed, even if
-    // no input is queued.
     batch.requests.clear();
     batch.packets.clear();
     batch.completions.clear();
-    assert!(!take(&intake, &mut batch, Pending::default()));
+    // The first call returns the emptied batch to the mailbox, and the second one gets it back.
+    for _ in 0..2 {
+        intake.deliver(packet());
+        assert!(take(&intake, &mut batch, Pending::default()));
+        batch.packets.clear();
+    }
+    assert!(batch.requests.capacity() > 0, "it is another batch");
     for room in [batch.requests.capacity(), batch.packets.capacity(), batch.completions.capacity()]
     {
         assert!(room <= 4 * KEPT_ITEMS, "room for {room}");
@@ -162,7 +167,7 @@ fn intake_frees_memory_after_a_burst() {
 
 #[test]
 fn short_proposals_share_a_buffer_and_keep_their_bytes() {
-    let (intake, mut batch) = (intake(|_| ()), Batch::default());
+    let (intake, mut batch) = (intake(|_| ()), Box::<Batch>::default());
     let lengths = [0, 1, 5000, 300].into_iter().chain([1000; 40]);
     assert!(lengths.clone().all(|len_bytes| propose(&intake, len_bytes)));
     assert!(take(&intake, &mut batch, Pending::default()));

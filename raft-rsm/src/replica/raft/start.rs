@@ -18,10 +18,11 @@ use crate::replica::driver::{
     Driver, Io, Parts, Stored, await_turn, is_wait_of_driver, was_member,
 };
 use crate::replica::handle::{Handle, StopGuard};
-use crate::replica::intake::{Batch, Completion, Intake, Pending};
+use crate::replica::intake::{Batch, Completion, Intake};
 use crate::replica::machine::MachineGate;
 use crate::replica::request::Refusal;
 use crate::replica::server::Server;
+use crate::replica::worker::{Worker, WorkerHandle};
 use crate::storage::StateFolder;
 use crate::storage::own::OwnStorage;
 use crate::sync::Watcher;
@@ -34,6 +35,10 @@ pub(crate) struct Starting<M: StateMachine> {
     pub(crate) raft: Raft<M>,
     options: Options,
     own_storage: Option<Arc<OwnStorage>>,
+    /// `None` once the worker has the driver.
+    worker: Option<WorkerHandle>,
+    /// The worker of a single node, until it runs.
+    own_worker: Option<Worker>,
     /// `None` once the driver has taken it.
     stop: Option<StopGuard>,
 }
@@ -44,15 +49,34 @@ impl<M: StateMachine> Starting<M> {
         machine: &M,
         runtime: &Arc<dyn Runtime>,
     ) -> Result<Starting<M>, StartError> {
+        let (own_worker, worker) = Worker::new(Arc::clone(runtime));
+        let starting = Starting::on_worker(options, machine, runtime, worker)?;
+        Ok(Starting { own_worker: Some(own_worker), ..starting })
+    }
+
+    /// Like [`Starting::new`], for a replica that shares a running worker with others.
+    pub(crate) fn on_worker(
+        options: Options,
+        machine: &M,
+        runtime: &Arc<dyn Runtime>,
+        worker: WorkerHandle,
+    ) -> Result<Starting<M>, StartError> {
         let own_version = M::version().min(options.version_max);
         let node = empty_node(raft_core::Options::new(options.core.id))?;
         let mut status = first_status(&node, None, 0, &options);
         status.version_known = own_version;
         let gate = MachineGate::of(machine, own_version);
-        let handle = Handle::new(&options, status);
+        let handle = Handle::new(&options, status, worker.new_intake(&options));
         handle.runtime.get_or_init(|| Arc::downgrade(runtime));
         let stop = Some(StopGuard { handle: Arc::clone(&handle), reason: StopReason::Dropped });
-        Ok(Starting { raft: Raft { handle, gate }, options, own_storage: None, stop })
+        Ok(Starting {
+            raft: Raft { handle, gate },
+            options,
+            own_storage: None,
+            worker: Some(worker),
+            own_worker: None,
+            stop,
+        })
     }
 
     /// Checks the options at once. [`Starting::launch`] checks them only after the node has found
@@ -84,10 +108,12 @@ impl<M: StateMachine> Starting<M> {
     pub(crate) async fn refuse_during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let intake = Arc::clone(&self.raft.handle.intake);
         let refusing = async move {
-            let mut batch = Batch::default();
+            let mut batch = Box::<Batch>::default();
             loop {
-                poll_fn(|cx| intake.poll_take(cx, &mut batch, Pending::default())).await;
+                poll_fn(|cx| intake.poll_take(cx, &mut batch)).await;
                 batch.requests.drain(..).for_each(|request| request.refuse(Refusal::NoLeader));
+                batch.packets.clear();
+                batch.disconnected.clear();
                 for completion in batch.completions.drain(..) {
                     if let Completion::Stop(reason) = completion {
                         return reason;
@@ -164,26 +190,31 @@ impl<M: StateMachine> Starting<M> {
         let server =
             Server { handle: Arc::clone(handle), gate, backups, has_refused_forward: false.into() };
         transport.start(Arc::clone(&handle.intake) as _, Arc::new(server));
-        let Some(stop) = self.stop.take() else { return Ok(()) };
+        let Some((stop, worker)) = self.stop.take().zip(self.worker.take()) else { return Ok(()) };
         let (link, intake) = (transport.host_link(), Arc::clone(&handle.intake));
         let parts = Parts { storage, transport, connector, runtime: Arc::clone(&runtime) };
         let stored = Stored { snapshot, database, home, free_bytes, was_member };
         let io = Io::new(parts, stop, &options);
-        let make = move || Driver::new(node, options, machine, own_version, stored, io);
-        runtime.spawn("raft", driver_task(Box::new(make), link, intake));
+        let add = move || worker.add(Driver::new(node, options, machine, own_version, stored, io));
+        match link {
+            Some(link) => runtime.spawn("replica", add_at_its_turn(Box::new(add), link, intake)),
+            None => add(),
+        }
+        if let Some(own_worker) = self.own_worker.take() {
+            runtime.spawn("raft", Box::pin(own_worker.run()));
+        }
         Ok(())
     }
 }
 
-fn driver_task(
-    make: Box<dyn FnOnce() -> Box<Driver> + Send>,
-    link: Option<Arc<HostLink>>,
+fn add_at_its_turn(
+    add: Box<dyn FnOnce() + Send>,
+    link: Arc<HostLink>,
     intake: Arc<Intake>,
 ) -> BoxFuture<'static, ()> {
-    let Some(link) = link else { return Box::pin(make().run()) };
     Box::pin(async move {
         await_turn(&link, &intake).await;
-        make().run().await;
+        add();
     })
 }
 

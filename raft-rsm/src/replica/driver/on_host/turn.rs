@@ -52,6 +52,10 @@ impl Turn {
         permit.ok()
     }
 
+    pub(super) fn is_queued(&self) -> bool {
+        self.next.is_some()
+    }
+
     pub(super) fn begin(&mut self, permit: Permit, state: &State) {
         let length = state.election_timeout().saturating_mul(TURN_TIMEOUTS);
         self.current.get_or_insert((permit, state.after(length)));

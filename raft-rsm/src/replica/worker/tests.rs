@@ -1,0 +1,143 @@
+//! The hand-overs between callers, a worker and appliers, in many orders of their threads.
+//!
+//! The clock stands still, so no timer makes up for a lost wake-up. The test then waits for ever, which `shuttle`
+//! reports as a deadlock.
+
+use std::future::{pending, poll_fn, ready};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Wake, Waker};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
+use raft_core::{Configuration, Member, NodeId};
+use shuttle::future::block_on;
+use shuttle::thread::{self, ThreadId};
+
+use super::{Worker, WorkerHandle};
+use crate::replica::raft::Starting;
+use crate::storage::MemoryStorage;
+use crate::sync::interleavings::explore;
+use crate::sync::lock;
+use crate::testing::Counter;
+use crate::transport::{Inbox, Packet, Service};
+use crate::{Options, Raft, Runtime, StopReason, Transport};
+
+const ORDERS: usize = 300;
+const ID: NodeId = NodeId(1);
+
+/// A runtime with a thread for each task, and a transport without peers.
+struct World;
+
+impl Runtime for World {
+    fn spawn(&self, _: &str, task: BoxFuture<'static, ()>) {
+        thread::spawn(|| block_on(task));
+    }
+
+    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
+        thread::spawn(work);
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        if duration.is_zero() { ready(()).boxed() } else { pending().boxed() }
+    }
+
+    fn now(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn random(&self) -> u64 {
+        0
+    }
+}
+
+#[async_trait]
+impl Transport for World {
+    fn start(&self, _: Arc<dyn Inbox>, _: Arc<dyn Service>) {}
+
+    fn set_peers(&self, _: &[Member]) {}
+
+    fn send(&self, _: Packet) {}
+
+    async fn shutdown(&self) {}
+}
+
+/// Starts a sole voter, and waits until it leads.
+async fn start(worker: WorkerHandle) -> Raft<Counter> {
+    let options = Options { batch_delay_max: Duration::ZERO, ..Options::new(ID) };
+    let runtime: Arc<dyn Runtime> = Arc::new(World);
+    let storage = Arc::new(MemoryStorage::new(Configuration::new([ID], [])));
+    let machine = Counter::default();
+    let mut starting = Starting::on_worker(options, &machine, &runtime, worker).unwrap();
+    starting.launch(machine, storage, Arc::new(World), runtime, None).await.unwrap();
+    let mut changes = starting.raft.status_changes();
+    while changes.next().await.unwrap().leader.is_none() {}
+    starting.raft
+}
+
+/// Two callers use a replica at the same time. A snapshot and a shutdown follow.
+fn use_replica(worker: WorkerHandle) {
+    let raft = block_on(start(worker));
+    let other = raft.clone();
+    let other = thread::spawn(move || block_on(other.propose(1)).unwrap());
+    block_on(async {
+        raft.propose(2).await.unwrap();
+        assert!(raft.query(()).await.unwrap() >= 2);
+    });
+    other.join().unwrap();
+    block_on(async {
+        raft.snapshot().await.unwrap();
+        assert_eq!(raft.query(()).await, Ok(3));
+        raft.shutdown().await;
+        assert_eq!(raft.stopped().await, StopReason::Shutdown);
+    });
+}
+
+/// Runs three replicas on one worker. The third one may get the slot of one that has stopped.
+fn use_replicas(run: fn(Worker)) {
+    let (worker, handle) = Worker::new(Arc::new(World));
+    let worker = thread::spawn(move || run(worker));
+    let other = handle.clone();
+    let other = thread::spawn(move || use_replica(other));
+    use_replica(handle.clone());
+    use_replica(handle);
+    other.join().unwrap();
+    worker.join().unwrap();
+}
+
+#[test]
+fn worker_loses_no_wake_up_in_any_order() {
+    explore(ORDERS, || use_replicas(|worker| block_on(worker.run())));
+}
+
+/// Ignores the wake-ups of other threads while the worker is polled. A mailbox would have this error if it stored
+/// the waker only after it had looked for inputs.
+struct DeafWaker {
+    waker: Waker,
+    polled_by: Arc<Mutex<Option<ThreadId>>>,
+}
+
+impl Wake for DeafWaker {
+    fn wake(self: Arc<Self>) {
+        if lock(&self.polled_by).is_none_or(|id| id == thread::current().id()) {
+            self.waker.wake_by_ref();
+        }
+    }
+}
+
+#[test]
+#[should_panic(expected = "deadlock")]
+fn exploration_finds_a_planted_lost_wake_up() {
+    fn run(mut worker: Worker) {
+        let polled_by = Arc::<Mutex<Option<ThreadId>>>::default();
+        block_on(poll_fn(|cx| {
+            let deaf = DeafWaker { waker: cx.waker().clone(), polled_by: Arc::clone(&polled_by) };
+            *lock(&polled_by) = Some(thread::current().id());
+            let polled = worker.poll(&mut Context::from_waker(&Arc::new(deaf).into()));
+            *lock(&polled_by) = None;
+            polled
+        }));
+    }
+    explore(ORDERS, || use_replicas(run));
+}
