@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Weak;
 
 use raft_core::{EntryId, HardState, LogIndex, SnapshotMeta};
+use smallvec::SmallVec;
 
 use super::super::log_state::{LogState, StoredState};
 use super::Lease;
@@ -77,6 +78,9 @@ pub(super) struct Extent {
     pub(super) piece: Piece,
 }
 
+/// The pieces of one section.
+type Extents = SmallVec<[Extent; 1]>;
+
 impl Extent {
     /// Returns the index after its last entry.
     pub(super) fn end(&self, first: LogIndex) -> LogIndex {
@@ -101,7 +105,7 @@ impl Index {
                 offset += u64::from(piece.bytes);
                 extent
             };
-            let extents: Vec<_> = pieces.into_iter().map(place).collect();
+            let extents: Extents = pieces.into_iter().map(place).collect();
             let group = self.groups.entry(id).or_default();
             self.live_bytes -= group.live_bytes();
             self.replicas -= u64::from(group.log().is_some());
@@ -149,7 +153,7 @@ impl Group {
         self.entry_bytes - share
     }
 
-    fn apply(&mut self, change: Change, segment: u64, extents: Vec<Extent>) -> Result<(), String> {
+    fn apply(&mut self, change: Change, segment: u64, extents: Extents) -> Result<(), String> {
         let is_deleted = self.base.as_ref().is_some_and(|base| base.log.is_none());
         match change {
             Change::Clear => self.clear(),
@@ -188,7 +192,7 @@ impl Group {
         *self = Group { lease: std::mem::take(&mut self.lease), ..Group::default() };
     }
 
-    fn write(&mut self, written: &Written, extents: Vec<Extent>) -> Result<(), String> {
+    fn write(&mut self, written: &Written, extents: Extents) -> Result<(), String> {
         if let Some(Base { label, log: Some(log), bytes, .. }) = &mut self.base {
             let shape =
                 |it: &LogState| (it.start.last, it.terms.last().term, it.configurations.len());
@@ -223,6 +227,11 @@ impl Group {
 
     /// Removes the pieces that begin in `first..end`, and cuts the previous one off at `first`.
     fn remove(&mut self, first: LogIndex, end: LogIndex) {
+        let is_after_all =
+            |(key, last): (&LogIndex, &Extent)| *key < first && last.end(*key) <= first;
+        if self.extents.last_key_value().is_none_or(is_after_all) {
+            return;
+        }
         while let Some((&key, extent)) = self.extents.range_mut(..end).next_back() {
             if key < first {
                 let kept = u32::try_from(first.0 - key.0).unwrap_or(u32::MAX);
@@ -234,7 +243,7 @@ impl Group {
         }
     }
 
-    fn insert(&mut self, mut first: LogIndex, extents: Vec<Extent>) {
+    fn insert(&mut self, mut first: LogIndex, extents: Extents) {
         for extent in extents {
             let end = extent.end(first);
             if first < end {

@@ -27,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use super::super::log_state::StoredState;
 use super::super::{StorageError, salted_checksum};
 use super::space::Purpose;
+use crate::codec::encode::Append;
 use crate::codec::entry_codec::{encode_entry, encoded_entry_len};
 use crate::identity::{GroupId, Identity};
 
@@ -164,6 +165,10 @@ impl Sections {
             return Err(too_long(()));
         }
         self.data.reserve_exact(bytes);
+        if self.list.is_empty() {
+            // Most writes are one section.
+            self.list.reserve_exact(1);
+        }
         let (mut pieces, mut rest) = (Vec::new(), entries.iter().peekable());
         while rest.peek().is_some() {
             let (start, mut count) = (self.data.len(), 0);
@@ -355,7 +360,7 @@ pub(super) fn encode<'s>(
     out.resize(HEADER_BYTES, 0);
     out.put_u64_le(oldest);
     for section in parts.clone().flat_map(|part| &part.list) {
-        postcard::to_io(section, &mut *out).map_err(too_long)?;
+        postcard::serialize_with_flavor(section, Append(out)).map_err(too_long)?;
     }
     let list = HEADER_BYTES..out.len();
     parts.for_each(|part| out.extend_from_slice(&part.data));

@@ -262,8 +262,8 @@ impl Writer {
 
     fn take_requests(&mut self, log: &SharedLog) {
         let mut bytes = 0;
-        let mut taken = Vec::new();
         let mut queue = lock(&log.queue);
+        let mut taken = Vec::with_capacity(queue.requests.len());
         while bytes < BATCH_BYTES_MAX
             && let Some(request) = queue.requests.pop_front()
         {
