@@ -70,22 +70,25 @@ impl World {
         self.watch.tolerates_loss_of(victim).then_some(victim)
     }
 
-    /// Returns whether a group lacks its majority because of the losses and of a founder that has never started.
-    pub(super) fn has_lost_its_founders(&self, id: GroupId) -> bool {
+    /// Returns the hosts whose voters are lost, if a loss of data and a founder that has never started together
+    /// take the majority of the group.
+    pub(super) fn lost_founders(&self, id: GroupId) -> Option<Vec<NodeId>> {
         let statuses = self.watch.statuses(id);
-        let Some(newest) = statuses.values().max_by_key(|status| status.last) else { return false };
+        let newest = statuses.values().max_by_key(|status| status.last)?;
         let voters = newest.configuration.voters();
         let missing = self.watch.missing_founders(id);
         let can_vote = |voter: &Member| {
             let own = statuses.get(&voter.id).filter(|it| voter.is(it.id, it.incarnation));
             own.is_some_and(|it| it.waits_for.is_none() && it.lost.is_none())
         };
-        let is_lost = |voter: &&Member| {
-            let is_victim = lock(&self.victims).contains(&voter.id);
-            missing.contains(&voter.id) || (is_victim && !can_vote(voter))
-        };
+        let has_lost_data =
+            |voter: &Member| lock(&self.victims).contains(&voter.id) && !can_vote(voter);
+        let is_lost = |voter: &&Member| missing.contains(&voter.id) || has_lost_data(voter);
         let lost = Vec::from_iter(voters.iter().filter(is_lost));
-        lost.len() * 2 >= voters.len() && lost.iter().any(|it| !self.watch.has_started(id, it))
+        let has_both_causes = lost.iter().any(|it| has_lost_data(it))
+            && lost.iter().any(|it| !self.watch.has_started(id, it));
+        (has_both_causes && lost.len() * 2 >= voters.len())
+            .then(|| lost.iter().map(|it| it.id).collect())
     }
 
     /// Returns a host that never loses data while the clients work.

@@ -138,19 +138,20 @@ impl Story<'_> {
         all.filter(|id| !lock(&self.given_up).contains(id)).collect()
     }
 
-    /// The check must report a group whose founders are lost. The operator then destroys it, as the hosts advise.
+    /// A host must report a group whose founders are lost. The operator then destroys it, as the hosts advise.
     async fn give_up_lost_creations(&self, groups: &[GroupId]) {
         let world = self.world;
         for id in [groups, &self.crowd()].concat() {
             let ends_at = world.now() + RECOVERS_WITHIN;
-            while world.has_lost_its_founders(id) && world.now() < ends_at {
+            while world.lost_founders(id).is_some() && world.now() < ends_at {
                 world.sleep(Duration::from_secs(1)).await;
                 world.end_needless_verification(id);
             }
-            if world.has_lost_its_founders(id) {
+            if let Some(hosts) = world.lost_founders(id) {
+                let is_reported = hosts.iter().any(|host| world.readiness(*host).is_err());
                 assert!(
-                    world.check().is_err(),
-                    "the check misses group {id}{}",
+                    is_reported,
+                    "all hosts are ready without group {id}{}",
                     world.describe(id)
                 );
                 self.client.destroy(id).await.unwrap();
