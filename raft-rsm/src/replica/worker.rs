@@ -151,7 +151,11 @@ impl Worker {
         while visits_left > 0 {
             let next = std::task::ready!(self.mailbox.poll_next(cx, &mut self.lists.batch));
             visits_left -= 1;
-            match catch_unwind(AssertUnwindSafe(|| self.visit(&next))) {
+            let Some(replica) = self.replicas[next.slot.0].take() else {
+                self.refuse_inputs();
+                continue;
+            };
+            match catch_unwind(AssertUnwindSafe(|| self.visit(replica, &next))) {
                 // The answered callers run before the replica's next visit, so their next commands form one batch.
                 Ok(Outcome::AnsweredSeveral) => visits_left = visits_left.min(next.others),
                 Ok(Outcome::Runs) => {}
@@ -166,9 +170,7 @@ impl Worker {
     }
 
     /// A panic drops the driver.
-    fn visit(&mut self, next: &Next) -> Outcome {
-        let replica = self.replicas[next.slot.0].take();
-        let mut replica = replica.expect("a driver closes its intake when it ends");
+    fn visit(&mut self, mut replica: Replica, next: &Next) -> Outcome {
         let Replica { driver, waker, span } = &mut replica;
         let cx = &mut Context::from_waker(waker);
         match span.in_scope(|| driver.visit(cx, next.alert, &mut self.lists)) {
@@ -190,6 +192,11 @@ impl Worker {
     fn forget(&mut self, slot: Slot) {
         self.running -= 1;
         self.deadlines.set(slot, Duration::MAX);
+        self.refuse_inputs();
+    }
+
+    /// Empties the lists, so that no other replica gets these inputs.
+    fn refuse_inputs(&mut self) {
         mem::take(&mut self.lists).batch.refuse();
     }
 
