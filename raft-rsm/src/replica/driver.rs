@@ -150,8 +150,8 @@ pub(crate) struct Driver {
     published_role: Option<(Role, Term)>,
     /// The fencing number that the handles see. The copy saves a lock in each round.
     published_leadership: Option<u64>,
-    /// The argument of the last call of [`Intake::set_pending`].
-    reported_pending: Pending,
+    /// Whether the last call of [`Intake::set_pending`] has reported any requests.
+    had_pending: bool,
     shrink_at: Duration,
 }
 
@@ -207,7 +207,7 @@ impl Driver {
             reviewed: None,
             published_role: None,
             published_leadership: None,
-            reported_pending: Pending::default(),
+            had_pending: false,
             shrink_at: Duration::ZERO,
         })
     }
@@ -348,7 +348,9 @@ impl Driver {
     fn report_pending(&mut self, has_estimate: bool) {
         let Pending { queries, others } = self.callers.pending();
         let pending = Pending { queries, others: others + self.proposals.len() };
-        if mem::replace(&mut self.reported_pending, pending) != pending || has_estimate {
+        let has_pending = pending != Pending::default();
+        let had_pending = mem::replace(&mut self.had_pending, has_pending);
+        if has_pending || had_pending || has_estimate {
             self.intake().set_pending(pending);
         }
     }
