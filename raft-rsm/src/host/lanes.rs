@@ -56,10 +56,11 @@ impl Lane {
             Arc::new(Pools { commands: pool(), queries: pool(), bulk: pool(), disk: pool() });
         std::array::from_fn(|_| {
             let (tasks, queued) = mpsc::unbounded();
-            let (running, worker) = Worker::new(Arc::clone(runtime));
-            runtime.spawn("lane", join(run(queued), running.run()).map(drop).boxed());
-            let (runtime, pools) = (Arc::clone(runtime), Arc::clone(&pools));
-            Lane { runtime: Arc::new(LaneRuntime { runtime, tasks, pools }), worker }
+            let (worker, handle) = Worker::new(Arc::clone(runtime));
+            runtime.spawn("lane", join(run(queued), worker.run()).map(drop).boxed());
+            let own =
+                LaneRuntime { runtime: Arc::clone(runtime), tasks, pools: Arc::clone(&pools) };
+            Lane { runtime: Arc::new(own), worker: handle }
         })
     }
 }

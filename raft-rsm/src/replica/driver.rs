@@ -269,6 +269,7 @@ impl Driver {
         if has_work {
             self.round(cx, lists)?;
         }
+        // A visit without a round must not leave these counts to the next replica.
         self.count_refused(&mut lists.batch);
 
         // The callers are answered after the round, so the status usually shows their results.
@@ -344,13 +345,14 @@ impl Driver {
         self.state.refused.requests += mem::take(&mut batch.refused_requests);
     }
 
-    /// Tells the intake how many requests wait. It keeps an estimate, which new requests and answers change.
-    fn report_pending(&mut self, has_estimate: bool) {
+    /// Tells the intake how many requests wait. The intake only estimates this number after it has handed over
+    /// requests or released their places, so `is_estimated` forces the call.
+    fn report_pending(&mut self, is_estimated: bool) {
         let Pending { queries, others } = self.callers.pending();
         let pending = Pending { queries, others: others + self.proposals.len() };
         let has_pending = pending != Pending::default();
         let had_pending = mem::replace(&mut self.had_pending, has_pending);
-        if has_pending || had_pending || has_estimate {
+        if has_pending || had_pending || is_estimated {
             self.intake().set_pending(pending);
         }
     }
@@ -369,8 +371,8 @@ impl Driver {
         if polls.iter().any(Poll::is_ready) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Returns whether a call or a request for a permit is in progress. The round may have begun it, and it wakes
-    /// the driver only after its first poll.
+    /// Returns whether the driver needs another visit for its futures. A write may have ended already. A call or
+    /// a request for a permit may be new, and cannot wake the driver before its first poll.
     fn has_futures(&self) -> bool {
         self.io.has_calls()
             || self.io.has_written()
