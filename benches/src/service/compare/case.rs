@@ -85,7 +85,7 @@ pub(super) enum Contestant {
     /// From `runtime` to `election`
     #[value(name = "openraft-0.9")]
     Openraft09,
-    /// An alpha version, from `runtime` to `election`
+    /// From `runtime` to `election`
     #[value(name = "openraft-0.10")]
     Openraft010,
     /// Always over gRPC, from `durable` on. It also keeps a history and a B-tree on disk

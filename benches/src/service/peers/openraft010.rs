@@ -14,8 +14,7 @@ use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::network::{RPCOption, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse,
 };
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{
@@ -37,7 +36,9 @@ impl openraft::RaftTypeConfig for Types {
     type Term = u64;
     type LeaderId = LeaderId<u64, u64>;
     type Vote = impls::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<Command, u64, ()>;
+    type Membership = Membership<u64, ()>;
+    type MembershipEdit = impls::ChangeMembers<u64, ()>;
+    type Payload = openraft::EntryPayload<Command, Self::Membership>;
     type Entry = Entry;
     type AsyncRuntime = openraft::TokioRuntime;
     // The default responder sends a second notification, which the clients do not need.
@@ -95,7 +96,7 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Reply<AppendEntriesResponse<Types>> {
+    ) -> Reply<AppendResult<Types>> {
         Ok(self.peer().map_err(lost)?.append_entries(request).await.map_err(lost)?)
     }
 
@@ -105,7 +106,7 @@ impl RaftNetworkV2<Types> for Link {
         &'s mut self,
         requests: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Reply<BoxStream<'s, Reply<StreamAppendResult<Types>>>>>
+    ) -> BoxFuture<'s, Reply<BoxStream<'s, Reply<AppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
