@@ -3,6 +3,7 @@
 mod groups;
 mod library;
 mod overhead;
+mod overload;
 mod store;
 
 use std::io::Write;
@@ -34,7 +35,7 @@ struct Arguments {
     /// The longest log in `log`, as a power of ten. 7 needs a few GB of memory
     #[arg(long, default_value_t = 7, value_parser = value_parser!(u32).range(5..=8))]
     log_exponent: u32,
-    /// The number of pairs of measurements in `log`, `sessions`, `tls` and `pages`
+    /// The number of pairs of measurements in `log`, `sessions`, `tls`, `pages` and `overload`
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u16).range(1..))]
     rounds: u16,
     /// The numbers of clients in `connections`, separated by commas
@@ -48,8 +49,8 @@ struct Arguments {
     #[arg(long, default_value = "1,100,10000,100000", value_delimiter = ',')]
     #[arg(value_parser = value_parser!(u32).range(1..))]
     groups: Vec<u32>,
-    /// The length of a measurement in `connections`, `large-values` and `handshakes`, and of
-    /// the pause in `keys` and `groups`
+    /// The length of a measurement in `connections`, `large-values`, `handshakes` and `overload`,
+    /// and of the pause in `keys` and `groups`
     #[arg(long, default_value = "5", value_parser = process::parse_seconds)]
     seconds: Duration,
     /// The program kv-example. Default: the one beside this program
@@ -81,6 +82,18 @@ enum Part {
     Groups,
     /// The size of a host's log under steady writes, with one stuck and many idle groups
     SharedLog,
+    /// The answers of three hosts with 10,000 groups, if twice as many writes arrive as they can take
+    Overload,
+    /// The answers of hosts with 50,000 groups under full load, while a killed host returns
+    Return,
+}
+
+impl Part {
+    fn runs_kv_example(self) -> bool {
+        let runs_hosts =
+            matches!(self, Part::Groups | Part::SharedLog | Part::Overload | Part::Return);
+        !runs_hosts && !matches!(self, Part::Log | Part::Sessions)
+    }
 }
 
 /// Runs the program `growth` with the arguments of this process.
@@ -96,10 +109,7 @@ pub fn growth() -> Result<()> {
         Arguments::parse();
     let parts = if parts.is_empty() { Part::value_variants() } else { &parts };
     let program = || kv::program(kv_example.as_deref());
-    if parts
-        .iter()
-        .any(|part| !matches!(part, Part::Log | Part::Sessions | Part::Groups | Part::SharedLog))
-    {
+    if parts.iter().any(|part| part.runs_kv_example()) {
         program()?;
     }
     for part in parts {
@@ -115,6 +125,8 @@ pub fn growth() -> Result<()> {
                 Part::Pages => overhead::pages(&program()?, rounds).await,
                 Part::Groups => groups::life(&groups, seconds).await,
                 Part::SharedLog => groups::shared_log().await,
+                Part::Overload => overload::twice_the_rate(rounds, seconds).await,
+                Part::Return => overload::returning_host(seconds).await,
                 Part::Keys => store::keys(&program()?, keys, seconds).await,
             }
         })?;

@@ -22,7 +22,7 @@ use crate::machine::Machine;
 pub(super) const IDS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// The machine of this group hangs in its first command.
 pub(super) const STUCK: GroupId = GroupId(1 << 40);
-const CLIENTS: usize = 1024;
+pub(super) const CLIENTS: usize = 1024;
 const CALLS_MAX: usize = 256;
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
@@ -64,6 +64,7 @@ pub(super) struct Hosts {
     pub(super) servers: Servers,
     pub(super) client: HostClient,
     pub(super) groups: Arc<[Client<Machine>]>,
+    cluster: Cluster,
     kind: Kind,
 }
 
@@ -87,7 +88,13 @@ impl Hosts {
             let all = async || Ok(try_join_all(IDS.map(|id| client.status(id))).await?);
             servers.watch(eventually(all)).await?;
         }
-        Ok(Hosts { servers, client, groups: groups.into(), kind })
+        Ok(Hosts { servers, client, groups: groups.into(), cluster, kind })
+    }
+
+    /// Returns a client of each group, with the default time limits and new connections.
+    pub(super) fn default_clients(&self) -> Vec<Client<Machine>> {
+        let client = ConnectOptions::new(&self.cluster).tokio(Handle::current()).connect_hosts();
+        (0..self.groups.len() as u64).map(|id| client.group(GroupId(id))).collect()
     }
 
     /// Creates the groups `0..count`, and waits until all of them sleep.
