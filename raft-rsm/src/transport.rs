@@ -411,6 +411,13 @@ pub trait Connector: Send + Sync + 'static {
         None
     }
 
+    /// If this connector has too many requests in flight to `node`, returns a future that waits for room. Its
+    /// result is `false` if the node seems to hang, or the connection has closed.
+    #[doc(hidden)]
+    fn await_room(&self, _node: NodeId) -> Option<futures::future::BoxFuture<'static, bool>> {
+        None
+    }
+
     /// Returns whether the host `node` has just answered that it has no replica of this connector's group.
     #[doc(hidden)]
     fn lacks_replica(&self, _node: NodeId) -> bool {
@@ -464,6 +471,8 @@ impl IdentifyError {
 
 /// The reason of a [`CallError::NotSent`] begins with this text if the node has too many connections.
 pub(crate) const BUSY: &str = "it is busy: ";
+/// The reason is this text if the client has reached its own limit of requests to the node.
+pub(crate) const TOO_MANY_CALLS: &str = "too many requests are in flight";
 /// The reason begins with this text if no connection can carry the request.
 pub(crate) const TOO_LONG: &str = "the request is too long";
 /// The reason begins with this text if the node requires TLS, or if one side refuses a certificate.

@@ -11,7 +11,7 @@ use super::{ClientError, OTHER_SERVICE};
 use crate::codec::protocol::{self, Failure, Kind, ProtocolError, RequestVersions};
 use crate::error::{DISK_FULL, ProposeError, SnapshotError};
 use crate::transport::request::call_any_release;
-use crate::transport::{BUSY, CallError, Connector, DENIED, TOO_LONG};
+use crate::transport::{BUSY, CallError, Connector, DENIED, TOO_LONG, TOO_MANY_CALLS};
 use crate::versions::FIRST;
 use crate::{Quoted, StateMachine};
 
@@ -46,6 +46,8 @@ pub(super) enum Outcome {
 pub(super) enum Obstacle {
     Unreachable,
     TooManyConnections,
+    /// The client has too many requests in flight to this node, and has not sent another one.
+    TooManyCalls,
     /// The node requires TLS, or one side refuses a certificate.
     Denied,
     /// The node knows no leader, has lost leadership, or has stopped.
@@ -137,6 +139,8 @@ fn classify(node: NodeId, result: Result<Bytes, CallError>) -> Outcome {
 pub(super) fn not_sent(node: NodeId, reason: &str) -> (Obstacle, String) {
     if let Some(why) = reason.strip_prefix(BUSY) {
         (Obstacle::TooManyConnections, format!("node {node} {IS_BUSY}: {why}"))
+    } else if reason == TOO_MANY_CALLS {
+        (Obstacle::TooManyCalls, format!("node {node} {IS_BUSY}: {reason}"))
     } else if reason.starts_with(DENIED) {
         (Obstacle::Denied, format!("node {node}: {reason}"))
     } else {

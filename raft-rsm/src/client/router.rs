@@ -16,6 +16,7 @@ use super::leader_cache::{LeaderCache, RequiredNode};
 use super::route::{Route, following, jitter};
 use super::service::ServiceCalls;
 use super::{Answered, ClientError, ClientOptions};
+use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
 use crate::transport::Connector;
 use crate::transport::net::security::is_tls_refusal;
@@ -287,6 +288,14 @@ impl Router {
                     route.was_attempted = true;
                     route.next(&mut node, &nodes)
                 }
+                Outcome::Retry(Obstacle::TooManyCalls, reason) => {
+                    last = reason;
+                    route.was_attempted = true;
+                    match self.await_room(node, &plan, left).await {
+                        true => None,
+                        false => route.next(&mut node, &nodes),
+                    }
+                }
                 Outcome::Retry(Obstacle::NoLeader, reason) => {
                     last = reason;
                     route.hear(node);
@@ -344,6 +353,21 @@ impl Router {
                 self.runtime.sleep(jitter(pause, self.runtime.random()).min(left)).await;
             }
         }
+    }
+
+    /// Waits until the client may send another request to `node`, for an operation that has the time `left`.
+    /// Returns `false` if the operation should try another node.
+    async fn await_room(&self, node: NodeId, plan: &Plan, left: Duration) -> bool {
+        let Some(room) = self.connector.await_room(node) else { return false };
+        // Under a lasting overload, each operation waits nearly until its deadline. If it were sent then, the
+        // cluster would work only for callers that have given up.
+        let for_answer = plan.call_timeout.min(plan.deadline / 2);
+        let wait = left.saturating_sub(for_answer);
+        if let Some(has_room) = within(&*self.runtime, wait, room).await {
+            return has_room;
+        }
+        self.runtime.sleep(left - wait).await;
+        true
     }
 
     pub(super) fn note_if_tls_refusal(&self, by: Option<NodeId>, reason: &str) {

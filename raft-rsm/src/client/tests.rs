@@ -556,3 +556,42 @@ fn new_client_avoids_hung_node_after_first_timeout() {
     crate::block_on(client.propose(&())).unwrap();
     assert_eq!(*lock(&connector.calls), [1, 2].map(NodeId));
 }
+
+/// Has too many requests in flight until a caller has waited for room. Refuses each command as too large.
+#[derive(Default)]
+struct Crowded {
+    has_room: Mutex<bool>,
+    called: Mutex<Vec<NodeId>>,
+}
+
+#[async_trait::async_trait]
+impl Connector for Crowded {
+    async fn call(&self, to: NodeId, _: Bytes, _: Duration) -> Result<Bytes, CallError> {
+        lock(&self.called).push(to);
+        if !*lock(&self.has_room) {
+            let reason = crate::transport::TOO_MANY_CALLS.to_owned();
+            return Err(CallError::NotSent { to, reason });
+        }
+        Ok(protocol::encode_response::<()>(Err(Failure::TooLarge { len: 2, max: 1 })))
+    }
+
+    fn nodes(&self) -> Vec<NodeId> {
+        NODES.to_vec()
+    }
+
+    fn await_room(&self, _: NodeId) -> Option<futures::future::BoxFuture<'static, bool>> {
+        *lock(&self.has_room) = true;
+        Some(async { true }.boxed())
+    }
+}
+
+#[test]
+fn client_with_too_many_calls_waits_for_the_same_node() {
+    let connector = Arc::new(Crowded::default());
+    let runtime = Arc::new(ThreadRuntime::new());
+    let client = Client::<()>::new(Arc::clone(&connector) as _, runtime, ClientOptions::default());
+    client.remember_leader(NodeId(2));
+    let result = crate::block_on(client.propose(&()));
+    assert_eq!(result, Err(ClientError::TooLarge { len: 2, max: 1 }));
+    assert_eq!(*lock(&connector.called), [NodeId(2); 2]);
+}

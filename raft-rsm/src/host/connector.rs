@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use raft_core::NodeId;
 
 use super::protocol::{self, Answer, Outcome, Request, no_host};
@@ -169,6 +170,10 @@ impl Connector for GroupConnector {
     ) -> Result<Option<GroupLabel>, CallError> {
         let label = self.hosts.label(to, self.group, deadline).await;
         label.map(Some).map_err(|error| CallError::NotSent { to, reason: error.to_string() })
+    }
+
+    fn await_room(&self, node: NodeId) -> Option<BoxFuture<'static, bool>> {
+        self.hosts.connector.await_room(node)
     }
 
     fn lacks_replica(&self, node: NodeId) -> bool {

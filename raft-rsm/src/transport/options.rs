@@ -89,7 +89,8 @@ pub struct TcpLimits {
     /// replaces an old one, from the IP address that has the most.
     pub handshakes_max: usize,
     /// The maximum number of unanswered requests on one connection. At the limit, the server stops
-    /// reading from the connection, and the client fails further calls without sending them.
+    /// reading from the connection, and a connector fails further calls without sending them. A
+    /// [`crate::Client`] then waits for room, as long as the node answers other requests.
     pub requests_inflight_max: usize,
     /// The maximum total size of the unanswered requests on one connection, in bytes. At the limit,
     /// the server stops reading from the connection. A client applies the limit to requests that

@@ -238,6 +238,13 @@ macro_rules! transport_and_connector {
                 self.0.addresses_to_compare()
             }
 
+            fn await_room(
+                &self,
+                node: NodeId,
+            ) -> Option<futures::future::BoxFuture<'static, bool>> {
+                self.0.await_room(node)
+            }
+
             fn plain_addresses(&self) -> Vec<String> {
                 self.0.plain_addresses()
             }

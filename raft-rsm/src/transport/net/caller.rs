@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::channel::oneshot;
+use futures::future::BoxFuture;
 use raft_core::NodeId;
 
 use super::address_book::AddressBook;
@@ -191,6 +192,11 @@ impl Caller {
             Outcome::NotSent(reason) => Err(not_sent(reason)),
             Outcome::MaybeSent(reason) => Err(CallError::MaybeSent { to, reason }),
         }
+    }
+
+    pub(crate) fn await_room(&self, to: NodeId) -> Option<BoxFuture<'static, bool>> {
+        let calls = Arc::clone(lock(&self.state).connections.get(&to)?);
+        calls.await_room()
     }
 
     /// Queues the request on the connection to the node, or on a new one.

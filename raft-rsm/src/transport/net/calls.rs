@@ -1,6 +1,8 @@
 //! The client's side of a connection: writes requests and reads answers. It records which requests
 //! were sent, so that a failed call can report whether its request may take effect.
 
+mod waiting;
+
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -11,6 +13,7 @@ use bytes::{Buf, BufMut, Bytes};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
+use self::waiting::Waiting;
 use super::batch::WriteBatch;
 use super::context::Context;
 use super::frame::{Frame, FrameKind};
@@ -20,7 +23,7 @@ use super::writer::{FrameWriter, KeepAlive};
 use crate::Runtime;
 use crate::runtime::within;
 use crate::sync::{OnDrop, lock};
-use crate::transport::{TOO_LONG, TcpLimits};
+use crate::transport::{TOO_LONG, TOO_MANY_CALLS, TcpLimits};
 
 /// The duration of the alarm: one timer that the calls on a connection share, to save processor time.
 /// A call starts its own timer only if it is still open at the alarm, or if its timeout is shorter than
@@ -34,6 +37,7 @@ pub(crate) struct Calls {
     table: Arc<Table>,
     /// The latest alarm. It wakes `table`.
     alarm: Mutex<Option<BoxFuture<'static, ()>>>,
+    waiting: Waiting,
     requests_max: usize,
     frame_bytes_max: usize,
 }
@@ -50,6 +54,8 @@ struct State {
     last_id: u64,
     /// The number of calls that were answered since the writer last took requests.
     answered: usize,
+    /// The number of all answers on this connection.
+    answers: u64,
     /// Whether a call began since the last [`Calls::close_if_unused`].
     used: bool,
     closed: bool,
@@ -74,6 +80,8 @@ pub(crate) struct Call {
     id: u64,
     /// Whether this call must set the alarm, on which later calls rely.
     sets_alarm: bool,
+    /// The value of [`State::answers`] when the call began.
+    answers_before: u64,
     has_ended: bool,
 }
 
@@ -90,7 +98,7 @@ pub(crate) enum Outcome {
 pub(crate) enum BeginError {
     #[error("the connection is closed")]
     Closed,
-    #[error("too many requests are in flight")]
+    #[error("{TOO_MANY_CALLS}")]
     Full,
     #[error("{TOO_LONG}: it has {bytes} bytes, and `frame_bytes_max` is {bytes_max}")]
     TooLong { bytes: usize, bytes_max: usize },
@@ -105,6 +113,7 @@ impl Calls {
             ),
             table: Arc::default(),
             alarm: Mutex::default(),
+            waiting: Waiting::default(),
             requests_max: limits.requests_inflight_max,
             frame_bytes_max: limits.frame_bytes_max,
         }
@@ -217,7 +226,35 @@ impl Calls {
         state.open += 1;
         state.used = true;
         let sets_alarm = !std::mem::replace(&mut state.is_alarm_set, true);
-        Ok(Call { calls: Arc::clone(self), id, sets_alarm, has_ended: false })
+        let answers_before = state.answers;
+        Ok(Call { calls: Arc::clone(self), id, sets_alarm, answers_before, has_ended: false })
+    }
+
+    /// Does the work of [`crate::transport::Connector::await_room`].
+    pub(crate) fn await_room(self: Arc<Self>) -> Option<BoxFuture<'static, bool>> {
+        let state = self.state();
+        if state.closed || state.open < self.requests_max {
+            return None;
+        }
+        let woken = self.waiting.add();
+        drop(state);
+        // A woken caller may give up. If there is room for a second caller, this wakes that one too.
+        let wake_next = OnDrop(move || self.offer_room(1));
+        Some(Box::pin(async move {
+            let has_room = woken.await.is_ok();
+            drop(wake_next);
+            has_room
+        }))
+    }
+
+    /// Wakes a waiting caller if there is room for it, apart from the `reserved` places.
+    fn offer_room(&self, reserved: usize) {
+        if self.waiting.may_have_callers() {
+            let open = self.state().open;
+            if open == 0 || open + reserved < self.requests_max {
+                self.waiting.wake_oldest();
+            }
+        }
     }
 
     fn set_alarm(&self, runtime: &dyn Runtime) {
@@ -238,6 +275,8 @@ impl Calls {
         entry.sent = true;
         if entry.is_abandoned {
             state.remove(id);
+            drop(state);
+            self.offer_room(0);
         }
         true
     }
@@ -246,6 +285,7 @@ impl Calls {
     fn complete(&self, id: u64, outcome: Outcome) {
         let mut state = self.state();
         state.answered = state.answered.saturating_add(1);
+        state.answers += 1;
         let caller = state.end(id, |_| outcome);
         drop(state);
         caller.into_iter().for_each(Waker::wake);
@@ -268,6 +308,7 @@ impl Calls {
         let callers: Vec<Waker> = ids.into_iter().filter_map(|id| state.end(id, outcome)).collect();
         drop(state);
         self.queue.close();
+        self.waiting.dismiss_all();
         callers.into_iter().for_each(Waker::wake);
     }
 
@@ -358,7 +399,15 @@ impl Call {
     /// Ends the call after its deadline. A request that was not sent until now is never sent.
     fn expire(&mut self) -> Outcome {
         self.has_ended = true;
-        match self.calls.state().remove(self.id) {
+        let mut state = self.calls.state();
+        let entry = state.remove(self.id);
+        let has_got_no_answers = state.answers == self.answers_before;
+        drop(state);
+        if has_got_no_answers && entry.as_ref().is_some_and(|entry| entry.is_late) {
+            // The node seems to hang, so the waiting callers should try other nodes.
+            self.calls.waiting.dismiss_all();
+        }
+        match entry {
             Some(Entry { outcome: Some(outcome), .. }) => outcome,
             Some(Entry { sent: false, .. }) => {
                 Outcome::NotSent("the deadline passed before the request was sent".to_owned())
@@ -370,14 +419,14 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        if self.has_ended {
-            return;
+        if !self.has_ended {
+            let mut state = self.calls.state();
+            match state.open_entry(self.id).filter(|entry| !entry.sent) {
+                Some(entry) => (entry.is_abandoned, entry.caller) = (true, None),
+                None => drop(state.remove(self.id)),
+            }
         }
-        let mut state = self.calls.state();
-        match state.open_entry(self.id).filter(|entry| !entry.sent) {
-            Some(entry) => (entry.is_abandoned, entry.caller) = (true, None),
-            None => drop(state.remove(self.id)),
-        }
+        self.calls.offer_room(0);
     }
 }
 

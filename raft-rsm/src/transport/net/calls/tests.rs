@@ -166,3 +166,50 @@ fn each_call_ends_exactly_at_its_own_deadline() {
     }
     assert_eq!(ended.load(Ordering::Relaxed), 50 * timeouts.len());
 }
+
+/// Returns a connection at its limit, its calls, and three callers that wait for room.
+fn full_with_waiting_callers() -> (Arc<Calls>, Vec<Call>, [BoxFuture<'static, bool>; 3]) {
+    let calls = calls();
+    assert!(Arc::clone(&calls).await_room().is_none());
+    let begun = Vec::from_iter((0..3).map(|_| calls.begin(Bytes::new()).unwrap()));
+    begun.iter().for_each(|call| assert!(calls.send(call.id)));
+    let waiting = [(); 3].map(|()| Arc::clone(&calls).await_room().unwrap());
+    (calls, begun, waiting)
+}
+
+#[test]
+fn end_of_a_call_wakes_only_the_oldest_waiting_caller() {
+    let (_calls, mut begun, mut waiting) = full_with_waiting_callers();
+    begun.pop();
+    assert_eq!(waiting.each_mut().map(|it| it.now_or_never()), [Some(true), None, None]);
+}
+
+#[test]
+fn closed_connection_dismisses_all_waiting_callers() {
+    let (calls, _begun, waiting) = full_with_waiting_callers();
+    calls.close("the node has stopped");
+    assert_eq!(waiting.map(FutureExt::now_or_never), [Some(false); 3]);
+}
+
+#[test]
+fn timeout_dismisses_waiting_callers_only_without_answers() {
+    for (has_answered, expected) in [(false, Some(false)), (true, None)] {
+        let (calls, mut begun, [_first, _second, mut last]) = full_with_waiting_callers();
+        if has_answered {
+            calls.complete(begun[1].id, Outcome::Answer(Bytes::new()));
+        }
+        Arc::clone(&calls.table).wake();
+        begun[0].expire();
+        assert_eq!((&mut last).now_or_never(), expected);
+    }
+}
+
+#[test]
+fn room_passes_over_callers_that_have_given_up() {
+    let (_calls, mut begun, [first, second, third]) = full_with_waiting_callers();
+    drop(first);
+    begun.pop();
+    drop(second);
+    begun.pop();
+    assert_eq!(third.now_or_never(), Some(true));
+}

@@ -1,0 +1,62 @@
+//! The callers that wait until a connection has fewer requests in flight.
+//!
+//! They are woken, and do not poll. Suppose that operations start faster than the cluster answers, so that 100,000 of
+//! them wait. If each one tried again ten times a second, the client would have no time left for the answers.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::channel::oneshot;
+
+use crate::sync::lock;
+
+#[derive(Default)]
+pub(super) struct Waiting {
+    /// The oldest caller is first. Each caller has one entry, until it and all earlier ones have given up.
+    callers: Mutex<VecDeque<oneshot::Sender<()>>>,
+    /// Saves the lock at the end of each call.
+    may_have_callers: AtomicBool,
+}
+
+impl Waiting {
+    /// The result is an error after [`Waiting::dismiss_all`].
+    pub(super) fn add(&self) -> oneshot::Receiver<()> {
+        let (sender, woken) = oneshot::channel();
+        let mut callers = lock(&self.callers);
+        while callers.front().is_some_and(oneshot::Sender::is_canceled) {
+            callers.pop_front();
+        }
+        callers.push_back(sender);
+        self.may_have_callers.store(true, Ordering::SeqCst);
+        woken
+    }
+
+    pub(super) fn may_have_callers(&self) -> bool {
+        self.may_have_callers.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn wake_oldest(&self) {
+        while let Some(caller) = self.take_oldest() {
+            if caller.send(()).is_ok() {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn dismiss_all(&self) {
+        let dismissed = mem::take(&mut *lock(&self.callers));
+        drop(dismissed);
+    }
+
+    fn take_oldest(&self) -> Option<oneshot::Sender<()>> {
+        let mut callers = lock(&self.callers);
+        let oldest = callers.pop_front();
+        if callers.is_empty() {
+            *callers = VecDeque::new();
+            self.may_have_callers.store(false, Ordering::SeqCst);
+        }
+        oldest
+    }
+}
