@@ -83,6 +83,8 @@ pub struct Sleeper {
     /// The last entry of a leader, and its latest heartbeat round when it first saw that this entry was
     /// committed and stored by all. The response to a later round shows that a follower knows this.
     settled: Option<(LogIndex, u64)>,
+    /// The latest heartbeat round of a leader, and when [`Sleeper::await_responses`] first saw it.
+    latest_round: Option<(u64, Duration)>,
     /// The index of the node's last entry in the previous round.
     last: Option<LogIndex>,
     /// When a follower sends a reminder, unless it learns before that its log is committed.
@@ -210,7 +212,9 @@ impl Sleeper {
         session_of: impl Fn(NodeId) -> Session,
         mut emit: impl FnMut(Event),
     ) {
-        let (mut has_changed, was_throttled) = (false, core::mem::take(&mut self.is_throttled));
+        let was_throttled = core::mem::take(&mut self.is_throttled);
+        let mut has_changed = false;
+        let mut has_returned = false;
         for peer in &mut self.peers {
             let (before, session) = (peer.session, session_of(peer.id));
             peer.session = session;
@@ -225,17 +229,52 @@ impl Sleeper {
             }
             if !is_same || session.is_open != before.is_open {
                 has_changed = true;
+                has_returned |= session.is_open;
                 peer.withdraw(&mut emit);
                 if before.is_open && !(is_back && node.leader == Some(peer.id)) {
                     emit(Event::Disconnected(peer.id));
                 }
             }
         }
-        // A leader that wakes for a request sends entries, and needs no heartbeat beside them.
-        let due = now.saturating_add(node.options.heartbeat_interval);
-        if let Some(leader) = node.leader_state().filter(|_| self.is_asleep && !has_changed) {
-            leader.heartbeat_due = due;
+        let usual = now.saturating_add(node.options.heartbeat_interval);
+        let Some(leader) = node.leader_state() else { return };
+        if has_returned {
+            leader.heartbeat_due = now;
+        } else if self.is_asleep && !has_changed {
+            // A leader that wakes for a request sends entries, and needs no heartbeat beside them.
+            leader.heartbeat_due = usual;
         }
+    }
+
+    /// Returns whether a leader can serve its callers without the peers that were out of contact in its last
+    /// round. Its driver may then hide their new sessions from it for some time.
+    pub fn can_do_without_absent(
+        &self,
+        node: &Node,
+        session_of: impl Fn(NodeId) -> Session,
+    ) -> bool {
+        let RoleState::Leader(leader) = &node.role else { return false };
+        let stores_entries = |it: &Progress| {
+            it.state == ProgressState::Replicate
+                && matches!(it.trust, Trust::Intact | Trust::Restarted)
+        };
+        let is_reliable = |peer: &Peer| {
+            let session = session_of(peer.id);
+            let keeps_promise =
+                peer.has_promised && session.is_open && session.number == peer.session.number;
+            keeps_promise && leader.progress(peer.id).is_some_and(stores_entries)
+        };
+        // Without pre-votes, a follower that hears nothing would depose this leader.
+        node.options.pre_vote
+            && leader.transfer.is_none()
+            && !node.changes_members()
+            && self.is_quorum(node, is_reliable)
+    }
+
+    /// Returns the session with `peer` that the replica has seen in its last round, if it was closed.
+    #[must_use]
+    pub fn closed_session(&self, peer: NodeId) -> Option<Session> {
+        self.peer(peer).map(|peer| peer.session).filter(|session| !session.is_open)
     }
 
     /// Records a response of `from` to this leader.
@@ -345,6 +384,37 @@ impl Sleeper {
             let due = in_contact.map(due_for).min().unwrap_or_default();
             leader.heartbeat_due = leader.heartbeat_due.max(due.min(check_at));
         }
+    }
+
+    /// Lets a leader with a quorum of promises wait for the responses to its last heartbeat before it sends the
+    /// next one, for at most half an election timeout. Otherwise a slow host would get more heartbeats the
+    /// longer its queues are. Follows [`Sleeper::delay_heartbeat`].
+    pub fn await_responses(&mut self, node: &mut Node) {
+        let RoleState::Leader(leader) = &node.role else { return };
+        self.latest_round.take_if(|(round, _)| *round != leader.round);
+        let (_, began_at) = *self.latest_round.get_or_insert((leader.round, node.now()));
+        let in_contact = || leader.peers.iter().filter(|it| self.reaches(it.id));
+        let may_wait = in_contact().any(|it| it.answered < Some(leader.round))
+            && leader.transfer.is_none()
+            && leader.reads.is_empty()
+            && !node.changes_members()
+            && self.is_quorum(node, |peer| peer.has_promised);
+        if !may_wait {
+            return;
+        }
+        let due = began_at.saturating_add(node.options.election_timeout / 2);
+        if let Some(leader) = node.leader_state() {
+            leader.heartbeat_due = leader.heartbeat_due.max(due);
+        }
+    }
+
+    /// Lets a leader send a heartbeat now, if it needs only the responses to that heartbeat to fall asleep.
+    /// Returns whether this is the case. Follows [`Sleeper::await_responses`].
+    pub fn confirm_at_once(&self, node: &mut Node) -> bool {
+        let now = node.now();
+        let last = node.log.last().index;
+        let is_settled = |leader: &&mut Leader| self.settled == Some((last, leader.round));
+        node.leader_state().filter(is_settled).map(|leader| leader.heartbeat_due = now).is_some()
     }
 
     fn is_in_contact(&self, follower: &Progress) -> bool {

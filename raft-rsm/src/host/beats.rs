@@ -55,8 +55,8 @@ async fn beat(parts: Weak<Parts>, runtime: Arc<dyn Runtime>) {
             lock(&host.timing).unwrap_or((defaults.heartbeat_interval, defaults.election_timeout));
         if Arc::strong_count(&probe) == 1 && now.saturating_sub(probed_at) >= timeout {
             probed_at = now;
-            for (lane, probe) in parts.lanes.iter().zip(std::iter::repeat(Arc::clone(&probe))) {
-                lane.runtime.spawn("probe", async { drop(probe) }.boxed());
+            for (lane, probe) in parts.lanes.runtimes().zip(std::iter::repeat(Arc::clone(&probe))) {
+                lane.spawn("probe", async { drop(probe) }.boxed());
             }
         }
         let is_stuck = now.saturating_sub(probed_at) >= timeout.saturating_mul(STUCK_TIMEOUTS);
@@ -83,14 +83,14 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
             false
         });
         let changed_at = runtime.now();
-        let mut sleeping = wake_awaited(&routes, hosts, changed_at);
+        let mut remaining = wake_awaited(&routes, hosts, changed_at);
         let wake_all = async {
             // All hosts use this order, so the voter with the highest priority usually campaigns first.
-            while let Some((_, group)) = sleeping.pop() {
+            while let Some((_, group)) = remaining.pop() {
                 let permit = permits.acquire().await.ok();
                 routes.link(group).inspect(|link| link.wake(permit));
                 let awaited_at = changed_at.max(*lock(&routes.host.awaited_election_at));
-                if sleeping.len().is_multiple_of(STEP)
+                if remaining.len().is_multiple_of(STEP)
                     && runtime.now() < awaited_at.saturating_add(SLOW_FOR)
                 {
                     runtime.sleep(STEP_PAUSE).await;
@@ -104,22 +104,23 @@ async fn wake(routes: Arc<Routes>, runtime: Arc<dyn Runtime>) {
     }
 }
 
-/// Wakes the replicas that run their timers or have had the latest requests. Returns the others that share a
-/// group with `hosts`, with their priorities.
+/// Wakes the replicas that run their timers or have had the latest requests. Returns all replicas that share
+/// a group with `hosts`, with their priorities. The result includes the woken replicas, because a leader may ignore
+/// a new session until it gets a permit (`on_host/returns.rs`).
 fn wake_awaited(routes: &Routes, hosts: HostSet, now: Duration) -> BinaryHeap<(u32, GroupId)> {
-    let (mut awake, mut awaited, mut sleeping) = (Vec::new(), BinaryHeap::new(), Vec::new());
+    let (mut awake, mut awaited, mut all) = (Vec::new(), BinaryHeap::new(), Vec::new());
     for (group, it) in lock(&routes.host.published).iter() {
         if !it.is_asleep && !it.is_throttled {
             awake.push(*group);
         } else if it.peers.meets(hosts) && now < it.awaited_until {
             awaited.push((it.awaited_until, it.priority, *group));
-        } else if it.peers.meets(hosts) {
-            sleeping.push((it.priority, *group));
+        }
+        if it.peers.meets(hosts) {
+            all.push((it.priority, *group));
         }
     }
     let latest = std::iter::from_fn(|| awaited.pop()).take(routes.host.turns_max);
     let at_once = latest.map(|(.., group)| group).chain(awake);
     at_once.filter_map(|group| routes.link(group)).for_each(|link| link.wake(None));
-    sleeping.extend(awaited.into_iter().map(|(_, priority, group)| (priority, group)));
-    sleeping.into()
+    all.into()
 }

@@ -1,15 +1,17 @@
 //! The runtime of the replicas on a host.
 //!
-//! A *lane* is one task of the host's runtime. It runs a worker with the drivers of many replicas, and polls the
+//! A host has one *lane* for each core. A lane runs a worker with the drivers of many replicas, and polls the
 //! other tasks of these replicas, such as their starts and their transfers of snapshots. Blocking work runs
 //! in a pool for each kind of work. So slow queries and snapshots take no thread from commands, and slow
 //! commands take none from the log.
 
 use std::future::poll_fn;
+use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
 use std::time::{Duration, SystemTime};
 
 use futures::channel::mpsc;
@@ -17,10 +19,12 @@ use futures::future::{BoxFuture, join};
 use futures::{FutureExt, StreamExt};
 
 use super::pool::{Pool, Work};
+use super::{GroupId, hash};
 use crate::Runtime;
 use crate::replica::worker::{Worker, WorkerHandle};
 
-pub(super) const LANES: usize = 4;
+/// The simulator must not depend on the machine that runs it.
+const SIMULATED_LANES: usize = 4;
 
 /// A lane lets the connections, the log and the beats run after it has polled this many tasks.
 const POLLS_MAX: usize = 32;
@@ -28,10 +32,27 @@ const POLLS_MAX: usize = 32;
 /// Each pool runs at most this many pieces of work at the same time.
 const RUNNING_MAX: usize = 32;
 
-/// A lane ends when its replicas and tasks have ended, and this value is dropped.
-pub(super) struct Lane {
-    pub(super) runtime: Arc<dyn Runtime>,
-    pub(super) worker: WorkerHandle,
+/// How a host runs its lanes.
+#[derive(Copy, Clone)]
+pub(super) enum Threads {
+    /// The runtime of the user spreads the lanes over its threads.
+    OfRuntime,
+    /// The first lane shares the thread of the connections, and each other lane has its own thread.
+    Own,
+    Simulated,
+}
+
+/// The lanes end when their replicas and tasks have ended, and this value is dropped.
+pub(super) struct Lanes {
+    /// It is never empty.
+    lanes: Vec<Lane>,
+    /// The number of calls of [`Lanes::next_worker`].
+    assigned: AtomicUsize,
+}
+
+struct Lane {
+    runtime: Arc<dyn Runtime>,
+    worker: WorkerHandle,
 }
 
 struct LaneRuntime {
@@ -49,19 +70,84 @@ struct Pools {
     disk: Arc<Pool>,
 }
 
-impl Lane {
-    pub(super) fn start_all(runtime: &Arc<dyn Runtime>) -> [Lane; LANES] {
+impl Lanes {
+    pub(super) fn start(runtime: &Arc<dyn Runtime>, threads: Threads) -> Lanes {
         let pool = || Pool::new(runtime, RUNNING_MAX);
         let pools =
             Arc::new(Pools { commands: pool(), queries: pool(), bulk: pool(), disk: pool() });
-        std::array::from_fn(|_| {
-            let (tasks, queued) = mpsc::unbounded();
-            let (worker, handle) = Worker::new(Arc::clone(runtime));
-            runtime.spawn("lane", join(run(queued), worker.run()).map(drop).boxed());
-            let own =
-                LaneRuntime { runtime: Arc::clone(runtime), tasks, pools: Arc::clone(&pools) };
-            Lane { runtime: Arc::new(own), worker: handle }
-        })
+        let as_task = || {
+            let (lane, work) = Lane::new(runtime, &pools);
+            runtime.spawn("lane", work);
+            lane
+        };
+        let on_thread = || {
+            let (lane, work) = Lane::new(runtime, &pools);
+            let thread = thread::Builder::new().name("raft-lane".to_owned());
+            let started = thread.spawn(|| run_on_thread(work));
+            let warn =
+                |error: &_| tracing::warn!(%error, "cannot start a thread; using fewer cores");
+            started.inspect_err(warn).ok().map(|_| lane)
+        };
+        let cores = || thread::available_parallelism().map_or(1, NonZero::get);
+        let mut lanes = vec![as_task()];
+        match threads {
+            Threads::OfRuntime => lanes.extend((1..cores()).map(|_| as_task())),
+            Threads::Own => lanes.extend((1..cores()).map_while(|_| on_thread())),
+            Threads::Simulated => lanes.extend((1..SIMULATED_LANES).map(|_| as_task())),
+        }
+        Lanes { lanes, assigned: AtomicUsize::new(0) }
+    }
+
+    /// Returns the runtime for the tasks of a group, apart from its driver.
+    pub(super) fn runtime_of(&self, group: GroupId) -> &Arc<dyn Runtime> {
+        let index = hash([group.0]) % self.lanes.len() as u64;
+        &self.lanes[usize::try_from(index).unwrap_or_default()].runtime
+    }
+
+    pub(super) fn runtimes(&self) -> impl Iterator<Item = &Arc<dyn Runtime>> {
+        self.lanes.iter().map(|lane| &lane.runtime)
+    }
+
+    /// Returns the worker for a starting replica. The workers take turns, so even a few groups use all cores. A
+    /// sole group gets the first lane, where its messages need no switch of threads.
+    pub(super) fn next_worker(&self) -> WorkerHandle {
+        let turn = self.assigned.fetch_add(1, Ordering::Relaxed);
+        self.lanes[turn % self.lanes.len()].worker.clone()
+    }
+}
+
+impl Lane {
+    /// Also returns the work of the lane, which the caller must run.
+    fn new(runtime: &Arc<dyn Runtime>, pools: &Arc<Pools>) -> (Lane, BoxFuture<'static, ()>) {
+        let (tasks, queued) = mpsc::unbounded();
+        let (worker, handle) = Worker::new(Arc::clone(runtime));
+        let own = LaneRuntime { runtime: Arc::clone(runtime), tasks, pools: Arc::clone(pools) };
+        let lane = Lane { runtime: Arc::new(own), worker: handle };
+        (lane, join(run(queued), worker.run()).map(drop).boxed())
+    }
+}
+
+/// Replaces [`crate::block_on`], which panics if a state machine calls it again within a lane.
+fn run_on_thread(mut work: BoxFuture<'static, ()>) {
+    struct Parked {
+        thread: Thread,
+        is_woken: AtomicBool,
+    }
+
+    impl Wake for Parked {
+        fn wake(self: Arc<Self>) {
+            if !self.is_woken.swap(true, Ordering::SeqCst) {
+                self.thread.unpark();
+            }
+        }
+    }
+
+    let parked = Arc::new(Parked { thread: thread::current(), is_woken: AtomicBool::new(false) });
+    let waker = Waker::from(Arc::clone(&parked));
+    while work.poll_unpin(&mut Context::from_waker(&waker)).is_pending() {
+        while !parked.is_woken.swap(false, Ordering::SeqCst) {
+            thread::park();
+        }
     }
 }
 
@@ -150,9 +236,26 @@ fn lane_yields_while_many_tasks_are_ready() {
 
 #[test]
 fn lane_continues_after_the_panic_of_a_task() {
-    let [lane, ..] = Lane::start_all(&(Arc::new(crate::runtime::ThreadRuntime::new()) as _));
+    let lanes = Lanes::start(&(Arc::new(crate::runtime::ThreadRuntime::new()) as _), Threads::Own);
+    let lane = &lanes.lanes[0];
     let (sender, receiver) = futures::channel::oneshot::channel();
     lane.runtime.spawn("", async { panic!("a planned panic") }.boxed());
     lane.runtime.spawn("", async { sender.send(7).unwrap() }.boxed());
     assert_eq!(crate::block_on(receiver), Ok(7));
+}
+
+#[test]
+fn default_host_has_one_thread_for_each_core() {
+    let threads = Arc::new(crate::runtime::ThreadRuntime::new());
+    let event_loop = crate::runtime::event_loop::EventLoop::new(threads).unwrap();
+    let lanes = Lanes::start(&(Arc::new(event_loop) as _), Threads::Own);
+    let thread_of = |runtime: &Arc<dyn Runtime>| {
+        let (sender, receiver) = futures::channel::oneshot::channel();
+        // A state machine may use an executor of its own.
+        let id = || crate::block_on(async { thread::current().id() });
+        runtime.spawn("", async move { sender.send(id()).unwrap() }.boxed());
+        crate::block_on(receiver).unwrap()
+    };
+    let used: std::collections::HashSet<_> = lanes.runtimes().map(thread_of).collect();
+    assert_eq!(used.len(), thread::available_parallelism().unwrap().get());
 }

@@ -13,7 +13,7 @@ use tracing::Instrument;
 use super::connector::Hosts;
 use super::events::{Listener, ReplicaEvent};
 use super::groups::{Groups, WAIT_MAX};
-use super::lanes::Lane;
+use super::lanes::{Lanes, Threads};
 use super::replica::{Factory, GroupOptions, Need, Parts, factory};
 use super::routes::Routes;
 use super::server::Server;
@@ -212,7 +212,9 @@ impl HostOptions {
         connections.event_loop.iter().for_each(|it| it.expect_long_rounds());
         let runtime = Arc::clone(&connections.runtime);
         let span = node_span(self.id);
-        self.serve_on(Arc::new(StdFileSystem), &connections, runtime).instrument(span).await
+        let threads =
+            if connections.event_loop.is_some() { Threads::Own } else { Threads::OfRuntime };
+        self.start(Arc::new(StdFileSystem), &connections, runtime, threads).instrument(span).await
     }
 
     /// Sets the length of the log's files, so that a test fills many of them.
@@ -248,6 +250,16 @@ impl HostOptions {
         fs: Arc<dyn FileSystem>,
         ports: &dyn TransportFactory,
         runtime: Arc<dyn Runtime>,
+    ) -> Result<Host, ServeError> {
+        self.start(fs, ports, runtime, Threads::Simulated).await
+    }
+
+    async fn start(
+        self,
+        fs: Arc<dyn FileSystem>,
+        ports: &dyn TransportFactory,
+        runtime: Arc<dyn Runtime>,
+        threads: Threads,
     ) -> Result<Host, ServeError> {
         let HostOptions {
             cluster,
@@ -292,8 +304,8 @@ impl HostOptions {
         let contacts = Contacts::new(id, reminds, Arc::clone(&transport), Arc::clone(&runtime));
         let shared = HostParts::new(contacts, tail_bytes_max, turns_max);
         let routes = Routes::new(transport, &sockets.cluster, shared);
-        let (hosts, lanes) =
-            (Hosts::new(ports.connector(Some(cluster))), Lane::start_all(&runtime));
+        let hosts = Hosts::new(ports.connector(Some(cluster)));
+        let lanes = Lanes::start(&runtime, threads);
         let parts = Parts {
             identity,
             address,

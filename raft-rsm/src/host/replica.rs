@@ -13,10 +13,10 @@ use raft_core::{EntryId, LogIndex, Member, NodeId};
 use super::connector::Hosts;
 use super::events::{self, Listener, ReplicaEvent};
 use super::health::{self, Health, Warning};
-use super::lanes::{LANES, Lane};
+use super::lanes::Lanes;
 use super::record::Stored;
 use super::routes::Routes;
-use super::{GroupError, GroupId, GroupStatus, Probe, hash};
+use super::{GroupError, GroupId, GroupStatus, Probe};
 use crate::cluster::restart::{await_source, other_nodes};
 use crate::panics::{catch, describe};
 use crate::replica::backups::{Backups, Open};
@@ -47,7 +47,7 @@ pub(super) struct Parts {
     /// Limits how many replicas start at the same time.
     pub(super) starting: Arc<Permits>,
     pub(super) fs: Arc<dyn FileSystem>,
-    pub(super) lanes: [Lane; LANES],
+    pub(super) lanes: Lanes,
     pub(super) routes: Arc<Routes>,
     pub(super) hosts: Arc<Hosts>,
     pub(super) machines: BTreeMap<&'static str, Factory>,
@@ -64,11 +64,7 @@ pub(super) type Factory =
 
 impl Parts {
     pub(super) fn lane(&self, group: GroupId) -> &Arc<dyn Runtime> {
-        &self.lane_of(group).runtime
-    }
-
-    fn lane_of(&self, group: GroupId) -> &Lane {
-        &self.lanes[usize::from(hash([group.0]).to_le_bytes()[0]) % LANES]
+        self.lanes.runtime_of(group)
     }
 
     pub(super) async fn tell(&self, group: GroupId, event: ReplicaEvent) -> Result<(), GroupError> {
@@ -464,7 +460,7 @@ async fn launch<M: StateMachine>(
             None => storage,
         };
         let transport = parts.routes.of_group(group);
-        let worker = parts.lane_of(group).worker.clone();
+        let worker = parts.lanes.next_worker();
         let mut starting = Starting::on_worker(options, &machine, &runtime, worker)?;
         starting.launch(machine, storage, transport, runtime, Some(connector)).await?;
         Ok(starting.raft)

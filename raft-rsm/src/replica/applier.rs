@@ -44,6 +44,10 @@ use crate::{ClusterId, Storage, versions};
 /// batch of answers.
 const QUICK: Duration = Duration::from_micros(20);
 
+/// The first estimate of [`Applier::pace`] for a machine that never blocks. It lets the few entries of a new
+/// group run in the driver's task.
+const FIRST_PACE: Duration = Duration::from_micros(100);
+
 /// In the driver's task, the applier reads the clock after this many entries and queries.
 const CLOCK_EACH_ITEMS: usize = 8;
 
@@ -115,6 +119,7 @@ impl Applier {
         divergence_check_entries: u64,
         shared: Shared,
     ) -> Applier {
+        let pace = if machine.never_blocks() { FIRST_PACE } else { Duration::MAX };
         Applier {
             machine,
             own_version,
@@ -133,7 +138,7 @@ impl Applier {
             has_database: false,
             cluster: None,
             commits: None,
-            pace: Duration::MAX,
+            pace,
             due: None,
             items: 0,
             until: None,

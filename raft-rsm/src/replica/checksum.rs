@@ -101,6 +101,14 @@ impl RunningChecksum {
         }
     }
 
+    /// Adds the collected data to the checksum. A replica with rare commands then keeps only a small buffer.
+    pub(crate) fn end_batch(&mut self) {
+        if let Some(sum) = &mut self.sum {
+            sum.update(&self.pending);
+            self.pending.clear();
+        }
+    }
+
     /// Frees the buffer. The checksum stays the same.
     pub(crate) fn shrink(&mut self) {
         self.restored(self.value());

@@ -143,6 +143,15 @@ pub(crate) struct HostInputs {
     pub(crate) waking: Option<Permit>,
 }
 
+impl HostInputs {
+    fn add_signal(&mut self, signal: Delivered) {
+        self.signals.retain(|earlier| earlier.from != signal.from);
+        if self.signals.len() < SIGNALS_MAX {
+            self.signals.push(signal);
+        }
+    }
+}
+
 /// Tells the host whether and when to wake the replica after a change of a contact.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Published {
@@ -161,12 +170,7 @@ impl HostLink {
     }
 
     pub(crate) fn deliver(&self, signal: Delivered) {
-        self.change(|HostInputs { signals, .. }| {
-            signals.retain(|earlier| earlier.from != signal.from);
-            if signals.len() < SIGNALS_MAX {
-                signals.push(signal);
-            }
-        });
+        self.change(|inputs| inputs.add_signal(signal));
     }
 
     /// Begins a round of the driver.
@@ -186,15 +190,20 @@ impl HostLink {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    pub(crate) fn poll_take(&self, cx: &mut Context<'_>) -> Poll<HostInputs> {
+    /// Adds the new inputs to `taken`. Is ready if the host has asked for a round.
+    pub(crate) fn poll_take(&self, cx: &mut Context<'_>, taken: &mut HostInputs) -> Poll<()> {
         let mut state = lock(&self.state);
         if state.waker.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
             state.waker = Some(cx.waker().clone());
         }
-        if std::mem::take(&mut state.has_inputs) {
-            return Poll::Ready(std::mem::take(&mut state.inputs));
+        if !std::mem::take(&mut state.has_inputs) {
+            return Poll::Pending;
         }
-        Poll::Pending
+        let HostInputs { signals, waking } = std::mem::take(&mut state.inputs);
+        drop(state);
+        signals.into_iter().for_each(|signal| taken.add_signal(signal));
+        taken.waking = waking;
+        Poll::Ready(())
     }
 
     pub(crate) fn publish(&self, mut published: Published) {

@@ -117,6 +117,12 @@ impl Hosts {
         &self.hosts[&id].replica.node
     }
 
+    /// Returns the latest sessions of host `id`, which its replica may not have seen yet.
+    pub(super) fn sessions_of(&self, id: u64) -> BTreeMap<NodeId, Session> {
+        let contacts = self.hosts[&id].contacts.iter();
+        contacts.map(|(peer, contact)| (NodeId(*peer), contact.session())).collect()
+    }
+
     fn running(&self, is_wanted: impl Fn(&Host) -> bool) -> Vec<u64> {
         let found = self.hosts.iter().filter(|(_, host)| host.replica_runs && is_wanted(host));
         found.map(|(id, _)| *id).collect()

@@ -190,3 +190,77 @@ fn eviction_frees_only_durable_entries() {
     Sleeper::evict(&mut leader.node);
     assert_eq!(leader.node.tail_bytes(), Entry::OVERHEAD_BYTES);
 }
+
+/// Returns a group whose leader has sent a heartbeat to a returned follower, and has got no response yet.
+fn with_unanswered_heartbeat() -> Hosts {
+    let mut hosts = Hosts::asleep(3);
+    hosts.loses = |from, _, packet| from == 3 && !matches!(packet, Packet::Beat(..));
+    hosts.restart(3);
+    hosts.run(2 * BEAT_MS);
+    hosts
+}
+
+/// Lets the leader wait for the responses, and returns the time until its next heartbeat.
+fn await_responses(hosts: &mut Hosts) -> Duration {
+    let now = hosts.now;
+    let Host { sleeper, replica, .. } = hosts.at(1);
+    sleeper.await_responses(&mut replica.node);
+    replica.node.next_tick() - now
+}
+
+#[test]
+fn leader_awaits_responses_for_half_an_election_timeout() {
+    let mut hosts = with_unanswered_heartbeat();
+    assert_eq!(await_responses(&mut hosts), ms(TIMEOUT_MS / 2));
+    // The responses to entries do not prolong the wait.
+    hosts.loses = |_, _, _| false;
+    hosts.run(BEAT_MS);
+    hosts.propose(1);
+    hosts.run(0);
+    assert_eq!(await_responses(&mut hosts), ms(TIMEOUT_MS / 2 - BEAT_MS));
+}
+
+#[test]
+fn leader_that_needs_heartbeats_awaits_no_responses() {
+    for disturb in [read, transfer, lose_the_quorum] {
+        let mut hosts = with_unanswered_heartbeat();
+        disturb(&mut hosts);
+        assert!(await_responses(&mut hosts) <= ms(BEAT_MS));
+    }
+}
+
+#[test]
+fn leader_confirms_at_once_only_when_all_have_its_log() {
+    let confirms = |hosts: &mut Hosts| {
+        let now = hosts.now;
+        let Host { sleeper, replica, .. } = hosts.at(1);
+        sleeper.confirm_at_once(&mut replica.node) && replica.node.next_tick() == now
+    };
+    let mut hosts = Hosts::asleep_without_reminders(3);
+    hosts.propose(1);
+    assert!(!confirms(&mut hosts));
+    hosts.run(0);
+    assert!(confirms(&mut hosts));
+}
+
+#[test]
+fn leader_does_without_absent_peers_only_with_a_quorum() {
+    let does_without = |disturb: fn(&mut Hosts)| {
+        let mut hosts = Hosts::asleep(3);
+        lose(&mut hosts, 3);
+        disturb(&mut hosts);
+        let sessions = hosts.sessions_of(1);
+        let Host { sleeper, replica, .. } = hosts.at(1);
+        sleeper.can_do_without_absent(&replica.node, |peer| sessions[&peer])
+    };
+    assert!(does_without(|_| {}));
+    assert!(!does_without(transfer));
+    assert!(!does_without(|hosts| {
+        hosts.propose(1);
+        hosts.round(1, |leader| leader.receive(2, rejected(3, id(1, 2))));
+    }));
+    assert!(!does_without(|hosts| {
+        hosts.at(1).wakes_late = true;
+        lose(hosts, 2);
+    }));
+}

@@ -93,6 +93,7 @@ impl Applier {
                 self.answer(Answer::Entry(index, Err(error)));
             }
         }
+        self.checksum.end_batch();
         if let Some(last) = entries.last().map(|entry| entry.id) {
             self.handed_out = last.index;
             if self.applied == last {

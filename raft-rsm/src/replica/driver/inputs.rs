@@ -27,6 +27,11 @@ impl Driver {
         batch.completions.drain(..).try_for_each(|completion| self.take_completion(completion))?;
         if let Some(peers) = &mut self.duties.peers {
             peers.limit_votes(&mut self.state);
+            if !peers.is_waiting()
+                && let Some(held) = self.on_host.as_mut().and_then(|it| it.take_held())
+            {
+                self.take_packet(held)?;
+            }
         }
 
         batch.packets.drain(..).try_for_each(|packet| self.take_packet(packet))?;
@@ -220,6 +225,10 @@ impl Driver {
                     self.take_peer_message(from, PeerMessage::decode(packet))?
                 }
             }
+        } else if let Some(on_host) = &mut self.on_host
+            && self.duties.peers.as_ref().is_some_and(|it| it.is_waiting())
+        {
+            on_host.hold(packet);
         }
         Ok(())
     }

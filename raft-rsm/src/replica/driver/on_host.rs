@@ -1,6 +1,7 @@
 //! The part of the driver that only a replica on a host has. It lets the replica sleep, by the rules of
 //! `raft_core::sleep`, and keeps it within the budgets of its host.
 
+mod returns;
 mod turn;
 
 use std::mem;
@@ -14,6 +15,7 @@ use futures::channel::oneshot;
 use raft_core::sleep::{Event, Sleeper};
 use raft_core::{Envelope, Message, NodeId};
 
+use self::returns::Returns;
 use self::turn::Turn;
 pub(crate) use self::turn::await_turn;
 use super::duties::Duties;
@@ -37,6 +39,12 @@ pub(super) struct OnHost {
     /// The host's count of changed contacts, from before this round read them.
     changes: u64,
     turn: Turn,
+    returns: Returns,
+    /// The packet that [`OnHost::hold`] keeps. The signals wait too, because a follower takes a promise only from a
+    /// leader that it knows.
+    held: Option<Box<Packet>>,
+    /// Whether a follower has promised since this leader has last asked for a confirmation.
+    has_new_promise: bool,
     /// The priority in the latest promise of a leader.
     leader_priority: u32,
     offering: Offering,
@@ -84,6 +92,9 @@ impl OnHost {
             inputs: HostInputs::default(),
             changes: 0,
             turn: Turn::default(),
+            returns: Returns::default(),
+            held: None,
+            has_new_promise: false,
             leader_priority: u32::MAX,
             offering: Offering::No,
             published: Published { priority: state.priority, ..Published::default() },
@@ -112,7 +123,7 @@ impl OnHost {
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut polled = self.link.poll_take(cx).map(|inputs| self.inputs = inputs);
+        let mut polled = self.link.poll_take(cx, &mut self.inputs);
         if let Some(permit) = self.turn.poll_next(cx) {
             (self.inputs.waking, polled) = (Some(permit), Poll::Ready(()));
         }
@@ -140,6 +151,7 @@ impl OnHost {
         if mem::replace(&mut self.changes, link.host.contacts.changes()) != self.changes {
             duties.versions.ask_again(now);
             duties.request_review();
+            self.returns.contacts_changed();
         }
         let replicas = link.host.replicas.load(Ordering::Relaxed).max(1) as u64;
         state.log_share_bytes = (LOG_BYTES_MAX / replicas).max(LOG_SHARE_BYTES_MIN);
@@ -165,8 +177,20 @@ impl OnHost {
         } else if let Some(leader) = self.resend_from.take() {
             state.send(leader, PeerMessage::Resend);
         }
+        let session_of = |host| link.host.contacts.session(host);
         if let Some(permit) = self.inputs.waking.take() {
-            self.turn.begin(permit, state);
+            // A replica that is busy anyway would keep the permit for a whole turn, and so delay the others.
+            let Published { is_asleep, is_throttled, peers, .. } = self.published;
+            let was_idle = is_asleep || is_throttled || peers.is_empty();
+            if was_idle || returns::has_returned_peer(&self.sleeper, session_of) {
+                self.turn.begin(permit, state);
+            }
+            self.returns.accept();
+        }
+        if self.returns != Returns::Seen {
+            let has_news =
+                !self.inputs.signals.is_empty() || !link.host.contacts.full_hosts().is_empty();
+            self.returns.decide(&self.sleeper, state, batch, has_news, session_of);
         }
         let was_throttled = self.published.is_throttled;
         if self.has_new_request
@@ -181,7 +205,11 @@ impl OnHost {
             Sleeper::postpone_timers(&mut state.node, now);
         }
         let (State { node, clock, .. }, priority) = (state, self.published.priority);
-        let session_of = |host| link.host.contacts.session(host);
+        let hidden = self.returns.hidden_sessions(&self.sleeper);
+        let session_of = |host| {
+            let hidden = hidden.iter().find(|(peer, _)| *peer == host);
+            hidden.map_or_else(|| session_of(host), |(_, session)| *session)
+        };
         self.sleeper.begin_round(node, now, session_of, |event| match event {
             Event::Heard(peer, at) => {
                 clock.led_until(term, at);
@@ -190,6 +218,25 @@ impl OnHost {
             Event::Disconnected(peer) => batch.disconnected.push(peer),
             Event::Send { .. } => send(link, priority)(event),
         });
+    }
+
+    /// Returns whether this leader sends nothing to `host`, because it ignores its return.
+    pub(super) fn ignores(&self, host: NodeId) -> bool {
+        self.returns.are_ignored() && self.sleeper.closed_session(host).is_some()
+    }
+
+    /// Keeps a heartbeat until the check of the start has ended, so the leader need not repeat it.
+    pub(super) fn hold(&mut self, packet: Packet) {
+        let Packet::Raft(Envelope { message, .. }) = &packet else { return };
+        if matches!(message, Message::Heartbeat { round: Some(_), .. }) {
+            self.held = Some(Box::new(packet));
+        }
+    }
+
+    pub(super) fn take_held(&mut self) -> Option<Packet> {
+        // The heartbeat of a leader that has died meanwhile would delay the election.
+        let packet = self.held.take()?;
+        self.has_session_with(packet.from()).then_some(*packet)
     }
 
     pub(super) fn has_session_with(&self, host: NodeId) -> bool {
@@ -202,11 +249,15 @@ impl OnHost {
 
     /// Follows the packets, because a follower takes a promise only from the leader that it knows.
     pub(super) fn take_signals(&mut self, state: &mut State, duties: &mut Duties) {
+        if self.held.is_some() {
+            return;
+        }
         let (link, node) = (&*self.link, &state.node);
         for Delivered { from, session, signal, priority } in mem::take(&mut self.inputs.signals) {
             let session_of = |host| link.host.contacts.session(host);
             let send = send(link, self.published.priority);
             self.sleeper.receive(node, (from, session, signal), session_of, send);
+            self.has_new_promise |= state.leads() && self.sleeper.has_promise_of(from);
             // The peer may have restarted with another program.
             duties.versions.forget(from);
             if node.leader() == Some(from) {
@@ -258,6 +309,10 @@ impl OnHost {
         if !is_asleep {
             let wait = if is_awaited { wait } else { Duration::ZERO };
             self.sleeper.delay_heartbeat(&mut state.node, wait);
+            self.sleeper.await_responses(&mut state.node);
+            if self.has_new_promise && self.sleeper.confirm_at_once(&mut state.node) {
+                self.has_new_promise = false;
+            }
         }
     }
 
@@ -279,6 +334,7 @@ impl OnHost {
         self.link.publish(self.published);
         // The host may have judged by the values of the previous round.
         if self.link.host.contacts.changes() != self.changes {
+            self.returns.accept();
             self.link.wake(None);
         }
         self.report_awaited_election(state);

@@ -73,7 +73,7 @@ impl Moves {
             let first = if let Item::Entries(first) = item { Some(*first) } else { None };
             if next.is_none() || next != first.map(|first| (*id, first)) {
                 step.bytes += 2 * listed_bytes(&(id, &change));
-                step.sections.list.push(Section { group: *id, change, pieces: Vec::new() });
+                step.sections.list.push(Section { group: *id, change, pieces: Default::default() });
             }
             next = first.zip(extent).map(|(first, extent)| (*id, extent.end(first)));
             if let Some((extent, section)) = extent.zip(step.sections.list.last_mut()) {

@@ -23,6 +23,7 @@ use raft_core::{
     Configuration, Entry, EntryId, HardState, LogIndex, Payload, SnapshotMeta, Term, Write,
 };
 use serde::{Deserialize, Serialize};
+use smallvec::{SmallVec, smallvec};
 
 use super::super::log_state::StoredState;
 use super::super::{StorageError, salted_checksum};
@@ -44,7 +45,7 @@ pub(super) const BYTES_MAX: usize = 1 << 30;
 pub(super) struct Section {
     pub(super) group: GroupId,
     pub(super) change: Change,
-    pub(super) pieces: Vec<Piece>,
+    pub(super) pieces: SmallVec<[Piece; 1]>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -69,7 +70,7 @@ pub(super) struct Written {
     pub(super) compact: Option<SnapshotMeta>,
     pub(super) first: LogIndex,
     /// The terms of the entries, each with the number of its entries.
-    pub(super) terms: Vec<(Term, u32)>,
+    pub(super) terms: SmallVec<[(Term, u32); 1]>,
     pub(super) configurations: Vec<(LogIndex, Configuration)>,
     pub(super) hard_state: Option<HardState>,
 }
@@ -115,7 +116,7 @@ impl Sections {
     }
 
     pub(super) fn with(mut self, group: GroupId, change: Change) -> Sections {
-        self.list.push(Section { group, change, pieces: Vec::new() });
+        self.list.push(Section { group, change, pieces: SmallVec::new() });
         self
     }
 
@@ -126,7 +127,7 @@ impl Sections {
         image: &[u8],
     ) -> Sections {
         self.data.extend_from_slice(image);
-        let pieces = vec![Piece::of(0, image)];
+        let pieces = smallvec![Piece::of(0, image)];
         self.list.push(Section { group, change: Change::Snapshot(meta), pieces });
         self
     }
@@ -134,7 +135,7 @@ impl Sections {
     pub(super) fn with_write(self, group: GroupId, write: Write) -> Result<Sections, StorageError> {
         let Write { id: _, reset, compact, entries, hard_state } = write;
         let first = entries.first().map_or(LogIndex::ZERO, |entry| entry.id.index);
-        let (mut terms, mut configurations) = (Vec::<(Term, u32)>::new(), Vec::new());
+        let (mut terms, mut configurations) = (SmallVec::<[(Term, u32); 1]>::new(), Vec::new());
         for (index, Entry { id, payload }) in (first.0..=u64::MAX).zip(&entries) {
             if id.index.0 != index {
                 let problem = format!("it has entry {id} in the place of entry {index}");
@@ -169,7 +170,7 @@ impl Sections {
             // Most writes are one section.
             self.list.reserve_exact(1);
         }
-        let (mut pieces, mut rest) = (Vec::new(), entries.iter().peekable());
+        let (mut pieces, mut rest) = (SmallVec::new(), entries.iter().peekable());
         while rest.peek().is_some() {
             let (start, mut count) = (self.data.len(), 0);
             while let Some(entry) = rest.next_if(|entry| {

@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use raft_rsm::NodeId;
 use raft_rsm::host::GroupId;
+use raft_rsm::raft_core::Message;
+use raft_rsm::transport::Packet;
 use raft_sim::event::Crash;
 use raft_sim::hosts::{BEATS, Setup, World};
 
@@ -92,6 +94,67 @@ fn placement_waits_for_no_turn() {
             let (id, began) = (group_without_leader(world, groups).await, world.now());
             world.patient_client().place(id, &world.ids).await.unwrap();
             assert!(world.now() - began < 4 * SECOND);
+        })
+    });
+}
+
+/// The answers of the returning host are lost at first, so each of its catch-ups lasts for a whole turn.
+#[test]
+fn writes_begin_no_catch_ups_on_a_returning_host() {
+    with_one_turn(|world, groups| {
+        Box::pin(async move {
+            world.crash(ONE, Crash::Killed);
+            write(world, groups, 1).await;
+            world.sleep(10 * SECOND).await;
+            let called = Arc::new(Mutex::new(BTreeSet::new()));
+            let seen = Arc::clone(&called);
+            world.filter_packets(move |group, packet| {
+                if group != BEATS && packet.to() == ONE {
+                    seen.lock().unwrap().insert(group);
+                }
+                group == BEATS || packet.from() != ONE
+            });
+            world.start(ONE);
+            world.sleep(SECOND).await;
+            called.lock().unwrap().clear();
+            // Each leader has more writes than it has timers without a turn.
+            for _ in 0..3 {
+                write(world, groups, 1).await;
+            }
+            let called = called.lock().unwrap().len();
+            assert!((1..=10).contains(&called), "{called}");
+            world.filter_packets(|_, _| true);
+            world.settle(groups, &[]).await;
+        })
+    });
+}
+
+#[test]
+fn returning_follower_needs_few_heartbeats() {
+    with_groups_in(Setup::plain(3), GROUPS, |world, groups| {
+        Box::pin(async move {
+            let followed =
+                Vec::from_iter(groups.iter().copied().filter(|id| !leads(world, &[*id], ONE)));
+            world.crash(ONE, Crash::Killed);
+            write(world, groups, 1).await;
+            world.sleep(10 * SECOND).await;
+            let heartbeats = Arc::new(Mutex::new(0));
+            let (counted, watched) = (Arc::clone(&heartbeats), followed.clone());
+            world.filter_packets(move |group, packet| {
+                if let Packet::Raft(envelope) = packet
+                    && matches!(envelope.message, Message::Heartbeat { round: Some(_), .. })
+                    && envelope.to == ONE
+                    && watched.contains(&group)
+                {
+                    *counted.lock().unwrap() += 1;
+                }
+                true
+            });
+            world.start(ONE);
+            world.sleep(10 * SECOND).await;
+            world.settle(groups, &[]).await;
+            let heartbeats = *heartbeats.lock().unwrap();
+            assert!(heartbeats <= 2 * followed.len(), "{heartbeats} for {} groups", followed.len());
         })
     });
 }

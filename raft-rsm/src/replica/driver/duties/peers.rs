@@ -147,6 +147,11 @@ impl Peers {
         self.check.next_deadline().min(self.calls.next_deadline())
     }
 
+    /// Whether the node takes no part in Raft until other nodes have answered.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.check.is_waiting()
+    }
+
     /// Whether the check of the start may still ask other nodes.
     pub(super) fn are_checking(&self) -> bool {
         !self.check.is_done()
