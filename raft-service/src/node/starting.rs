@@ -21,7 +21,7 @@ pub(crate) struct StartArgs {
     /// loss of all disks
     #[arg(long, value_name = "HEX", conflicts_with = "init")]
     pub(super) cluster_id: Option<ClusterId>,
-    /// Wait for answers from all other voters before this node votes. Use this if the directory may
+    /// Wait for answers from all other members before this node votes. Use this if the directory may
     /// be an old copy
     #[arg(long)]
     pub(super) verify_start: bool,
