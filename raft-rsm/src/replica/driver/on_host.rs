@@ -39,6 +39,8 @@ pub(super) struct OnHost {
     /// The host's count of changed contacts, from before this round read them.
     changes: u64,
     turn: Turn,
+    /// The permit for which the replica has waited in the queue. Its turn begins with the next round.
+    granted: Option<Permit>,
     returns: Returns,
     /// The packet that [`OnHost::hold`] keeps. The signals wait too, because a follower takes a promise only from a
     /// leader that it knows.
@@ -92,6 +94,7 @@ impl OnHost {
             inputs: HostInputs::default(),
             changes: 0,
             turn: Turn::default(),
+            granted: None,
             returns: Returns::default(),
             held: None,
             has_new_promise: false,
@@ -125,7 +128,8 @@ impl OnHost {
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut polled = self.link.poll_take(cx, &mut self.inputs);
         if let Some(permit) = self.turn.poll_next(cx) {
-            (self.inputs.waking, polled) = (Some(permit), Poll::Ready(()));
+            self.granted = Some(permit);
+            polled = Poll::Ready(());
         }
         if let Offering::Waits(waiting) = &mut self.offering
             && let Poll::Ready(permit) = waiting.poll_unpin(cx)
@@ -178,6 +182,9 @@ impl OnHost {
             state.send(leader, PeerMessage::Resend);
         }
         let session_of = |host| link.host.contacts.session(host);
+        if let Some(permit) = self.granted.take() {
+            self.turn.begin(permit, state);
+        }
         if let Some(permit) = self.inputs.waking.take() {
             // A replica that is busy anyway would keep the permit for a whole turn, and so delay the others.
             let Published { is_asleep, is_throttled, peers, .. } = self.published;
@@ -432,6 +439,7 @@ impl OnHost {
         self.sleeper.stop(send(&self.link, self.published.priority));
         (self.turn, self.offering, self.inputs) =
             (Turn::default(), Offering::No, HostInputs::default());
+        self.granted = None;
         self.count_tail(0);
         count(&self.link.host.busy_leaders, &mut self.busy_leaders, 0);
         self.link.close();
