@@ -1,6 +1,6 @@
-//! The hand-overs between callers, a worker and appliers, in many orders of their threads.
+//! The timer of a worker, and the hand-overs between callers, a worker and appliers in many orders of their threads.
 //!
-//! The clock stands still, so no timer makes up for a lost wake-up. The test then waits for ever, which `shuttle`
+//! In the latter, the clock stands still, so no timer makes up for a lost wake-up. The test then waits for ever, which `shuttle`
 //! reports as a deadlock.
 
 use std::future::{pending, poll_fn, ready};
@@ -140,4 +140,53 @@ fn exploration_finds_a_planted_lost_wake_up() {
         }));
     }
     explore(ORDERS, || use_replicas(run));
+}
+
+/// A runtime whose timers never fire, like those that stand still during a suspension of the machine.
+#[derive(Default)]
+struct Suspended {
+    now: Mutex<Duration>,
+    /// When the latest timer should fire.
+    fires_at: Mutex<Duration>,
+}
+
+impl Runtime for Suspended {
+    fn spawn(&self, name: &str, _: BoxFuture<'static, ()>) {
+        panic!("a follower without peers needs no task, but has started '{name}'");
+    }
+
+    fn spawn_blocking(&self, _: &str, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        *lock(&self.fires_at) = self.now() + duration;
+        pending().boxed()
+    }
+
+    fn now(&self) -> Duration {
+        *lock(&self.now)
+    }
+
+    fn random(&self) -> u64 {
+        0
+    }
+}
+
+#[test]
+fn worker_replaces_a_timer_that_is_behind_the_clock() {
+    const HOUR: Duration = Duration::from_secs(3600);
+    let clock = Arc::new(Suspended::default());
+    let runtime: Arc<dyn Runtime> = Arc::clone(&clock) as _;
+    let (mut worker, handle) = Worker::new(Arc::clone(&runtime));
+    let storage = Arc::new(MemoryStorage::new(Configuration::new([ID, NodeId(2)], [])));
+    let machine = Counter::default();
+    let mut starting = Starting::on_worker(Options::new(ID), &machine, &runtime, handle).unwrap();
+    crate::block_on(starting.launch(machine, storage, Arc::new(World), runtime, None)).unwrap();
+    let cx = &mut Context::from_waker(Waker::noop());
+    assert!(worker.poll(cx).is_pending());
+    assert!(*lock(&clock.fires_at) < HOUR);
+    *lock(&clock.now) = HOUR;
+    assert!(worker.poll(cx).is_pending());
+    assert!(*lock(&clock.fires_at) > HOUR);
 }
