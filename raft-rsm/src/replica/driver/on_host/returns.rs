@@ -22,8 +22,8 @@ pub(super) enum Returns {
     Seen,
     /// A session has begun or ended, and the replica may ignore the new ones.
     Ignored,
-    /// The next round must see all sessions, even if it is the first to notice their change. No further wake-up
-    /// may come.
+    /// The next round must see all sessions, even if it is the first to notice their change, because this
+    /// may be the last wake-up.
     Accepted,
 }
 
