@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use raft_rsm::NodeId;
 
+use super::ports::Enforcer;
 use super::{HOST_CLIENT, World, lock};
 use crate::Random;
 use crate::disk::{Operation, Speed};
@@ -101,7 +102,8 @@ pub(super) const FAULTS: [Fault; 23] = [
         world.start(id);
     }),
     ("limit of connections", |world, id, random| {
-        lock(&world.directory).calls_max.insert(id, random.index(4));
+        let enforced_by = *world.random_now().choose(&[Enforcer::Host, Enforcer::Caller]);
+        lock(&world.directory).limit_calls(id, random.index(4), enforced_by);
     }),
 ];
 
@@ -184,7 +186,7 @@ impl World {
         self.network.set_conditions(Conditions::reliable());
         self.network.set_slow_link(None);
         self.watch.healed();
-        lock(&self.directory).calls_max.clear();
+        lock(&self.directory).lift_limits();
         lock(&self.watch.panicking).clear();
         for (id, disk) in &self.disks {
             disk.heal();

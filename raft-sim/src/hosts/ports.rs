@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use futures::channel::oneshot;
+use futures::future::BoxFuture;
 use raft_rsm::host::GroupId;
 use raft_rsm::raft_core::Member;
 use raft_rsm::transport::{BindError, CallError, Connector, Inbox, Packet, Service};
@@ -19,9 +21,41 @@ use super::watch::Watch;
 #[derive(Default)]
 pub(super) struct Directory {
     pub(super) addresses: BTreeMap<NodeId, String>,
-    /// The most calls that each of these hosts takes at a time.
-    pub(super) calls_max: BTreeMap<NodeId, usize>,
+    limits: BTreeMap<NodeId, Limit>,
+    /// The number of open calls to each host.
     calls: BTreeMap<NodeId, usize>,
+}
+
+/// A limit for the open calls to one host.
+struct Limit {
+    calls_max: usize,
+    enforced_by: Enforcer,
+    /// The callers that wait for the end of a call.
+    waiting: Vec<oneshot::Sender<()>>,
+}
+
+/// The side that refuses a call beyond the limit.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Enforcer {
+    /// The host has too many connections, so the caller tries another host.
+    Host,
+    /// The connector has too many requests in flight, so the caller waits for room.
+    Caller,
+}
+
+impl Directory {
+    pub(super) fn limit_calls(&mut self, host: NodeId, calls_max: usize, enforced_by: Enforcer) {
+        self.limits.insert(host, Limit { calls_max, enforced_by, waiting: Vec::new() });
+    }
+
+    pub(super) fn lift_limits(&mut self) {
+        self.limits.clear();
+    }
+
+    fn reached_limit(&mut self, host: NodeId) -> Option<&mut Limit> {
+        let calls = self.calls.get(&host).copied().unwrap_or(0);
+        self.limits.get_mut(&host).filter(|limit| calls >= limit.calls_max)
+    }
 }
 
 #[derive(Clone)]
@@ -122,17 +156,20 @@ impl Dialer {
     }
 
     fn begin(&self, to: NodeId) -> Result<Call<'_>, &'static str> {
-        let Directory { addresses, calls_max, calls } = &mut *lock(&self.directory);
-        let present = addresses.get(&to);
+        let mut directory = lock(&self.directory);
+        let present = directory.addresses.get(&to);
         let is_learned = lock(&self.learned).iter().any(|it| it.0 == to && Some(&it.1) == present);
         if !is_learned && self.listed.as_ref().is_some_and(|listed| listed.get(&to) != present) {
             return Err("no process listens at its address");
         }
-        let count = calls.entry(to).or_default();
-        if calls_max.get(&to).is_some_and(|max| *count >= *max) {
-            return Err("it is busy: it has reached its limit of connections");
+        // These are the texts of the TCP transport, by which a client recognises the two limits.
+        match directory.reached_limit(to).map(|limit| limit.enforced_by) {
+            Some(Enforcer::Host) => {
+                return Err("it is busy: it has reached its limit of connections");
+            }
+            Some(Enforcer::Caller) => return Err("too many requests are in flight"),
+            None => *directory.calls.entry(to).or_default() += 1,
         }
-        *count += 1;
         Ok(Call { directory: &self.directory, to })
     }
 }
@@ -145,7 +182,11 @@ struct Call<'d> {
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        *lock(self.directory).calls.entry(self.to).or_default() -= 1;
+        let mut directory = lock(self.directory);
+        *directory.calls.entry(self.to).or_default() -= 1;
+        if let Some(limit) = directory.limits.get_mut(&self.to) {
+            limit.waiting.drain(..).for_each(|caller| _ = caller.send(()));
+        }
     }
 }
 
@@ -165,6 +206,15 @@ impl Connector for Dialer {
 
     fn nodes(&self) -> Vec<NodeId> {
         self.connector.nodes()
+    }
+
+    fn await_room(&self, node: NodeId) -> Option<BoxFuture<'static, bool>> {
+        let mut directory = lock(&self.directory);
+        let limit =
+            directory.reached_limit(node).filter(|it| it.enforced_by == Enforcer::Caller)?;
+        let (caller, woken) = oneshot::channel();
+        limit.waiting.push(caller);
+        Some(Box::pin(async { woken.await.is_ok() }))
     }
 
     fn wants_to_learn(&self) -> bool {
